@@ -88,7 +88,7 @@ def modules(package: str) -> dict[str, Path]:
 
 
 def imports(package: str) -> dict[str, set[str]]:
-    """The modules of the package that each of its modules imports, anywhere in its text."""
+    """Map each module to the modules of the same package that it imports anywhere in its code."""
     known = modules(package)
     found: dict[str, set[str]] = {name: set() for name in known}
     for name, path in known.items():
@@ -139,7 +139,7 @@ def test_root_package_has_only_settings_and_public_modules():
 
 @layered
 def test_imports_point_downwards(package, layers):
-    depth = {each: number for number, row in enumerate(layers) for each in row.split()}
+    depth = {part_name: number for number, row in enumerate(layers) for part_name in row.split()}
     wrong = [
         f"{name} imports {used}"
         for name, all_used in imports(package).items()

@@ -87,7 +87,7 @@ class TestQueue(TransactionTestCase):
             assert LockPlace.objects.count() == 1
 
     def test_renewed_slot_keeps_the_lock(self) -> None:
-        # The test moves the cluster's time, so that a late renewal cannot let the lease end.
+        # The test controls the cluster time, so that a late renewal cannot make the lease expire.
         clock = mock.Mock(return_value=HeldLock("", using="default", lease_s=0)._now_ms())
         with mock.patch.object(HeldLock, "_now_ms", clock), lock("report", lease=0.3):
             clock.return_value += 600
@@ -106,8 +106,9 @@ class TestQueue(TransactionTestCase):
         assert first.is_first()
 
     def test_holder_gets_one_more_lease_after_all_writes_were_paused(self) -> None:
-        """Its machine may be slower to apply a migration than that of the process that waits."""
-        clock, now_ms = mock.Mock(return_value=0.0), HeldLock._now_ms_under_write_lock
+        """The holder's machine may take longer to apply a migration than the waiter's machine."""
+        clock = mock.Mock(return_value=0.0)
+        now_ms = HeldLock._now_ms_under_write_lock
 
         def after_a_pause(held: HeldLock) -> int:
             clock.return_value += 60

@@ -19,7 +19,7 @@ PAGE = "/admin/raftdjango/cluster/"
 
 @contextmanager
 def cluster_is(default: dict[str, Any], local_problem: str = "") -> Iterator[None]:
-    """Have the page find this status for `default`, and a healthy one for `other`."""
+    """Make the page show this status for `default`, and a healthy status for `other`."""
 
     def overview(alias: str) -> Overview:
         if alias == "default":

@@ -28,7 +28,7 @@ def member(name: str, **facts: Any) -> dict[str, Any]:
 
 
 def status(*members: dict[str, Any], **facts: Any) -> dict[str, Any]:
-    """Return the status of n1, n2 and n3, which are up unless `members` has another row."""
+    """Return the status of n1, n2 and n3, which are up unless `members` overrides their rows."""
     by_name = {row["id"]: row for row in [*map(member, ("n1", "n2", "n3")), *members]}
     made = {**LEADER_STATUS, "group": "default", "level": 8, "ready": True, "expected": {}}
     made |= {"members": list(by_name.values()), **facts}

@@ -63,7 +63,7 @@ def test_plots_have_expected_lines_and_ticks() -> None:
 
 
 def test_durations_are_formatted_with_units() -> None:
-    said = [format_duration(each) for each in (0, 0.00042, 0.0124, 0.9999, 3.54, 3600)]
+    said = [format_duration(seconds) for seconds in (0, 0.00042, 0.0124, 0.9999, 3.54, 3600)]
     assert " ".join(said).replace("\xa0", "") == "0ms 0.4ms 12ms 1s 3.5s 60min"
 
 

@@ -148,11 +148,11 @@ class ActionTests(OperatorTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.run_action = mock.Mock(return_value="It is done.")
-        for each in OPERATIONS:
-            if each.button and each.name != "backup":
+        for operation in OPERATIONS:
+            if operation.button and operation.name != "backup":
                 self.enterContext(
                     mock.patch.object(
-                        each, "run_in_admin", lambda it: AdminResult(self.run_action(it))
+                        operation, "run_in_admin", lambda it: AdminResult(self.run_action(it))
                     )
                 )
         self.logged = self.enterContext(mock.patch("raftdjango.admin.views.log_action"))
@@ -183,8 +183,13 @@ class ActionTests(OperatorTestCase):
         self.assertContains(self.post(verb="transfer"), "It is done.")
         asked_by = f"olivia in the admin on {get_settings().node_id}"
         assert [
-            (each.name, each.alias, each.options.node, each.options.asked_by)
-            for (each,), _ in self.run_action.call_args_list
+            (
+                invocation.name,
+                invocation.alias,
+                invocation.options.node,
+                invocation.options.asked_by,
+            )
+            for (invocation,), _ in self.run_action.call_args_list
         ] == [(verb, "default", "n2", asked_by) for verb in ("remove", "transfer")]
 
     def test_form_needs_confirmation_and_keeps_input_after_an_error(self) -> None:
@@ -247,7 +252,8 @@ class ActionTests(OperatorTestCase):
 
 class LogTests(TransactionTestCase):
     def test_admin_log_entry_is_written_once_despite_retries(self) -> None:
-        user, save = User.objects.create_user("olivia"), LogEntry.objects.get_or_create
+        user = User.objects.create_user("olivia")
+        save = LogEntry.objects.get_or_create
         attempts: list[bool] = []
 
         def attempt(**line: Any) -> None:
@@ -298,6 +304,6 @@ def test_no_members_overlap_in_the_picture(count: int) -> None:
     drawn = diagram.draw_diagram([{"leads": place == 0} for place in range(count)])
     assert len(drawn["boxes"]) == count
     assert len(drawn["lines"]) == max(count - 1, 0)
-    for one, other in itertools.combinations(drawn["boxes"], 2):
-        apart_x, apart_y = abs(one["x"] - other["x"]), abs(one["y"] - other["y"])
+    for box, other in itertools.combinations(drawn["boxes"], 2):
+        apart_x, apart_y = abs(box["x"] - other["x"]), abs(box["y"] - other["y"])
         assert apart_x > diagram.BOX_WIDTH or apart_y > diagram.BOX_HEIGHT + diagram.MARGIN

@@ -1,4 +1,4 @@
-"""The tree of replicas in `raftctl status`, the admin and the metrics, with made-up answers."""
+"""The tree of replicas in `raftctl status`, the admin and the metrics, with fake responses."""
 
 from __future__ import annotations
 
@@ -73,7 +73,10 @@ def test_status_truncates_large_replica_tree_and_omits_empty_tree() -> None:
 
 
 def replica_says(own: dict[str, Any], member: Any) -> Any:
-    """Mock a raftnode that returns `own`, and `member` (a status or an error) for a member."""
+    """Mock a raftnode whose status is `own`.
+
+    A request for a member's status returns `member`, or raises it if it is an exception.
+    """
     ask = mock.Mock(side_effect=member if isinstance(member, Exception) else lambda: member)
     client = mock.Mock(status=lambda timeout_s, of_member=False: ask() if of_member else own)
     return mock.patch("raftdjango.ops.health.status.node_client", return_value=client)

@@ -131,7 +131,8 @@ class TestBadBytes:
         def scenario(n2: Node, n1: Caller) -> None:
             with monkeypatch.context() as patch:
                 patch.setattr("raftdjango.node.link.http.server.IDLE_TIMEOUT_S", 0.05)
-                # If the server has closed the connection before the bytes come, it resets it.
+                # The server resets the connection if the bytes arrive after it has closed its
+                # socket.
                 with (
                     socket.create_connection(n2.server.address, TIMEOUT_S) as sock,
                     contextlib.suppress(ConnectionResetError),

@@ -1,4 +1,4 @@
-"""The health, status and metrics endpoints: who may ask, and what they respond."""
+"""Access control and responses of the health, status and metrics endpoints."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class TestStatusEndpoints:
         with_node(scenario)
 
     def test_health_endpoints_answer_options_requests(self) -> None:
-        """HAProxy checks with OPTIONS, and by default at the root."""
+        """HAProxy's health checks use OPTIONS, and request the root path by default."""
 
         def scenario(n2: Node, n1: Caller) -> None:
             def statuses() -> list[int]:
@@ -115,8 +115,9 @@ class TestStatusEndpoints:
         with_node(scenario)
 
     def test_a_signature_is_verified_on_the_event_loop(self, monkeypatch: Any) -> None:
-        """The record of the requests that were seen has no lock."""
-        threads, verify = [], Signer.verify_request
+        """The record of previously seen requests is not protected by a lock."""
+        threads = []
+        verify = Signer.verify_request
 
         def noting(*arguments: Any) -> Any:
             threads.append(threading.current_thread())
@@ -124,7 +125,8 @@ class TestStatusEndpoints:
 
         def scenario(n2: Node, n1: Caller) -> None:
             n2.group.facts = self.FACTS
-            path, boot = "/raft/v1/default/status", n2.transport.signer.boot
+            path = "/raft/v1/default/status"
+            boot = n2.transport.signer.boot
             header, _ = n1.signer.sign_request(
                 "GET", path, b"", sender=n1.identity, receiver="n2", boot=boot
             )

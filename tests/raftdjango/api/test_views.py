@@ -75,7 +75,8 @@ class TestMessages:
             stale = n1.sign(body, boot=b"an earlier life.")
             response = n1.post(body, Authorization=stale)
             assert refusal(response) == (409, "stale_boot")
-            # post() signed again and changed `sent`, so send a new stale request to verify.
+            # post() signed again and overwrote `sent`, so verifying a response takes a new stale
+            # request.
             response = requests.post(
                 n2.url + PATH,
                 data=body,
@@ -96,7 +97,8 @@ class TestMessages:
 
     def test_snapshot_endpoint_requires_a_valid_signature(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            body, path = Batch(call=CallEnvelope()).SerializeToString(), COPY_PATH
+            body = Batch(call=CallEnvelope()).SerializeToString()
+            path = COPY_PATH
             for signature, code in [("", "unsigned"), (n1.sign(body), "bad_signature")]:
                 headers = {"Content-Type": PROTOBUF, "Authorization": signature}
                 response = requests.post(
@@ -108,7 +110,8 @@ class TestMessages:
 
     def test_file_chunks_do_not_stay_in_memory(self) -> None:
         """A raftnode rarely collects garbage, so no reference cycle may hold the chunks."""
-        size, path = 1 << 20, COPY_PATH
+        size = 1 << 20
+        path = COPY_PATH
 
         async def answer(call: Upload, caller: PeerIdentity) -> CallEnvelope:
             return CallEnvelope(data=bytes(size))

@@ -27,7 +27,10 @@ def directory(tmp_path):
 
 @pytest.fixture
 def source(directory, tmp_path):
-    """Entry N is N - 2 seconds after the start. Segments end at 5, 8 and 11; the base is at 2."""
+    """An archive with a base backup at index 2, and segments that end at 5, 8 and 11.
+
+    The time of entry N is N - 2 seconds after the start.
+    """
     with closing(ArchivedDatabase(directory, tmp_path / "db")) as source:
         for _ in range(3):
             add(source, 3)
@@ -42,7 +45,16 @@ def any_of(archive):
 def test_a_time_gives_the_last_entry_up_to_it(source, directory):
     archive = open_archive("default", directory)
     times = [0, 0.999, 1, 3, 3.5, 4, 9, 1000]
-    assert [any_of(archive).at_time(at(each)).index for each in times] == [2, 2, 3, 5, 5, 6, 11, 11]
+    assert [any_of(archive).at_time(at(seconds)).index for seconds in times] == [
+        2,
+        2,
+        3,
+        5,
+        5,
+        6,
+        11,
+        11,
+    ]
     assert any_of(archive).at_index(7).time_ms == at(5)
     with pytest.raises(PointInTimeUnreachable, match=r"begins after .* No earlier restore point"):
         any_of(archive).at_time(at(-1))
@@ -52,12 +64,12 @@ def test_a_time_gives_the_last_entry_up_to_it(source, directory):
 
 def test_entries_come_back_as_they_were_written(source):
     twice = Command(b"twice", 0, Barrier())
-    written = [source.apply(each) for each in (None, twice, twice, Command(b"late", 1, Barrier()))]
+    written = [source.apply(body) for body in (None, twice, twice, Command(b"late", 1, Barrier()))]
     written.append(source.apply(Barrier(), rejection="it never ends"))
     source.flush()
     read = list(source.archive.timelines()[0].entries(12, 16))
     assert read == written
-    assert [each.is_applied for each in read] == [False, True, False, False, False]
+    assert [entry.is_applied for entry in read] == [False, True, False, False, False]
 
 
 def test_only_the_owner_can_read_the_files(source, directory):
@@ -66,7 +78,8 @@ def test_only_the_owner_can_read_the_files(source, directory):
 
 @pytest.mark.parametrize("harm", ["flipped", "cut", "deleted", "deleted after the listing"])
 def test_corrupt_or_missing_segment_is_reported_with_last_restore_point(source, directory, harm):
-    timeline, segment = source.timeline, source.timeline.segments[1]
+    timeline = source.timeline
+    segment = source.timeline.segments[1]
     path = directory / segment.name
     if harm == "flipped":
         flip_a_bit(path)
@@ -90,7 +103,8 @@ def test_corrupt_or_missing_segment_is_reported_with_last_restore_point(source, 
 
 
 def test_corrupt_base_backup_falls_back_to_an_older_base(source, directory, tmp_path):
-    newer, path = source.base(), tmp_path / "fetched"
+    newer = source.base()
+    path = tmp_path / "fetched"
     assert source.archive.timelines()[0].fetch_base(11, path) == 11
     flip_a_bit(directory / newer.name)
     (timeline,) = source.archive.timelines()
@@ -117,7 +131,7 @@ def test_a_restore_is_reached_only_by_its_own_base(source, tmp_path):
     add(source, 2)
     (timeline,) = source.archive.timelines()
     assert [span[:2] for span in timeline.spans()] == [(2, 14)]
-    assert [[base.last for base in timeline.bases_for(each)] for each in (11, 14)] == [[2], [12]]
+    assert [[base.last for base in timeline.bases_for(index)] for index in (11, 14)] == [[2], [12]]
 
 
 def test_segments_may_overlap_and_be_merged_under_a_reader(source, directory):
@@ -152,7 +166,7 @@ def test_time_selects_a_cluster_unless_clusters_overlap(source, directory, tmp_p
     archive = source.archive
     later = ArchivedDatabase(directory, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
     later.close()
-    found = [any_of(archive).at_time(at(each)).timeline.cluster_id for each in (5, 59, 60)]
+    found = [any_of(archive).at_time(at(seconds)).timeline.cluster_id for seconds in (5, 59, 60)]
     assert found == [source.timeline.cluster_id] * 2 + [b"\xaa"]
     add(source, 1, at(70))
     with pytest.raises(ArchiveError, match=r"Several clusters .* aa-1 \("):

@@ -35,7 +35,10 @@ def source(directory, tmp_path):
 
 
 def filled(source):
-    """Entry N is N - 2 seconds after the start. There are bases at 2, 8, 14 and 20."""
+    """An archive with base backups at indexes 2, 8, 14 and 20.
+
+    The time of entry N is N - 2 seconds after the start.
+    """
     for _ in range(3):
         for _ in range(3):
             add(source, 2)
@@ -58,7 +61,7 @@ def merge(timeline, check_stop=lambda: None):
 
 def ranges(timeline):
     timeline.refresh()
-    return [(each.first, each.last) for each in timeline.segments]
+    return [(segment.first, segment.last) for segment in timeline.segments]
 
 
 def make_maintenance(source, *, kept_s=10**6):
@@ -107,7 +110,8 @@ def test_merging_leaves_few_files_with_the_same_entries(source, monkeypatch):
 
 
 def test_source_segments_are_kept_if_the_merged_segment_is_corrupt(source, directory):
-    timeline, before = source.timeline, ranges(source.timeline)
+    timeline = source.timeline
+    before = ranges(source.timeline)
     merge(timeline)
     flip_a_bit(directory / timeline.list_files(files.MERGED)[0].name)
     retention.delete_merged(timeline, lambda: None)
@@ -198,7 +202,8 @@ def test_missing_segment_is_not_reported_as_corrupt(source, directory):
     content = (directory / segment.name).read_bytes()
     (directory / segment.name).unlink()
     assert not maintainer.timeline.is_intact(segment)
-    (directory / segment.name).write_bytes(content)  # So the survey does not forget the segment.
+    # Restore the file, so that the survey does not forget the segment.
+    (directory / segment.name).write_bytes(content)
     run(maintainer, source)
     assert (list(maintainer.timeline.unusable), maintainer.corruption_errors) == ([segment], [])
 

@@ -1,4 +1,4 @@
-"""Finding a time needs the memory of one segment, however many segments show a jump."""
+"""A lookup by time needs memory for only one segment, however many segments have clock jumps."""
 
 import tracemalloc
 from types import SimpleNamespace

@@ -10,7 +10,8 @@ def test_djangos_own_cache_tests_pass():
     done = subprocess.run(
         command(labels, ["--parallel=1"]),
         cwd=fetch(),
-        # Projects run their tests without verification, and the other cache tests run with it.
+        # Disable verification, as projects do in their tests. The other cache tests run with it
+        # enabled.
         env=environment() | {"UNVERIFIED": "1"},
         capture_output=True,
         text=True,

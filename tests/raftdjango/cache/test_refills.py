@@ -1,4 +1,4 @@
-"""Which writes take effect when the caller cannot see the data that another writer had seen."""
+"""Which cache writes take effect when the caller's data is older than another writer's data."""
 
 import asyncio
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""Django's cached session engines neither lose a change nor bring back an ended session."""
+"""Django's cached session engines neither lose a change nor revive a session that has ended."""
 
 import sys
 from importlib import import_module
@@ -26,7 +26,7 @@ CACHED_DB = "django.contrib.sessions.backends.cached_db"
 
 
 class SessionStore(cached_db.SessionStore):
-    """Makes this module a project's own session engine."""
+    """This class lets the tests use this module as a custom session engine."""
 
     cache_key_prefix = "shop.sessions"
 

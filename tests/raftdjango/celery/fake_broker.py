@@ -15,13 +15,13 @@ from raftdjango.celery.outbox import Delivery
 
 
 class Sent:
-    """Collects what would go to the broker."""
+    """Records the messages that would be sent to the broker."""
 
     def __init__(self, case: TransactionTestCase) -> None:
         self.messages: list[dict[str, Any]] = []
         self.away = False
         self.before: Callable[[Any], object] = lambda message: None
-        """What the broker does before it takes a message: it may block or raise."""
+        """A hook that runs before the broker accepts a message. It may block or raise."""
         patching = patch.object(current_app.amqp, "send_task_message", self._send)
         patching.start()
         case.addCleanup(patching.stop)

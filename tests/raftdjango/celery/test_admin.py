@@ -84,7 +84,7 @@ def test_check_warns_about_lossy_brokers_unless_debug(
     before = current_app.conf.broker_url
     current_app.conf.broker_url = url
     try:
-        assert [each.id for each in check_broker()] == ["raftdjango.W081"] * warned
+        assert [message.id for message in check_broker()] == ["raftdjango.W081"] * warned
     finally:
         current_app.conf.broker_url = before
 

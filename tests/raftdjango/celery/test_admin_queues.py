@@ -1,4 +1,4 @@
-"""The admin's page of the broker's queues, and their metrics."""
+"""The admin page and the metrics for the broker's queues."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def add(state: int, queue: str = "mail", hours: int = 0, **fields: Any) -> Queue
 
 def staff(*permissions: str) -> Client:
     user = User.objects.create_user(f"may {permissions}", is_staff=True)
-    names = [f"{each}_queuedtask" for each in permissions]
+    names = [f"{action}_queuedtask" for action in permissions]
     user.user_permissions.set(Permission.objects.filter(codename__in=names))
     client = Client()
     client.force_login(user)
@@ -158,7 +158,9 @@ def test_all_tasks_of_one_name_are_cancelled_after_a_confirmation(name: str) -> 
 
 
 def test_only_the_selected_task_is_cancelled_and_never_a_running_one() -> None:
-    chosen, other, running = add(State.READY), add(State.READY), add(State.RUNNING)
+    chosen = add(State.READY)
+    other = add(State.READY)
+    running = add(State.RUNNING)
     client = staff("view", "delete")
     form = {"action": "cancel", "_selected_action": [chosen.pk, running.pk], "confirmed": "yes"}
     assert "1 task was cancelled." in client.post(PAGE, form, follow=True).text
@@ -172,7 +174,8 @@ def test_a_request_stops_cancelling_at_its_time_limit(monkeypatch: pytest.Monkey
     monkeypatch.setattr(cancelling, "BATCH_SIZE", 2)
     for _ in range(3):
         add(State.READY)
-    client, form = staff("view", "delete"), CANCEL_ALL | {"confirmed": "yes"}
+    client = staff("view", "delete")
+    form = CANCEL_ALL | {"confirmed": "yes"}
     assert "Repeat the action" in client.post(PAGE, form, follow=True).text
     assert "Repeat the action" not in client.post(PAGE, form, follow=True).text
     assert not ROWS.exists()

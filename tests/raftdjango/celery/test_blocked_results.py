@@ -33,7 +33,7 @@ CANVASES = {
 
 
 class StillWaiting(Exception):
-    """Ends a wait that has continued after its first poll."""
+    """Raised to interrupt a wait that continues after its first poll."""
 
 
 @pytest.fixture(autouse=True)

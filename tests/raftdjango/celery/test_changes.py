@@ -1,4 +1,4 @@
-"""Tests in one process of when the tasks of `on_change` are subscribed and sent."""
+"""Single-process tests of when `on_change` tasks are subscribed and sent."""
 
 from __future__ import annotations
 
@@ -45,14 +45,15 @@ class Listening:
     def listen(self: Any, *models: Any, **options: Any) -> None:
         """Declare the task `changed` for this test, and collect its arguments in `got`."""
         self.addCleanup(changes.declared_listeners.clear)
-        self.sent, self.got = Sent(self), []
+        self.sent = Sent(self)
+        self.got = []
         self.sent.before = lambda message: self.got.append(message.body[1])
         on_change(*models, **options)(changed)
         subscribe_after_migrate(options.get("using", "default"))
 
     @property
     def keys(self: Any) -> list[Any]:
-        return [each["pk"] for each in self.got]
+        return [change["pk"] for change in self.got]
 
 
 class TestInTestCase(Listening, TestCase):
@@ -126,10 +127,8 @@ class TestOnChange(Listening, TransactionTestCase):
     def test_later_changes_wait_for_a_change_that_the_broker_rejected(self) -> None:
         self.listen(Tag)
         Tag.objects.bulk_create(map(Tag, "abc"))
-        delivery, take = (
-            Delivery("default", current_app, change_aliases=["default"]),
-            self.sent.before,
-        )
+        delivery = Delivery("default", current_app, change_aliases=["default"])
+        take = self.sent.before
 
         def reject_b(message: Any) -> None:
             if message.body[1]["pk"] == "b":
@@ -209,7 +208,7 @@ class TestOnChange(Listening, TransactionTestCase):
             SubscriptionMaintainer("default").run()
         assert "has missed the changes to backend.Tag" in logs.output[0]
         deliver("default")
-        assert [(each["action"], each["pk"]) for each in self.got] == [("reset", None)]
+        assert [(change["action"], change["pk"]) for change in self.got] == [("reset", None)]
 
     def test_schedulers_renew_old_subscriptions_only(self) -> None:
         with patch("raftdjango.applier.subscriptions.LEASE_MS", 60_000):

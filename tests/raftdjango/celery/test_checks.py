@@ -1,4 +1,4 @@
-"""The check for options that a project has kept from another broker."""
+"""The system check for options that are left over from another broker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A periodic task's due times follow from its row alone, and none is skipped or repeated."""
+"""A periodic task's due times depend only on its row, and none is skipped or repeated."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ from raftdjango.celery.due_times import DueEntry
 UTC = ZoneInfo("UTC")
 BERLIN = ZoneInfo("Europe/Berlin")
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
-DAY, HOUR, MINUTE = timedelta(days=1), timedelta(hours=1), timedelta(minutes=1)
+DAY = timedelta(days=1)
+HOUR = timedelta(hours=1)
+MINUTE = timedelta(minutes=1)
 
 
 def entry(*, last: datetime | None = NOON, **fields: Any) -> DueEntry:
@@ -140,7 +142,10 @@ def watch_the_clock(
         shown = (clock.minute, clock.hour, int(f"{clock:%w}"), clock.day, clock.month)
         return all(value in wanted for value, wanted in zip(shown, fields.values(), strict=True))
 
-    step, due, seen, skipped = 15 * MINUTE, [], set(), {}
+    step = 15 * MINUTE
+    due = []
+    seen = set()
+    skipped = {}
     expected = None
     for now in (begin + n * step for n in range(-200, (end - begin) // step + 1)):
         clock = now.astimezone(zone).replace(tzinfo=None)
@@ -157,12 +162,12 @@ def watch_the_clock(
 CHANGES_OF_CLOCKS = {
     "America/New_York": ["2026-03-08", "2026-11-01", "2028-02-29", "2026-12-31"],
     "Europe/Berlin": ["2026-03-29", "2026-10-25"],
-    "Europe/Dublin": ["2026-03-29", "2026-10-25"],  # Winter time is the exception there.
-    "America/Santiago": ["2026-04-05", "2026-09-06"],  # At midnight.
-    "America/Nuuk": ["2026-03-29", "2026-10-25"],  # An hour before midnight.
-    "America/St_Johns": ["2010-03-14", "2010-11-07"],  # Back into the day before.
-    "Australia/Lord_Howe": ["2026-04-05", "2026-10-04"],  # By half an hour.
-    "Pacific/Apia": ["2011-12-30"],  # By a whole day.
+    "Europe/Dublin": ["2026-03-29", "2026-10-25"],  # Daylight saving time is negative.
+    "America/Santiago": ["2026-04-05", "2026-09-06"],  # The clocks change at midnight.
+    "America/Nuuk": ["2026-03-29", "2026-10-25"],  # The clocks change an hour before midnight.
+    "America/St_Johns": ["2010-03-14", "2010-11-07"],  # The clocks go back to the previous day.
+    "Australia/Lord_Howe": ["2026-04-05", "2026-10-04"],  # The clocks change by half an hour.
+    "Pacific/Apia": ["2011-12-30"],  # A whole day is skipped.
     "Asia/Kathmandu": ["2026-06-30"],
     "Pacific/Kiritimati": ["2026-12-31"],
 }
@@ -200,7 +205,8 @@ class TestTimeZones:
 
     @pytest.mark.parametrize("name", CHANGES_OF_CLOCKS)
     def test_random_crontabs_agree_with_the_clock(self, name: str) -> None:
-        rng, zone = random.Random(name), ZoneInfo(name)
+        rng = random.Random(name)
+        zone = ZoneInfo(name)
 
         def some(values: Sequence[int], all_of_them: range, chance_of_all: float) -> set[int]:
             if rng.random() < chance_of_all:

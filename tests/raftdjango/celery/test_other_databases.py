@@ -1,4 +1,4 @@
-"""In a database without their tables, tasks, locks and events work or raise a helpful error."""
+"""Tasks, locks and events either work or raise a helpful error if their tables are missing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests in one process of when the outbox and the scheduler write, and how they handle errors."""
+"""Single-process tests of when the outbox and the scheduler write, and how they handle errors."""
 
 from __future__ import annotations
 
@@ -178,9 +178,9 @@ class TestScheduler(SchedulerCase):
             second.tick()
         assert len(self.sent.ids) == 3
         headers = [message["headers"] for message in self.sent.messages]
-        due = [datetime.fromisoformat(each["due"]) for each in headers]
+        due = [datetime.fromisoformat(task_headers["due"]) for task_headers in headers]
         assert [b - a for a, b in itertools.pairwise(due)] == [timedelta(seconds=60)] * 2
-        tokens = [each["fencing_token"] for each in headers]
+        tokens = [task_headers["fencing_token"] for task_headers in headers]
         assert tokens[0] < tokens[1] == tokens[2]
         assert headers[0]["periodic_task_name"] == "greet"
 
@@ -194,9 +194,10 @@ class TestScheduler(SchedulerCase):
 
     def test_a_scheduler_that_lost_the_lock_sends_nothing(self) -> None:
         self.task()
-        stale, successor = self.scheduler(), self.scheduler()
+        stale = self.scheduler()
+        successor = self.scheduler()
         stale.tick()
-        LockPlace.objects.all().delete()  # As the successor does when the lease is over.
+        LockPlace.objects.all().delete()  # A successor does this when the lease expires.
         successor.tick()
         with self.later(61):
             stale.tick()
@@ -358,7 +359,9 @@ class TestScheduler(SchedulerCase):
         scheduler = self.scheduler()
         with self.later(61):
             scheduler.tick()
-        assert [each["headers"]["periodic_task_name"] for each in self.sent.messages] == ["greet"]
+        assert [message["headers"]["periodic_task_name"] for message in self.sent.messages] == [
+            "greet"
+        ]
 
 
 class TestBrokerTrouble(SchedulerCase):
@@ -367,7 +370,8 @@ class TestBrokerTrouble(SchedulerCase):
         self.enterContext(patch("raftdjango.celery.scheduler.RENEWAL_INTERVAL_S", 0.05))
         self.enterContext(patch("raftdjango.celery.sender.BLOCKED_THRESHOLD_S", 0))
         log = self.enterContext(self.assertLogs("raftdjango.celery", "WARNING"))
-        blocked, unblocked = threading.Event(), threading.Event()
+        blocked = threading.Event()
+        unblocked = threading.Event()
         self.addCleanup(unblocked.set)
         self.sent.before = lambda message: (blocked.set(), unblocked.wait())
         self.task()
@@ -391,7 +395,8 @@ class TestBrokerTrouble(SchedulerCase):
 
     def test_scheduler_that_cannot_reach_the_broker_hands_over(self) -> None:
         self.enterContext(patch("raftdjango.celery.scheduler.STEP_DOWN_TIMEOUT_S", 1e-9))
-        cut_off, other = self.scheduler(), self.scheduler()
+        cut_off = self.scheduler()
+        other = self.scheduler()
         cut_off.tick()
         result = send(greet.s("ada"))
         self.sent.away = True
@@ -412,7 +417,7 @@ class TestBrokerTrouble(SchedulerCase):
 
 
 class TestPauses(SchedulerCase):
-    """A task for each minute, last edited a year ago, is disabled and enabled again."""
+    """A task that runs every minute and was last edited a year ago is disabled and re-enabled."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -443,12 +448,13 @@ class TestPauses(SchedulerCase):
         PeriodicTask.objects.update(last_run_at=self.begin, total_run_count=7)
 
     def minutes_sent(self) -> list[float]:
-        due = (datetime.fromisoformat(each["headers"]["due"]) for each in self.sent.messages)
+        due = (datetime.fromisoformat(message["headers"]["due"]) for message in self.sent.messages)
         return [(moment - self.begin) / timedelta(minutes=1) for moment in due]
 
     def test_nothing_is_sent_for_the_pause(self) -> None:
         self.has_run()
-        scheduler, expected = self.scheduler(), []
+        scheduler = self.scheduler()
+        expected = []
         ways = [("disable_tasks", "enable_tasks")]
         ways += [(way, way) for way in ("toggle_tasks", "save", "save one field")]
         for number, (off, on) in enumerate(ways * 2):

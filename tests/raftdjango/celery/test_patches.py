@@ -1,4 +1,4 @@
-"""The table of Celery's internals is complete, and a Celery without one of them is reported."""
+"""The table of Celery's internals is complete, and a check reports any that Celery is missing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LIBRARIES = ("celery", "kombu", "billiard", "django_celery_beat", "django_celery
 CELERY_OBJECTS = {"consumer", "pool", "request", "task_consumer"}
 """The variables in which the broker keeps the objects of a Celery worker."""
 OF_OTHERS = {"_meta", "_state"}
-"""Private names that those libraries have too, but that the product uses on Django's models."""
+"""Private names that the Celery libraries also use, but that we access on Django's models."""
 KNOWN = {last_part(name) for feature in FEATURES for name in feature.names}
 
 
@@ -43,7 +43,7 @@ def is_theirs(module: str) -> bool:
 
 
 def assigned_attributes(tree: ast.Module) -> Iterator[str]:
-    """Yield the attributes that a module sets on what it imports from Celery, or on a worker."""
+    """Yield the attributes that a module sets on a worker or on objects imported from Celery."""
     owners = CELERY_OBJECTS | {
         alias.asname or alias.name
         for node in ast.walk(tree)
@@ -59,8 +59,10 @@ def assigned_attributes(tree: ast.Module) -> Iterator[str]:
 
 def test_the_table_has_exactly_the_attributes_that_the_code_replaces() -> None:
     assigned = {name for tree in modules().values() for name in assigned_attributes(tree)}
-    assigned -= {"current_app"}  # The admin sets it on Django's request.
-    assert assigned == {last_part(name) for each in FEATURES for name in each.instance_patches}
+    assigned -= {"current_app"}  # The admin sets this attribute on Django's request.
+    assert assigned == {
+        last_part(name) for feature in FEATURES for name in feature.instance_patches
+    }
 
 
 def test_the_table_has_every_private_name_that_the_code_uses() -> None:
@@ -83,9 +85,9 @@ def test_every_patch_found_in_celery_is_in_the_table() -> None:
     for module in modules():
         import_module(module)
     found = set()
-    for module in [each for name, each in sys.modules.items() if is_theirs(name)]:
-        classes = [each for each in vars(module).values() if issubclass(type(each), type)]
-        for owner in (module, *(each for each in classes if is_theirs(each.__module__))):
+    for module in [loaded for name, loaded in sys.modules.items() if is_theirs(name)]:
+        classes = [member for member in vars(module).values() if issubclass(type(member), type)]
+        for owner in (module, *(cls for cls in classes if is_theirs(cls.__module__))):
             for name, value in vars(owner).items():
                 code = value.__code__ if type(value) is FunctionType else None
                 if code and ROOT / "raftdjango" in Path(code.co_filename).parents:
@@ -110,7 +112,7 @@ def test_this_celery_has_all_names_and_is_tested(app: Celery) -> None:
 
 def test_a_newer_celery_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(celery, "VERSION", (NEWEST_TESTED[0], NEWEST_TESTED[1] + 1, 0))
-    assert [each.id for each in check_celery()] == ["raftdjango.W086"]
+    assert [message.id for message in check_celery()] == ["raftdjango.W086"]
 
 
 def test_a_missing_name_is_reported_and_stops_a_worker(app: Celery, monkeypatch) -> None:
@@ -125,7 +127,7 @@ def test_a_missing_name_is_reported_and_stops_a_worker(app: Celery, monkeypatch)
 
 
 def test_a_project_without_django_celery_beat_needs_none_of_its_names(settings) -> None:
-    """Looking one up would import that app's models, which raises an error."""
+    """Looking up such a name would import that app's models, which raises an error."""
     settings.INSTALLED_APPS = [name for name in settings.INSTALLED_APPS if "beat" not in name]
     needed = [name for feature in FEATURES if feature.is_needed() for name in feature.names]
     assert not [name for name in needed if name.startswith("django_celery_")]

@@ -1,4 +1,4 @@
-"""A chord calls back once when all its tasks are done, even if tasks are repeated or fail."""
+"""A chord's callback runs once after all its tasks finish, even if tasks are repeated or fail."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class TestChords(TransactionTestCase):
 
     def test_a_task_costs_the_same_in_a_chord_of_any_size(self) -> None:
         def queries(size: int, order: int) -> list[int]:
-            """Return the length of each query that the second to fifth task cause."""
+            """Return the length of each query caused by the second through fifth tasks."""
             name = f"{size:04}{order:+}"
             results = [app.AsyncResult(f"{name}-{number:04}") for number in range(size)]
             self.backend.apply_chord((name, results), add_up.s())

@@ -23,7 +23,7 @@ def numbered(number):
 
 
 async def drain(layer, channel, sender=None):
-    """Return the numbers of a channel's messages, up to a marker that is sent now."""
+    """Send an end marker to the channel, and return the numbers of the messages before it."""
     await (sender or layer).send(channel, {"type": "end"})
     numbers = []
     while (message := await layer.receive(channel))["type"] != "end":

@@ -206,7 +206,8 @@ async def test_a_task_can_send_after_its_synchronous_caller_has_returned(new_lay
     async def start_task():
         return [asyncio.create_task(send_later())]
 
-    layer, has_returned = new_layer(), asyncio.Event()
+    layer = new_layer()
+    has_returned = asyncio.Event()
     channel = await join(layer)
     (task,) = await sync_to_async(lambda: async_to_sync(start_task)())()
     has_returned.set()
@@ -329,7 +330,8 @@ async def test_delivery_resumes_after_a_failed_read(new_layer, monkeypatch):
             raise errors.pop()
         return original(reader)
 
-    layer, original = new_layer(), Reader.read
+    layer = new_layer()
+    original = Reader.read
     channel = await join(layer)
     errors = [OperationalError("The file is being replaced.")] * 5
     monkeypatch.setattr(endpoint, "RETRY_DELAY_S", 0)
@@ -362,7 +364,8 @@ def test_a_missing_table_is_reported_until_it_is_created(new_layer):
         for call in (layer.new_channel, lambda: layer.group_send("room", numbered(1))):
             with pytest.raises(ImproperlyConfigured, match="migrate --database default"):
                 asyncio.run(call())
-        assert layer._endpoint._subscription is None  # It would log an error twice a second.
+        # A subscription would log an error twice a second.
+        assert layer._endpoint._subscription is None
     finally:
         with connection.schema_editor() as editor:
             editor.create_model(ChannelMessage)

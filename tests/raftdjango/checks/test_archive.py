@@ -35,4 +35,4 @@ def test_archive_location_must_be_private(settings, tmp_path, where, found):
         "broken": {"BACKEND": "no.such.Storage"},
     }
     settings.RAFTDJANGO = {"ARCHIVE": where.format(tmp_path)}
-    assert [each.id for each in check_archive()] == ([f"raftdjango.{found}"] if found else [])
+    assert [message.id for message in check_archive()] == ([f"raftdjango.{found}"] if found else [])

@@ -1,4 +1,4 @@
-"""Every mistake is reported by its id, with a remedy, and all of them at once."""
+"""The system checks report all mistakes in one run, each with its id and a remedy."""
 
 from __future__ import annotations
 
@@ -248,7 +248,7 @@ class TestDatabases:
 
     @isolate_apps("tests.raftdjango.checks")
     def test_geodjango_needs_another_database(self, settings: Any) -> None:
-        class PointField(models.Field):  # GeoDjango's own cannot be imported without GDAL.
+        class PointField(models.Field):  # GeoDjango's field cannot be imported without GDAL.
             geom_type = "POINT"
 
         class Shop(models.Model):
@@ -261,7 +261,8 @@ class TestDatabases:
             place = PointField()
 
             class Meta:
-                app_label, required_db_features = "checks", ["gis_enabled"]
+                app_label = "checks"
+                required_db_features = ["gis_enabled"]
 
         with override_settings(DATABASES={"default": replicated()}):
             (message,) = self.messages_about([Shop, OnlyWithGis])
@@ -321,7 +322,9 @@ class TestDeployment:
     ) -> None:
         settings.MIDDLEWARE = [f"raftdjango.middleware.{name}" for name in middleware]
         with override_settings(RAFTDJANGO=raft), mock.patch.object(production, "apps"):
-            assert " ".join(str(each.id)[-4:] for each in checks.check_production()) == expected
+            assert (
+                " ".join(str(message.id)[-4:] for message in checks.check_production()) == expected
+            )
 
     @pytest.mark.parametrize(
         ("backend", "warns"),
@@ -355,7 +358,7 @@ class TestDeployment:
 def test_write_protected_database_gets_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The permissions are faked, because tests may run as root, who may use every file."""
+    """The permissions are faked, because tests may run as root, which can access every file."""
     path = tmp_path / "a.sqlite3"
     path.touch()
     monkeypatch.setattr(permissions, "_has_access", lambda checked, mode: checked != path)

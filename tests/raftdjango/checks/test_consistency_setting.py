@@ -1,4 +1,4 @@
-"""`DEFAULT_CONSISTENCY` as `manage.py check` sees it."""
+"""The system checks of `DEFAULT_CONSISTENCY`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftdjango.checks.settings import check_settings
 
 def found(value: Any) -> list[str]:
     with override_settings(RAFTDJANGO={"DEFAULT_CONSISTENCY": value}):
-        return [f"{each.msg} {each.hint}" for each in check_settings()]
+        return [f"{message.msg} {message.hint}" for message in check_settings()]
 
 
 @pytest.mark.parametrize("value", ["local", "linearizable", "bounded:0.5", "bounded:30"])

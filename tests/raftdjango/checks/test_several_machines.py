@@ -1,4 +1,4 @@
-"""`check --deploy` names whatever depends on one machine or on another server."""
+"""`check --deploy` reports anything that depends on a single machine or on another server."""
 
 import os
 import re

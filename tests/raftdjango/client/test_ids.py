@@ -9,6 +9,6 @@ def test_ids_sort_by_time_and_never_repeat_whatever_the_clock_does(monkeypatch):
     clock = iter([10, 20, 30, 30, 30, 10])
     monkeypatch.setattr(id_module, "time", SimpleNamespace(time_ns=lambda: next(clock)))
     one, other = id_module.ProposalIds(), id_module.ProposalIds()
-    ids = [each.next() for each in (one, other, one, other, one, one)]
+    ids = [generator.next() for generator in (one, other, one, other, one, one)]
     assert ids[0] < ids[1] < ids[2]
     assert len(set(ids)) == 6

@@ -166,7 +166,7 @@ def test_grace_period_restarts_when_the_raftnode_disappears(
 
 
 def test_client_waits_for_a_killed_raftnode(clock: Clock, settings: Settings) -> None:
-    """Its socket is still there: a killed raftnode is expected to restart."""
+    """A killed raftnode leaves its socket behind, and is expected to restart."""
     path = settings.socket_path("default")
     path.parent.mkdir(parents=True)
     with socket.socket(socket.AF_UNIX) as dead:

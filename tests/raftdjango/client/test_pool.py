@@ -40,7 +40,8 @@ def wait_for_connections(node, count):
 def test_next_client_reuses_connection_format_version_and_cluster_time(node):
     first = node.client(pooled=True)
     version = make_table(first)
-    stream, time_ms = first._stream, first.cluster_time_ms()
+    stream = first._stream
+    time_ms = first.cluster_time_ms()
     first.close()
     second = node.client(pooled=True)
     assert second.format_version() == FORMAT_VERSION
@@ -57,7 +58,8 @@ def test_next_client_reuses_connection_format_version_and_cluster_time(node):
 
 @pytest.mark.parametrize("keys", [(1,), ()], ids=["rows", "write lock"])
 def test_closing_a_pooled_client_releases_its_locks(node, keys):
-    client, token = node.client(pooled=True), proposal_ids.next()
+    client = node.client(pooled=True)
+    token = proposal_ids.next()
     assert lock(client, token, *keys).granted
     client.close()
     wait_until(lambda: node.status()["turns"]["waiting"] == 0, "the end of the locks")
@@ -83,7 +85,7 @@ def test_pooled_client_of_another_database_file_is_rejected(node):
 def test_inherited_or_long_idle_connection_is_closed(node, monkeypatch, why):
     stream = left(node)
     if why == "forked":
-        stream._pid = -1  # as a child sees it
+        stream._pid = -1  # Simulate a forked child.
     else:
         monkeypatch.setattr(pool, "IDLE_S_MAX", 0)
     client = used(node)

@@ -30,7 +30,8 @@ def commit_nothing(cluster) -> str:
 def test_without_a_raftnode_the_error_names_the_command(node):
     node.kill()
     shutil.rmtree(node.settings.data_dir)
-    client, path = node.client(), node.socket_path
+    client = node.client()
+    path = node.socket_path
     with pytest.raises(ClusterUnavailable, match=f"{path}. Start it with 'manage.py raftnode'"):
         client.refresh(timeout_s=0.1)
     with pytest.raises(ClusterUnavailable, match="No raftnode is listening"):
@@ -80,7 +81,8 @@ def test_oversized_retry_is_uncertain_and_omits_nothing_was_written(node):
 
 
 def test_commit_stays_uncertain_if_the_restarted_node_rejects_the_handshake(cluster):
-    leader, client = cluster.leader(), cluster.client(cluster.leader())
+    leader = cluster.leader()
+    client = cluster.client(cluster.leader())
     proposal = command(insert(cluster.version, 1, "made"), client=client)
     cluster.network.lose(lambda sender, to, item: to == leader)
     asking = cluster.begin(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
@@ -138,7 +140,8 @@ def test_client_reconnects_after_a_clean_restart_of_its_node(cluster):
 def test_stopping_node_rejects_a_proposal_that_waits_for_a_batch(cluster, monkeypatch):
     monkeypatch.setattr(group_commit, "WAIT_PER_WRITER_S", 600)
     monkeypatch.setattr(group_commit, "WAIT_S_MAX", 600)
-    leader, calls = commit_nothing(cluster), []
+    leader = commit_nothing(cluster)
+    calls = []
     for key, timeout_s in ((1, 3), (2, 0.05)):
         client = cluster.client(leader)
         proposal = command(insert(cluster.version, key, "never"), client=client)
@@ -162,7 +165,7 @@ def test_a_forked_child_makes_a_connection_of_its_own(node):
     client = node.client()
     client.refresh(timeout_s=NODE_TIMEOUT_S)
     parents = client._stream
-    client._stream._pid = -1  # as a child sees it
+    client._stream._pid = -1  # Simulate a forked child.
     client.refresh(timeout_s=NODE_TIMEOUT_S)
     assert client._stream is not parents
 
@@ -192,9 +195,11 @@ def test_cluster_time_advances_without_contacting_the_node(cluster):
 
 @pytest.mark.parametrize("pooled", [False, True])
 def test_client_ignores_the_time_of_a_node_that_has_not_heard_from_a_leader(cluster, pooled):
-    """That time misses the node's downtime, so a lease based on it would expire at once."""
-    leader, name = cluster.leader(), cluster.followers()[0]
-    settings, database = cluster.settings(name), cluster.database(name)
+    """The node's time excludes its downtime, so a lease based on it would expire at once."""
+    leader = cluster.leader()
+    name = cluster.followers()[0]
+    settings = cluster.settings(name)
+    database = cluster.database(name)
     make = partial(SocketClient, GROUP, settings=settings, database=database, pooled=pooled)
     cluster.stop(name)
     cluster.pass_time(10)
@@ -223,7 +228,8 @@ def test_an_expired_proposal_was_not_written(cluster):
     client = cluster.client("n1")
     proposal = command(Barrier(), client=client, expires_in_ms=0)
     # The leader stamps the entry, and its clock may be slower than that of n1.
-    leader, deadline = cluster.client(cluster.leader()), decode_command(proposal[1]).expires_at_ms
+    leader = cluster.client(cluster.leader())
+    deadline = decode_command(proposal[1]).expires_at_ms
     wait_until(lambda: leader.cluster_time_ms() > deadline + 10, "the deadline")
     with pytest.raises(ClusterUnavailable, match="after its deadline"):
         client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)

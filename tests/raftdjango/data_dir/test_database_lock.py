@@ -22,7 +22,8 @@ USING = "is in use by n1 .*change this node.s NAME in DATABASES"
 @pytest.mark.parametrize("is_link", [False, True])
 def test_node_rejects_a_shared_database_but_starts_with_its_own(is_link):
     with Cluster(groups=[GROUP, "files"]) as cluster:
-        own, shared = cluster.database("n2", "files"), cluster.database("n1", "files")
+        own = cluster.database("n2", "files")
+        shared = cluster.database("n1", "files")
         if is_link:
             own.symlink_to(shared)
         else:
@@ -42,22 +43,24 @@ def test_node_rejects_a_shared_database_but_starts_with_its_own(is_link):
     ("page", "mark"), [("guides/files.md", "import configure"), ("guides/shards.md", "shard_data")]
 )
 def test_the_manual_gives_each_node_of_the_tutorial_its_own_files(page, mark):
-    block = next(each for each in Page(page).untaken if mark in each)
+    block = next(snippet for snippet in Page(page).untaken if mark in snippet)
     databases = {"default": {"ENGINE": ENGINE, "NAME": Path("/site/n2/db.sqlite3")}}
     settings = {"INSTALLED_APPS": [], "DATABASES": databases, "DATABASE_ROUTERS": []}
     exec(block, settings)
     databases = settings["DATABASES"]
     assert len(databases) > 1
-    assert {each["NAME"].parent for each in databases.values()} == {Path("/site/n2")}
+    assert {database["NAME"].parent for database in databases.values()} == {Path("/site/n2")}
 
 
 def test_only_one_of_two_nodes_sharing_a_database_starts():
     with Cluster() as cluster:
         cluster["n2"].databases[GROUP] = cluster.database("n1")
         machines = cluster.start("n1", "n2", wait=False)["n1"], cluster["n2"]
-        wait_until(lambda: all(each.has_started or each.refusal for each in machines), "both")
+        wait_until(
+            lambda: all(machine.has_started or machine.refusal for machine in machines), "both"
+        )
         (running,) = cluster.running
-        (refusal,) = filter(None, (each.refusal for each in machines))
+        (refusal,) = filter(None, (machine.refusal for machine in machines))
         assert f"is in use by {running}" in f"{refusal}"
 
 

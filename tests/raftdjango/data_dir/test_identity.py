@@ -62,7 +62,7 @@ def test_identity_from_a_later_release_is_rejected(tmp_path):
 
 
 def test_log_without_an_identity_is_rejected(tmp_path):
-    """A new incarnation over an old log could vote twice."""
+    """A new incarnation that reused an old log could vote twice."""
     (tmp_path / "log").mkdir()
     (tmp_path / "log" / "segment").touch()
     with pytest.raises(StartupError, match="log exists, but the identity file"):
@@ -79,7 +79,7 @@ def test_an_interrupted_write_leaves_the_former_identity(tmp_path, monkeypatch):
 
 
 def test_an_identity_that_is_found_is_made_durable(tmp_path, monkeypatch):
-    """The writer may have died before syncing the directory, so a power cut could lose it."""
+    """If the writer died before syncing the directory, a power cut could lose the identity."""
     open_identity(tmp_path / "g", group="g", node_id="n1")
     synced: list[Path] = []
     monkeypatch.setattr(identity, "sync_directory", synced.append)

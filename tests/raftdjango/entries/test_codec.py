@@ -70,7 +70,8 @@ def rows(width):
 
 @st.composite
 def operations(draw, table):
-    width, key = len(table.columns), rows(len(table.key))
+    width = len(table.columns)
+    key = rows(len(table.key))
     positions = st.lists(st.integers(0, width - 1), unique=True)
     places = draw(positions)
     changes = tuple((place, draw(values)) for place in places)
@@ -126,7 +127,8 @@ def write_sets(draw):
     version = draw(st.integers(0, 2**63 - 1))
     digest = draw(digests | st.just(b""))
     fence = draw(st.binary(max_size=40))
-    off, read = draw(st.booleans()), draw(st.none() | reads)
+    off = draw(st.booleans())
+    read = draw(st.none() | reads)
     return WriteSet(version, tuple(steps), off, digest, read, fence)
 
 
@@ -178,7 +180,7 @@ def test_runs_of_similar_operations_round_trip(command):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "RUN_LENGTH_MIN", 2)
         if isinstance(command.body, WriteSet):
-            operations = tuple(each for each in command.body.operations for _ in range(3))
+            operations = tuple(operation for operation in command.body.operations for _ in range(3))
             command = replace(command, body=replace(command.body, operations=operations))
         data = encode_command(command, format_version=WHERE_FORMAT_VERSION)
     assert repr(decode_command(data)) == repr(command)
@@ -230,7 +232,7 @@ def test_corrupt_bytes_are_a_command_or_malformed(command, data):
 
 @pytest.mark.parametrize("kind", [{"kind": 1, "new": b""}, {"kind": 8, "key": b""}])
 def test_a_few_bytes_cannot_reserve_much_memory(kind):
-    """Nested arrays, each claiming to be as long as a row may be."""
+    """The input consists of nested arrays that each declare the maximum length of a row."""
     bomb = b"\xdd\x00\x00\x7f\xff" * 1000
     message = pb.Command(proposal_id=b"1")
     message.write_set.tables.add(name="t", columns=["a", "b"], key=[0])

@@ -133,7 +133,7 @@ def test_out_of_range_log_index_of_reads_is_malformed():
 
 
 def _unknown_field(message: object, number: int = 99) -> bytes:
-    """The message with a field added that this version does not have."""
+    """Serialize the message with an extra field that this version does not know."""
     return message.SerializeToString() + bytes([*_varint(number << 3), 1])  # type: ignore[attr-defined]
 
 

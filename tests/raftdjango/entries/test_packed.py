@@ -27,7 +27,8 @@ from raftdjango.entries import (
 )
 from tests.support.memory import allocating_less_than
 
-A, B = Table("a", ("id", "text"), (0,)), Table("b", ("id",), (0,))
+A = Table("a", ("id", "text"), (0,))
+B = Table("b", ("id",), (0,))
 MIXED = (
     *[Insert(A, (n, "x")) for n in range(5)],
     Statement("SELECT 1", (), Pins(bytes(16), "2026-01-01 00:00:00.000")),
@@ -79,4 +80,4 @@ def test_many_short_rows_are_decoded_in_little_memory(monkeypatch, tables):
     # As objects, the rows would take 6 MB.
     with allocating_less_than(2_000_000):
         operations = decode_command(data).body.operations
-        assert all(one == other for one, other in zip(operations, rows, strict=True))
+        assert all(operation == other for operation, other in zip(operations, rows, strict=True))

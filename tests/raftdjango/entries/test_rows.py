@@ -1,4 +1,4 @@
-"""Rows as bytes, and digests of rows and tables."""
+"""The encoding of rows, and the digests of rows and tables."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class Calls(ExitStack):
         self.counts: Counter[str] = Counter()
 
     def listen(self, table: str, *, first_calls: int = 1) -> None:
-        """Listen to a table, and wait for the calls that the poll and the raftnode begin with."""
+        """Listen to a table, and wait for the initial callbacks from the poll and the raftnode."""
         self.enter_context(on_table_change("default", [table], lambda: self.counts.update([table])))
         wait_until(lambda: self.counts[table] >= first_calls, "the first calls")
 
@@ -87,7 +87,8 @@ def test_a_pushed_change_calls_only_the_listeners_of_its_table(node, no_polls, c
 
 def test_a_change_before_the_raftnode_hears_of_the_table_is_not_missed(node, no_polls, calls):
     calls.listen("other")
-    is_stalled, may_continue = threading.Event(), threading.Event()
+    is_stalled = threading.Event()
+    may_continue = threading.Event()
 
     def stall() -> None:
         is_stalled.set()

@@ -1,4 +1,4 @@
-"""`watch()` yields every committed change of a model's rows, also in a project's tests."""
+"""`watch()` yields every committed change to a model's rows, including in a project's tests."""
 
 from __future__ import annotations
 
@@ -43,7 +43,8 @@ class InEveryMode:
     """Tests that run both in a `TestCase` and with real commits."""
 
     def test_every_kind_of_write_is_reported(self) -> None:
-        accounts, bookings = watch(Account, timeout=0), watch(Booking, timeout=0)
+        accounts = watch(Account, timeout=0)
+        bookings = watch(Booking, timeout=0)
         ada = Account.objects.create(name="ada").pk
         assert list(accounts) == [Change("insert", ada, last_write("default"))]
         bob, cy = (a.pk for a in Account.objects.bulk_create(Account(name=n) for n in ("b", "c")))
@@ -58,7 +59,8 @@ class InEveryMode:
         assert summarize(bookings) == [("insert", booking), ("delete", booking)]
 
     def test_rolled_back_and_no_op_writes_are_not_reported(self) -> None:
-        tags, account = watch(Tag, timeout=0), Account.objects.create(name="ada")
+        tags = watch(Tag, timeout=0)
+        account = Account.objects.create(name="ada")
         accounts = watch(Account, timeout=0)
         with transaction.atomic():
             Tag.objects.create(slug="kept")
@@ -82,7 +84,8 @@ class InEveryMode:
             " BEGIN INSERT INTO backend_tag VALUES ('t' || NEW.id); END"
         )
         try:
-            accounts, tags = watch(Account, timeout=0), watch(Tag, timeout=0)
+            accounts = watch(Account, timeout=0)
+            tags = watch(Tag, timeout=0)
             Account.objects.create(pk=1, name="ada")
             execute("REPLACE INTO backend_account VALUES (2, 'ada', 0)")
             assert summarize(accounts) == [("insert", 1), ("delete", 1), ("insert", 2)]
@@ -96,7 +99,7 @@ class InEveryMode:
         Tag.objects.bulk_create([Tag("b"), Tag("c")])
         assert [next(tags).pk, next(tags).pk] == ["a", "b"]
         # Half of a transaction was yielded, so the whole transaction is repeated.
-        assert [each.pk for each in watch(Tag, after=tags.index, timeout=0)] == ["b", "c"]
+        assert [change.pk for change in watch(Tag, after=tags.index, timeout=0)] == ["b", "c"]
         assert (next(tags).pk, tags.index) == ("c", last_write("default"))
 
     def test_watch_can_be_created_but_not_iterated_in_a_transaction(self) -> None:
@@ -113,7 +116,7 @@ class InEveryMode:
             await asyncio.wait_for(anext(tags), 0.05)
         first, _ = await asyncio.gather(anext(tags), Tag.objects.acreate(slug="a"))
         await Tag.objects.acreate(slug="b")
-        rest = [each async for each in await awatch(Tag, after=tags.index, timeout=0)]
+        rest = [change async for change in await awatch(Tag, after=tags.index, timeout=0)]
         assert summarize([first, *rest]) == [("insert", "a"), ("insert", "b")]
 
 
@@ -146,7 +149,8 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
 
     def test_keys_are_converted_to_the_models_python_types(self) -> None:
         with watched.tables():
-            tickets, seats = watch(watched.Ticket, timeout=0), watch(watched.Seat, timeout=0)
+            tickets = watch(watched.Ticket, timeout=0)
+            seats = watch(watched.Seat, timeout=0)
             seat = watched.Seat.objects.create(
                 ticket=watched.Ticket.objects.create(), day=date(2026, 1, 2)
             )
@@ -169,7 +173,8 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
 
     def test_a_migration_gives_a_reset(self) -> None:
         with watched.tables():
-            venues, old = watch(watched.Venue, timeout=0), watched.Venue._meta.get_field("name")
+            venues = watch(watched.Venue, timeout=0)
+            old = watched.Venue._meta.get_field("name")
             watched.Venue.objects.create(pk=1)
             new: Any = models.CharField(max_length=9, null=True)
             new.set_attributes_from_name("name")
@@ -192,7 +197,8 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
     def test_change_wakes_all_watchers(self) -> None:
         self.enterContext(patch("raftdjango.events.watching.CHECK_INTERVAL_S", 10 * TIMEOUT_S))
         self.enterContext(own_dispatcher())
-        index, got = watch(Tag).index, []
+        index = watch(Tag).index
+        got = []
 
         def wait() -> None:
             got.append(next(watch(Tag, after=index)).pk)

@@ -15,7 +15,7 @@ from raftdjango.fileio.locations import DirectoryLocation, LocationError
 
 @pytest.fixture
 def synced(monkeypatch):
-    """The paths that have been synced. On ext4, a power cut would not reveal a missing parent."""
+    """The synced paths. On ext4, a power cut would not reveal an unsynced parent directory."""
     paths = []
     monkeypatch.setattr(os, "fsync", lambda fd: paths.append(Path(f"/proc/self/fd/{fd}").resolve()))
     return paths

@@ -74,9 +74,10 @@ def changes_files(node):
 
 def call_changes_files(name, call):
     """Recognize the calls whose names alone are ambiguous."""
-    if name == "replace":  # Strings take two arguments, and dataclasses and dates take keywords.
+    # `str.replace()` takes two arguments. For dataclasses and dates, `replace()` takes keywords.
+    if name == "replace":
         return len(call.args) == 1 and not call.keywords
-    if name == "touch":  # A cache takes a key and a timeout.
+    if name == "touch":  # A cache's `touch()` takes a key and a timeout.
         return len(call.args) < 2
     return bool(OPENER.fullmatch(name)) and any(
         isinstance(node, ast.Constant) and WRITING_MODE.fullmatch(str(node.value))

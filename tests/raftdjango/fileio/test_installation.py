@@ -16,7 +16,7 @@ PAGE = "/admin/raftdjango/cluster/"
 
 @pytest.fixture
 def upgraded_file(tmp_path, monkeypatch):
-    """Simulate an upgrade under a process that has not imported the operations yet."""
+    """Simulate an upgrade while the running process has not imported the operations yet."""
     source = Path(raftdjango.__file__).read_text()
     file = tmp_path / "__init__.py"
     file.write_text(source.replace(raftdjango.__version__, "99.0.0"))

@@ -62,12 +62,20 @@ def case(kind: str, label: str = "", **options: Any) -> Any:
 RACES = [
     case("folder"),
     case("folder", allow_overwrite=True),
-    *(case(kind, file_overwrite=each) for kind in ("s3", "google") for each in (True, False)),
-    *(case("azure", overwrite_files=each) for each in (True, False)),
+    *(
+        case(kind, file_overwrite=overwrite)
+        for kind in ("s3", "google")
+        for overwrite in (True, False)
+    ),
+    *(case("azure", overwrite_files=overwrite) for overwrite in (True, False)),
 ]
 USUAL = [
     *RACES,
-    *(case(kind, location=each) for kind in list(BACKENDS)[1:] for each in ("", "a/b/", "default")),
+    *(
+        case(kind, location=location)
+        for kind in list(BACKENDS)[1:]
+        for location in ("", "a/b/", "default")
+    ),
     case("azure", location="/a"),
     case("s3", gzip=True),
     case("s3", "gzip-all", **GZIP),
@@ -108,7 +116,7 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
 
 @pytest.fixture
 def storage_backend(request: Any, settings: Any, monkeypatch: Any, tmp_path: Path) -> Iterator[Any]:
-    """The storage "there", which is empty."""
+    """An empty storage with the alias "there"."""
     kind, options = request.param
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     if kind == "folder":
@@ -125,10 +133,12 @@ def storage_backend(request: Any, settings: Any, monkeypatch: Any, tmp_path: Pat
     there = {"BACKEND": BACKENDS[kind], "OPTIONS": usual | options}
     settings.STORAGES = settings.STORAGES | {"there": there}
     yield storages["there"]
-    gc.collect()  # django-storages leaves downloads open, of which no other test shall be warned.
+    # django-storages leaves downloads open. Collect them now, so that they cause no warnings in
+    # another test.
+    gc.collect()
     if kind == "s3" and "location" in options:
-        for each in request.getfixturevalue("s3").storage().bucket.objects.all():
-            each.delete()
+        for stored_object in request.getfixturevalue("s3").storage().bucket.objects.all():
+            stored_object.delete()
 
 
 @pytest.fixture
@@ -159,7 +169,7 @@ def stored(name: str = NAME) -> dict[str, list[Any]]:
 
 
 def once(monkeypatch: Any, owner: Any, method: str, when: str, act: Callable[[], object]) -> None:
-    """Have something happen just before or after the next call of a method."""
+    """Call `act` just before or just after the next call of a method."""
     original = getattr(owner, method)
 
     def wrapper(*arguments: Any, **options: Any) -> Any:
@@ -186,7 +196,7 @@ def test_the_archive_is_written_merged_pruned_and_backed_up(
     for _ in range(5):
         shop.order()
         shop.flush()
-    for _ in range(2):  # As after an answer that was lost.
+    for _ in range(2):  # Simulate a retry after a lost response.
         write_segment(
             shop.timeline, [shop.last], after_ms=shop.last.cluster_ms - 1000, machine="n1"
         )
@@ -251,9 +261,9 @@ def test_concurrent_backups_to_one_name_leave_one_valid_file(
     )
     once(monkeypatch, *where, other)
     results.append(back_up())
-    assert [each["file"] for each in results] == [NAME, NAME]
+    assert [result["file"] for result in results] == [NAME, NAME]
     assert files() == [Path(NAME).name]
-    last = [each["index"] for each in results if each["index"]][-1]
+    last = [result["index"] for result in results if result["index"]][-1]
     assert stored() == shop.states[last]
     if moment == "copied" or hasattr(storage_backend, "base_location"):
         assert results[1]["index"] is None
@@ -263,7 +273,7 @@ BUCKETS = [case("s3"), case("google"), case("azure", overwrite_files=True)]
 
 
 def slow_machine(storage_backend: Any, shop: Shop, *more: str) -> Callable[[], object]:
-    """Return the last step of a backup that found the name unused long ago."""
+    """Return a function that uploads a backup without rechecking that its name is unused."""
     shop.order()
     back_up(*more, name="other")
     with storage_backend.open("other") as file:
@@ -309,7 +319,7 @@ def test_corrupt_upload_is_deleted(
     def damage() -> None:
         with storage_backend.open(NAME) as file:
             data = file.read()
-        # SQLite would not notice the other value.
+        # SQLite would not detect the changed byte.
         storage_backend.save(NAME, ContentFile(data[:-1] + b"?" if kept is None else data[:kept]))
 
     once(monkeypatch, storage_backend, "_save", "after", damage)
@@ -324,7 +334,7 @@ def test_corrupt_upload_is_deleted(
 def test_upload_that_cannot_be_verified_is_kept(
     storage_backend: Any, shop: Shop, monkeypatch: Any, error: BaseException
 ) -> None:
-    """Another machine may have checked it, or it may be another machine's."""
+    """Another machine may have verified the file, or may have uploaded it."""
 
     def fail(*arguments: Any) -> None:
         raise error
@@ -366,7 +376,7 @@ def test_a_versioned_bucket_keeps_what_is_deleted(storage_backend: Any, shop: Sh
     open_storage("there").delete(NAME)
     assert files() == []
     versions = storage_backend.bucket.object_versions.filter(Prefix=storage_backend.location)
-    assert any(each.size for each in versions)
+    assert any(version.size for version in versions)
 
 
 @pytest.mark.cluster
@@ -381,11 +391,13 @@ def test_concurrent_backups_from_three_machines_give_one_file_per_name(
         for name in names:
             command = ("raftctl", "backup", "--storage", "archive", name, "--timeout=60")
             with ThreadPoolExecutor() as pool:
-                runs = [pool.submit(cluster.manage, each, *command) for each in cluster.running]
-            done = [each.result() for each in runs]
-            assert any(each.returncode == 0 for each in done), done
+                runs = [pool.submit(cluster.manage, name, *command) for name in cluster.running]
+            done = [future.result() for future in runs]
+            assert any(process.returncode == 0 for process in done), done
             assert all(
-                "already exists in the storage" in each.stderr for each in done if each.returncode
+                "already exists in the storage" in process.stderr
+                for process in done
+                if process.returncode
             ), done
         assert s3.storage(location="cron").listdir("") == ([], names)
         cluster.raftctl("n1", "restore", "--storage", "archive", names[-1], "--yes")

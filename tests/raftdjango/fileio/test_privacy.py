@@ -1,4 +1,4 @@
-"""Neither a backup nor the archive goes where visitors can see it. No test here calls a storage."""
+"""Backups and the archive are never stored in a public location. These tests call no storage."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class PublicAclStorage(S3Storage):
 
 
 class Unreachable(S3Storage):
-    """Like `S3ManifestStaticStorage` while its bucket does not answer."""
+    """Behaves like `S3ManifestStaticStorage` when its bucket is unreachable."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -69,7 +69,7 @@ def privacy_error(settings: Any, new: Config, **others: Config) -> str:
     """Return the error for a backup to the storage, if any. The archive check must agree."""
     settings.STORAGES = settings.STORAGES | others | {"new": new}
     settings.RAFTDJANGO = {"ARCHIVE": "new"}
-    errors = [each for each in check_archive() if each.is_serious()]
+    errors = [message for message in check_archive() if message.is_serious()]
     try:
         find_private_storage("new", "a.sqlite3")
     except OperationAborted as aborted:
@@ -138,7 +138,7 @@ def test_public_bucket_is_rejected_and_the_suggested_fix_works(
 ) -> None:
     told = privacy_error(settings, new, **{alias: public})
     assert f"STORAGES[{alias!r}]" in told
-    (option,) = [each for each in new["OPTIONS"] if f'Set "{each}" to a private' in told]
+    (option,) = [option for option in new["OPTIONS"] if f'Set "{option}" to a private' in told]
     assert not privacy_error(settings, new | {"OPTIONS": new["OPTIONS"] | {option: "own"}})
 
 
@@ -163,13 +163,14 @@ def test_name_that_resolves_into_a_public_location_is_rejected(
     settings: Any, tmp_path: Path
 ) -> None:
     """The archive has a directory for each database, in this case "default"."""
-    settings.MEDIA_ROOT, settings.RAFTDJANGO = tmp_path / "default", {"ARCHIVE": "new"}
+    settings.MEDIA_ROOT = tmp_path / "default"
+    settings.RAFTDJANGO = {"ARCHIVE": "new"}
     for new in (s3(), directory(tmp_path)):
         settings.STORAGES = settings.STORAGES | {"default": s3(location="default"), "new": new}
         assert find_private_storage("new", "backups/a")
         with pytest.raises(CommandError, match="private location"):
             raftctl("backup", "--storage", "new", "./default/a")
-        assert [each.id for each in check_archive()] == ["raftdjango.E018"]
+        assert [message.id for message in check_archive()] == ["raftdjango.E018"]
 
 
 def test_whitenoise_upload_and_app_static_directories_are_rejected(
@@ -200,7 +201,7 @@ def test_other_backends_get_a_warning(
 ) -> None:
     assert privacy_error(settings, ftp("media/backups"), default=ftp("media"))
     assert not privacy_error(settings, ftp("backups"))
-    assert [each.id for each in check_archive()] == ["raftdjango.W006"]
+    assert [message.id for message in check_archive()] == ["raftdjango.W006"]
     monkeypatch.setattr("storages.backends.ftp.FTPStorage.exists", lambda self, name: True)
     with pytest.raises(CommandError, match="already exists in the storage"):
         raftctl("backup", "--storage", "new", "a")

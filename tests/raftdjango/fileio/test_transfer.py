@@ -1,4 +1,4 @@
-"""A file that arrives in chunks is complete only when it is durable and has its digest."""
+"""A file that arrives in chunks is complete only when it is durable and its digest matches."""
 
 from __future__ import annotations
 

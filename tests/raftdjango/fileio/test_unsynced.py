@@ -36,7 +36,9 @@ def test_upload_deletes_only_abandoned_partial_files_of_raftdjango(tmp_path):
             (tmp_path / temporary_name).touch()
         return tmp_path / temporary_name
 
-    abandoned, in_progress, foreign = upload("monday"), upload("tuesday"), tmp_path / "video.part"
+    abandoned = upload("monday")
+    in_progress = upload("tuesday")
+    foreign = tmp_path / "video.part"
     in_progress.touch()
     for path in (abandoned, foreign):
         path.touch()

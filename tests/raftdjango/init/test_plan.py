@@ -79,7 +79,7 @@ def test_celery_is_set_up_even_if_the_broker_url_is_already_ours(site):
 
 
 def test_broker_is_replaced_only_if_it_is_empty(site):
-    # The package counts as missing, as it is before init has installed the extra.
+    # Simulate that the package is missing, as it is until `init` installs the extra.
     site.add_settings('import sys; sys.modules["django_celery_results"] = None')
     site.add_settings('CELERY_BROKER_URL = "redis://redis.invalid"')
     assert "--broker-is-empty" in site.rejection("--yes", "--celery")

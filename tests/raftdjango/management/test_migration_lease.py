@@ -53,7 +53,8 @@ class TestFence(TransactionTestCase):
     def overtaken(self, *, at: int, by: Callable[[], object]) -> Iterator[None]:
         """Run `by()` on another connection just before transaction number `at` is proposed."""
         client = connection.replication.client
-        propose, seen = client.propose, []
+        propose = client.propose
+        seen = []
 
         def late(proposal_id: bytes, command: bytes, **kwargs: object) -> object:
             if isinstance(decode_command(command).body, WriteSet):

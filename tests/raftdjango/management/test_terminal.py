@@ -27,7 +27,8 @@ def test_progress_line_shows_remaining_time_and_updates_between_reports(monkeypa
 
     clock = SimpleNamespace(monotonic=lambda: now_s, sleep=lambda _: time.sleep(0.001))
     monkeypatch.setattr(module, "time", clock)
-    (terminal, stderr), now_s = make_terminal(), 100
+    (terminal, stderr) = make_terminal()
+    now_s = 100
     copying = terminal.step("Copying")
     now_s = 200  # A step may be declared long before it begins.
     copying(10, 100)

@@ -1,4 +1,4 @@
-"""A request that the cluster cannot save gets a response that says truthfully what to do next."""
+"""If the cluster cannot commit a request's writes, the response gives accurate advice."""
 
 import pytest
 from asgiref.sync import async_to_sync

@@ -44,7 +44,7 @@ def project(settings, monkeypatch):
         "raftdjango.middleware.HealthCheckMiddleware",
         "django.middleware.security.SecurityMiddleware",
     ]
-    # A busy machine must not turn a slow response into a missing one.
+    # Use long timeouts, so that a slow response on a busy machine still arrives in time.
     monkeypatch.setattr(health, "STATUS_TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr(socket_client, "RESPONSE_GRACE_S", TIMEOUT_S)
     monkeypatch.setattr(peer_probes, "WAIT_S", TIMEOUT_S)

@@ -240,7 +240,7 @@ def test_recorders_may_be_nested() -> None:
 
 @committed
 def test_token_is_ignored_if_the_raftnode_has_never_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the raftnode has never run, a token cannot be of this machine's cluster."""
+    """If the raftnode has never run, a token cannot belong to this machine's cluster."""
     from raftdjango.middleware import read_your_writes
 
     monkeypatch.setattr(read_your_writes, "STATE_SQL", "SELECT 1 FROM nowhere")

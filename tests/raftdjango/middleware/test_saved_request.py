@@ -44,7 +44,7 @@ def add(request: HttpRequest) -> HttpResponse:
 
 
 def show(request: HttpRequest) -> HttpResponse:
-    """Show the messages, which consumes them, and have a conflict in the first attempt."""
+    """Show the messages, which consumes them, and cause a conflict on the first attempt."""
     shown = ", ".join(map(str, messages.get_messages(request)))
     Tag.objects.get_or_create(slug=f"shown {Tag.objects.count()}")
     Account.objects.filter(name="ada").update(balance=F("balance") + 1)

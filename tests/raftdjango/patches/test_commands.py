@@ -1,4 +1,4 @@
-"""Our commands and another app's commands of the same names both take effect."""
+"""If another app has a command with the same name as ours, both commands take effect."""
 
 from __future__ import annotations
 

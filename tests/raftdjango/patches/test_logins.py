@@ -47,7 +47,7 @@ def keep_lock(request, settings):
 
 @pytest.fixture
 def on_hash(monkeypatch):
-    """A mock that is called during each hash, with whether the write lock is held."""
+    """A mock that is called during each hash. Its argument is whether the write lock is held."""
     callback = mock.Mock()
     original = MD5PasswordHasher.encode
 

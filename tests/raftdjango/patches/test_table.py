@@ -48,7 +48,7 @@ SETS_BY_VARIABLE = {
     "ops/conversion/migrating.py": "the settings of its own process",
     "patches/table.py": "the patches",
 }
-"""What the files that call `setattr()` on other objects than `self` set with it."""
+"""The files that call `setattr()` on objects other than `self`, and what each file sets."""
 INSPECTING_SCRIPTS = {"init/child/__main__.py", "ops/deploy/remote/layout.py"}
 """Scripts that patch Django only in their own process, to find out what `manage.py` sets up."""
 
@@ -56,13 +56,13 @@ INSPECTING_SCRIPTS = {"init/child/__main__.py", "ops/deploy/remote/layout.py"}
 NAMES = sorted({name for feature in FEATURES for name in feature.names})
 KNOWN = set(map(last_part, NAMES))
 REMOVABLE = sorted(KNOWN - {"ready", "compile", "run", "__init__", "send", "connection_created"})
-"""Without `AppConfig.ready()`, no check of an app would run.
+"""The names that the tests can remove from Django.
 
-Django also calls `re.compile()` and `subprocess.run()`. The other names are Python's own or
-documented.
+Without `AppConfig.ready()`, no app's checks would run. Django also calls `re.compile()` and
+`subprocess.run()`. The other excluded names belong to Python or are documented.
 """
 UNDOCUMENTED = ("django.db.backends.", "django.db.models.sql", "django.db.utils")
-"""The packages whose names count as internal, also without an underscore."""
+"""The packages whose names count as internal even without a leading underscore."""
 
 
 # -- the code matches the table -------------------------------------------------------------------
@@ -70,14 +70,14 @@ UNDOCUMENTED = ("django.db.backends.", "django.db.models.sql", "django.db.utils"
 
 @cache
 def private_names(path: Path = DJANGO) -> frozenset[str]:
-    """Return the private names in a file of Django, or in all of them."""
+    """Return the private names in one of Django's files or, by default, in all of its files."""
     files = path.rglob("*.py") if path.is_dir() else [path]
-    text = "".join(each.read_text() for each in files if "locale" not in each.parts)
+    text = "".join(file.read_text() for file in files if "locale" not in file.parts)
     return frozenset(re.findall(r"\b_[A-Za-z]\w*", text))
 
 
 def imported_from_django(tree: ast.Module) -> dict[str, str]:
-    """Return the dotted name of each name that a module imports from Django when it runs."""
+    """Return the dotted path of each name that a module imports from Django at runtime."""
     for_types = {
         id(inner)
         for node in tree.body
@@ -96,7 +96,7 @@ def imported_from_django(tree: ast.Module) -> dict[str, str]:
 def inherited_names(node: ast.ClassDef, module: str) -> frozenset[str]:
     """Return the private names that a class may inherit from Django."""
     if not node.bases:
-        is_mixin = any(getattr(each, "id", "") == "super" for each in ast.walk(node))
+        is_mixin = any(getattr(child, "id", "") == "super" for child in ast.walk(node))
         return private_names() if is_mixin else frozenset()
     bases = getattr(getattr(import_module(module), node.name, None), "__mro__", ())
     files = {sys.modules[b.__module__].__file__ for b in bases if b.__module__[:7] == "django."}
@@ -108,7 +108,7 @@ def private_names_used(tree: ast.Module, module: str) -> set[str]:
     used = {part for name in imported_from_django(tree).values() for part in name.split(".")}
     own: set[str] = set()
     for kind in (node for node in ast.walk(tree) if isinstance(node, ast.ClassDef)):
-        names = {each.name for each in kind.body if isinstance(each, ast.FunctionDef)}
+        names = {member.name for member in kind.body if isinstance(member, ast.FunctionDef)}
         for node in ast.walk(kind):
             if isinstance(node, ast.Attribute) and is_self(node.value):
                 names.add(node.attr)
@@ -142,7 +142,7 @@ def test_the_table_has_every_private_name_that_the_code_uses_and_no_other() -> N
         if file not in {"patches/table.py", "api/metrics.py"}  # Prometheus has such names too.
         for name in private_names_used(tree, module_of(file))
     }
-    unknown = sorted(each for each in used if each[1] not in KNOWN)
+    unknown = sorted(usage for usage in used if usage[1] not in KNOWN)
     assert not unknown, "Add them to patches/table.py or, if they are not Django's, to OF_OTHERS."
     patched = {last_part(name) for feature in FEATURES for name in feature.patches}
     assert {name for name in KNOWN if name[0] == "_"} - patched <= {name for _, name in used}
@@ -168,10 +168,10 @@ def test_the_table_has_every_undocumented_method_that_the_code_overrides() -> No
     for file in sources():
         for kind in vars(import_module(module_of(file))).values():
             bases = kind.__mro__ if issubclass(type(kind), type) else ()
-            ours = [each for each in bases if each.__module__.startswith("raftdjango.")]
-            theirs = [each for each in bases if each.__module__.startswith(UNDOCUMENTED)]
-            methods = {name for each in ours for name, it in vars(each).items() if isfunction(it)}
-            overridden |= methods & {name for each in theirs for name in vars(each)}
+            ours = [base for base in bases if base.__module__.startswith("raftdjango.")]
+            theirs = [base for base in bases if base.__module__.startswith(UNDOCUMENTED)]
+            methods = {name for base in ours for name, it in vars(base).items() if isfunction(it)}
+            overridden |= methods & {name for base in theirs for name in vars(base)}
     documented = {"create_model", "create_test_db", "execute", "executemany"}
     assert {name for name in overridden if name[:2] != "__"} - documented <= KNOWN
 
@@ -206,17 +206,19 @@ def test_the_table_has_every_method_that_mypy_sees_replaced() -> None:
     files = sources().keys() - INSPECTING_SCRIPTS
     lines = [line for file in files for line in text_of(file).splitlines()]
     replaced = {last_part(line.split()[0]) for line in lines if "method-assign" in line}
-    assert replaced <= {last_part(name) for each in FEATURES for name in each.instance_patches}
+    assert replaced <= {
+        last_part(name) for feature in FEATURES for name in feature.instance_patches
+    }
 
 
 def test_every_patch_found_in_django_is_in_the_table() -> None:
-    """This finds a patch that is made under another name, while its module is imported."""
+    """This also finds patches that a module applies through an alias at import time."""
     for file in sources():
         import_module(module_of(file))
     found = set()
-    for module in [each for name, each in sys.modules.items() if name.startswith("django.")]:
-        classes = [each for each in vars(module).values() if issubclass(type(each), type)]
-        for owner in (module, *(each for each in classes if each.__module__ == module.__name__)):
+    for module in [loaded for name, loaded in sys.modules.items() if name.startswith("django.")]:
+        classes = [member for member in vars(module).values() if issubclass(type(member), type)]
+        for owner in (module, *(cls for cls in classes if cls.__module__ == module.__name__)):
             for name, value in vars(owner).items():
                 if (
                     type(value) is FunctionType
@@ -269,7 +271,7 @@ class OnlyInRequests:
 def test_the_cache_is_patched_once_and_only_in_a_replicated_database(
     backend: str, router: str | None, is_patched: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (feature,) = (each for each in FEATURES if "DatabaseCache" in each.title)
+    (feature,) = (feature for feature in FEATURES if "DatabaseCache" in feature.title)
     monkeypatch.setattr(table, "patched", table.patched - {feature})
     for name in feature.patches:
         monkeypatch.setattr(DatabaseCache, last_part(name), unpatched := lambda: None)
@@ -285,10 +287,10 @@ def test_the_cache_is_patched_once_and_only_in_a_replicated_database(
 @pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
 def test_a_project_without_a_replicated_database_needs_nothing(settings: Any) -> None:
     settings.DATABASES = {"default": settings.DATABASES["plain"]}
-    assert not [each for each in FEATURES if each.is_needed()]
+    assert not [feature for feature in FEATURES if feature.is_needed()]
 
 
-# -- another Django -------------------------------------------------------------------------------
+# -- other versions of Django ----------------------------------------------------------------------
 
 
 def test_this_django_has_all_names_and_is_tested() -> None:
@@ -307,15 +309,15 @@ def test_a_newer_django_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(django, "VERSION", (major, minor, 99, "final", 0))
     assert not check_django()
     monkeypatch.setattr(django, "VERSION", (major, minor + 1, 0, "alpha", 1))
-    assert [each.id for each in check_django()] == ["raftdjango.W092"]
+    assert [message.id for message in check_django()] == ["raftdjango.W092"]
 
 
 def assert_reported(names: list[str]) -> None:
-    """Start a project on a Django without these names, and compare what its checks say."""
+    """Start a project with these names removed from Django, and verify the check messages."""
     command = [sys.executable, "-m", "tests.raftdjango.patches.without_names", *names]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    lost = [each for each in FEATURES if set(names) & set(map(last_part, each.names))]
+    lost = [feature for feature in FEATURES if set(names) & set(map(last_part, feature.names))]
     for feature, (number, text) in zip(lost, json.loads(done.stdout), strict=True):
         assert number == ("raftdjango.E091" if feature.protects_data else "raftdjango.W091")
         assert feature.title in text
@@ -336,7 +338,7 @@ def test_feature_with_a_missing_name_gets_none_of_its_patches(
     monkeypatch: pytest.MonkeyPatch, settings: Any
 ) -> None:
     monkeypatch.setattr(
-        table, "patched", {each for each in table.patched if "Cache" not in each.title}
+        table, "patched", {feature for feature in table.patched if "Cache" not in feature.title}
     )
     monkeypatch.delattr(DatabaseCache, "_base_set")
     before = dict(vars(DatabaseCache))

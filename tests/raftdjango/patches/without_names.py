@@ -52,7 +52,7 @@ def main(names: list[str]) -> None:
     from raftdjango.testing import runs
 
     runs.scratch = object()  # One feature is needed only during a test run.
-    sys.stdout.write(json.dumps([[each.id, each.msg] for each in check_django()]))
+    sys.stdout.write(json.dumps([[message.id, message.msg] for message in check_django()]))
 
 
 if __name__ == "__main__":

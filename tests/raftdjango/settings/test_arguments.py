@@ -1,4 +1,4 @@
-"""A wrong argument gets an error that names the fix."""
+"""An invalid argument raises an error that explains the fix."""
 
 import inspect
 import re

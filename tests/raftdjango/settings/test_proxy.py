@@ -1,4 +1,4 @@
-"""`configure_production()` tells the proxy how visitors arrive."""
+"""`configure_production()` tells the proxy how visitors connect to the site."""
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured

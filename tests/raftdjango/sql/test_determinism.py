@@ -69,7 +69,7 @@ def test_repeatable_query_does_not_depend_on_how_rows_are_stored(sql):
         "SELECT a FROM t -- comment",
         "SELECT a /* comment */ FROM t",
         "WITH x AS (SELECT 1) SELECT * FROM x",
-        # which rows, or which of equal values
+        # The choice of rows, or the choice among equal values, is unspecified.
         "SELECT DISTINCT a FROM t",
         "SELECT a FROM t GROUP BY a",
         "SELECT a FROM t UNION SELECT a FROM t",
@@ -77,7 +77,7 @@ def test_repeatable_query_does_not_depend_on_how_rows_are_stored(sql):
         "SELECT a FROM t LIMIT 3, 4",
         "SELECT a FROM t LIMIT ?",
         "SELECT a FROM (SELECT a FROM t LIMIT 1)",
-        # more than one table, so that repeating it may take the product of their sizes
+        # With several tables, the cost of repeating the query may be the product of their sizes.
         'SELECT "t"."a" FROM "t" INNER JOIN "u" ON ("t"."id" = "u"."t_id")',
         'SELECT "t"."a" FROM "t" LEFT OUTER JOIN "u" ON ("t"."id" = "u"."t_id")',
         "SELECT a FROM t CROSS JOIN u",
@@ -110,7 +110,7 @@ def test_repeatable_query_does_not_depend_on_how_rows_are_stored(sql):
         "SELECT sum(a) FROM t",
         "SELECT group_concat(a) FROM t",
         "SELECT count(*) OVER () FROM t",
-        # functions and operators
+        # Unsupported functions and operators.
         "SELECT random()",
         'SELECT "random"()',
         "SELECT current_timestamp",
@@ -123,7 +123,7 @@ def test_repeatable_query_does_not_depend_on_how_rows_are_stored(sql):
         "SELECT a * b FROM t",
         "SELECT a -> b FROM t",
         "SELECT a << 2 FROM t",
-        # numbers that are not exact
+        # Inexact numbers.
         "SELECT 1.5 FROM t",
         "SELECT .5 FROM t",
         "SELECT 1e3 FROM t",
@@ -131,14 +131,14 @@ def test_repeatable_query_does_not_depend_on_how_rows_are_stored(sql):
         "SELECT a FROM t WHERE a = '1.5'",
         'SELECT a FROM t WHERE "1.5" = a',
         "SELECT a FROM t WHERE 1234567890123456789 = a",
-        # what is not the user's
+        # Tables and columns that are not part of the user's schema.
         "SELECT name FROM sqlite_master",
         'SELECT a FROM "raftdjango_state"',
         "SELECT a FROM pragma_table_list",
         "SELECT a FROM json_each(b)",
         "SELECT rowid FROM t",
         "SELECT a FROM temp.x",
-        # not read at all
+        # Queries that are not parsed at all.
         "SELECT a FROM t WHERE a = ?1",
         "SELECT a FROM t WHERE a = :a",
         "SELECT [a] FROM t",
@@ -171,7 +171,7 @@ def test_text_that_may_become_an_inexact_number_is_not_repeatable(text):
     ],
 )
 def test_edge_cases_are_classified_as_in_earlier_releases(sql, accepted):
-    """A node of an earlier release gives these answers, and all nodes must agree."""
+    """Nodes of earlier releases classify these queries this way, and all nodes must agree."""
     assert is_deterministic_query(sql) is accepted
 
 

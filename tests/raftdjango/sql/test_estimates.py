@@ -1,4 +1,4 @@
-"""A signal ends a long statement with its own exception."""
+"""A signal interrupts a long statement, and the signal handler's exception propagates."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ def test_a_signal_that_comes_while_sqlite_works_raises_what_its_handler_raises()
     former = signal.signal(signal.SIGUSR1, signal.default_int_handler)
     try:
         with closing(sqlite3.connect(":memory:")) as connection:
-            connection.create_function("send", 1, _thread.interrupt_main)  # It runs no Python code.
+            # This function runs no Python code.
+            connection.create_function("send", 1, _thread.interrupt_main)
             with (
                 pytest.raises(KeyboardInterrupt),
                 ProgressEstimator(connection, no_progress).counting(),

@@ -197,7 +197,8 @@ def test_every_function_of_djangos_that_is_not_deterministic_is_pinned():
 def test_uuids_are_the_same_on_every_node(version):
     def drawn():
         with closing(sqlite3.connect(":memory:")) as connection:
-            pinning, query = Pinning(connection, require_pins=True), f"SELECT UUIDV{version}()"
+            pinning = Pinning(connection, require_pins=True)
+            query = f"SELECT UUIDV{version}()"
             with pytest.raises(sqlite3.OperationalError):
                 connection.execute(query)
             with pinning.pinned(Pins(b"seed", "2022-02-22 19:22:22.000")):

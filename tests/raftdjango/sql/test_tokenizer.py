@@ -23,7 +23,7 @@ examples = settings(max_examples=1_000, deadline=None)
 
 
 def error_of(sql: str) -> str:
-    """Compile the SQL with apsw, whose SQLite is recent whatever the machine has."""
+    """Compile the SQL with apsw, which has a recent SQLite regardless of the system's version."""
     with closing(apsw.Connection(":memory:")) as connection:
         try:
             connection.execute(sql)
@@ -44,7 +44,7 @@ def test_each_token_is_the_one_that_sqlite_complains_about(text):
     for token in tokenize(text):
         illegal = token.kind is TokenKind.ILLEGAL
         message = 'unrecognized token: "{}"' if illegal else 'near "{}": syntax error'
-        # The empty comment ends the name without joining white space that follows.
+        # The empty comment ends the name. A space would merge with any whitespace after it.
         assert error_of(f"COMMIT TRANSACTION a/**/{text[start:]}") == message.format(token.text)
         start = token.end
     assert error_of(f"SELECT 1/**/{text[start:]}") == ""
@@ -93,7 +93,7 @@ def test_a_quoted_name_is_one_token(name):
 
 @pytest.mark.parametrize("piece", [" ", "/* ", "[", "'' ", '""', "1", "$a(", "::", "x'", "--\n"])
 def test_time_is_linear(piece):
-    """Quadratic time would be hours here."""
+    """A quadratic algorithm would take hours on this input."""
     sql = piece * 200_000 + "*/a"
     assert list(tokenize(sql))[-1].end == len(sql)
 
@@ -105,7 +105,7 @@ def test_time_is_linear(piece):
         ("a UNIQUE ON/**/Conflict", True),
         ("\"conflict\", [conflict], `conflict`, 'conflict' -- conflict", False),
         ("conflicts, conflict_a, conflict$, conflictä, äconflict, €conflict", False),
-        # These two depart from SQLite, as the appliers of all releases do.
+        # These two results differ from SQLite's, but match the appliers of all releases.
         ("conflict€", True),
         ("ON \ufeffCONFLICT", False),
     ],

@@ -1,4 +1,4 @@
-"""`ReplicatedStorage` behaves as Django's storage on a disk does, and leaves nothing behind."""
+"""`ReplicatedStorage` behaves like Django's `FileSystemStorage`, and leaves no orphaned data."""
 
 import errno
 import gc
@@ -64,18 +64,18 @@ def test_random_operations_give_the_same_files_as_on_a_disk(storage, monkeypatch
         disk = FileSystemStorage(directory, allow_overwrite=True)
         ours = ReplicatedStorage(database="other", allow_overwrite=True)
         for operation, name, data in steps:
-            if operation == "ab":  # A disk appends only in a directory that exists.
+            if operation == "ab":  # On a file system, the directory must already exist.
                 name = name.replace("/", "-")
-            for each in (disk, ours):
+            for backend in (disk, ours):
                 with suppress(OSError):
                     if operation == "save":
-                        each.save(name, ContentFile(data))
+                        backend.save(name, ContentFile(data))
                     elif operation == "delete":
-                        each.delete(name)
+                        backend.delete(name)
                     else:
-                        with each.open(name, operation) as file:
+                        with backend.open(name, operation) as file:
                             file.write(data)
-            for empty in ("a/b", "a", "ä"):  # Only a disk has empty directories.
+            for empty in ("a/b", "a", "ä"):  # Only a file system has empty directories.
                 with suppress(OSError):
                     Path(directory, empty).rmdir()
         assert tree(ours) == tree(disk)
@@ -85,7 +85,8 @@ def test_random_operations_give_the_same_files_as_on_a_disk(storage, monkeypatch
 @EXAMPLES
 @given(DATA, st.lists(st.tuples(st.integers(0, 35), st.integers(-1, 20))))
 def test_any_part_of_a_file_can_be_read(storage, data, reads):
-    ours, right = storage.open(storage.save("file", ContentFile(data))), io.BytesIO(data)
+    ours = storage.open(storage.save("file", ContentFile(data)))
+    right = io.BytesIO(data)
     for position, size in reads:
         assert ours.seek(position) == right.seek(position)
         assert (ours.read(size), ours.size, ours.tell()) == (
@@ -96,7 +97,7 @@ def test_any_part_of_a_file_can_be_read(storage, data, reads):
 
 
 class Upload(File):
-    """A stream of 40 bytes and of unknown size, which calls `midway` after 30."""
+    """A 40-byte stream that does not report its size, and calls `midway` after 30 bytes."""
 
     def __init__(self, midway):
         super().__init__(object(), "upload")
@@ -156,7 +157,7 @@ def test_deleted_file_stays_readable_for_an_hour_and_then_raises(storage, monkey
 @pytest.mark.parametrize("is_deleted_again", [False, True])
 def test_file_whose_row_was_restored_keeps_its_chunks(storage, monkeypatch, is_deleted_again):
     storage.save("file", ContentFile(b"0123456789"))
-    with connections["other"].cursor() as cursor:  # As `raftctl restore --missing-rows` does.
+    with connections["other"].cursor() as cursor:  # Simulate `raftctl restore --missing-rows`.
         row = cursor.execute("SELECT * FROM raft_file").fetchone()
         storage.delete("file")
         cursor.execute("INSERT INTO raft_file VALUES (%s, %s, %s, %s, %s, %s, %s)", row)
@@ -284,9 +285,9 @@ def compress(file):
 )
 def test_unclosed_file_is_saved_as_on_a_disk(storage, tmp_path, caplog, use):
     disk = FileSystemStorage(tmp_path)
-    for each in (storage, disk):
-        each.save("a", ContentFile(b"old"))
-        use(each)
+    for backend in (storage, disk):
+        backend.save("a", ContentFile(b"old"))
+        use(backend)
     assert tree(storage) == tree(disk)
     assert not caplog.records
 

@@ -31,8 +31,8 @@ def test_import_and_export_preserve_contents_and_modification_times(media, tmp_p
     assert raftfiles("import").startswith("Files: 0 copied, 3 unchanged")
     raftfiles("export", tmp_path / "out")
     copies = [path for path in (tmp_path / "out").rglob("*") if path.is_file()]
-    assert {str(each.relative_to(tmp_path / "out")): each.read_bytes() for each in copies} == FILES
-    assert {each.stat().st_mtime for each in copies} == {1e9}
+    assert {str(file.relative_to(tmp_path / "out")): file.read_bytes() for file in copies} == FILES
+    assert {file.stat().st_mtime for file in copies} == {1e9}
 
 
 def test_import_lists_the_files_that_it_skips(media, storage):

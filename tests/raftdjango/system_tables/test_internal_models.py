@@ -27,7 +27,7 @@ SIGNALS = [
 
 @pytest.fixture
 def senders():
-    """The models that have sent a signal to a receiver for all models."""
+    """The senders of all signals seen by a receiver that listens to every model."""
 
     def receiver(sender, **kwargs) -> None:
         found.add(sender)

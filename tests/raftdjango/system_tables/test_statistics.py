@@ -34,8 +34,9 @@ ANALYZED = "SELECT DISTINCT tbl FROM sqlite_stat1 ORDER BY tbl"
 
 
 def count_steps(driver: sqlite3.Connection, work) -> int:
-    """Return the steps of SQLite's virtual machine for the searches of `work` in our tables."""
-    statements, steps = [""], []
+    """Count the SQLite virtual machine steps that `work` spends searching our tables."""
+    statements = [""]
+    steps = []
     sqlite3.Connection.set_trace_callback(driver, statements.append)
     driver.set_progress_handler(lambda: steps.append(statements[-1]), 1)
     try:
@@ -43,7 +44,7 @@ def count_steps(driver: sqlite3.Connection, work) -> int:
     finally:
         driver.set_progress_handler(None, 1)
         sqlite3.Connection.set_trace_callback(driver, None)
-    return sum(bool(re.search(r'(FROM|UPDATE) "?raft_.* WHERE ', each)) for each in steps)
+    return sum(bool(re.search(r'(FROM|UPDATE) "?raft_.* WHERE ', sql)) for sql in steps)
 
 
 def test_own_tables_lists_all_of_raftdjangos_tables() -> None:

@@ -1,4 +1,4 @@
-"""A test may fork, and its children write to the test database as its threads do."""
+"""A test may fork, and child processes can write to the test database just as threads can."""
 
 from __future__ import annotations
 

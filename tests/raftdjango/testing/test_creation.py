@@ -37,7 +37,7 @@ class TestTestDatabase(TransactionTestCase):
         assert isinstance(connection.replication.client, InProcessClient)
 
     def test_connection_opened_before_the_test_database_is_rejected(self) -> None:
-        """It would ignore `VERIFY` and injected conflicts."""
+        """Such a connection would ignore `VERIFY` and injected conflicts."""
         with closing(connection.copy()) as early:
             with mock.patch.dict(component_overrides, clear=True):
                 early.ensure_connection()
@@ -79,7 +79,7 @@ class TestTestDatabase(TransactionTestCase):
     def test_workers_of_pytest_xdist_have_files_of_their_own(self) -> None:
         names = set()
         for suffix in ("_gw0", "_gw1"):
-            name = f"test_/srv/site/db.sqlite3{suffix}"  # as pytest-django makes it
+            name = f"test_/srv/site/db.sqlite3{suffix}"  # pytest-django builds the name this way.
             settings = {"NAME": Path("/srv/site/db.sqlite3"), "TEST": {"NAME": name}}
             wrapper = DatabaseWrapper({**connection.settings_dict, **settings}, "default")
             names.add(Path(wrapper.creation._get_test_db_name()))
@@ -109,7 +109,7 @@ def flush(**options: bool) -> bool:
     """Run the `flush` command, and return whether any rows were captured."""
     with entries() as found:
         call_command("flush", interactive=False, verbosity=0, **options)
-    operations = [operation for each in found for operation in each.operations]
+    operations = [operation for write_set in found for operation in write_set.operations]
     return any(not isinstance(operation, Statement) for operation in operations)
 
 
@@ -173,9 +173,8 @@ class TestFreshFile(TransactionTestCase):
 
     def test_a_write_names_the_command_to_start(self) -> None:
         wrapper = self.wrapper("fresh-2.db")
-        self.enterContext(
-            mock.patch.object(WriteLock, "acquire")
-        )  # The tests' leader has no such file.
+        # The test cluster's leader does not have this database file.
+        self.enterContext(mock.patch.object(WriteLock, "acquire"))
         for sql in ("CREATE TABLE t (id INTEGER PRIMARY KEY)", "DELETE FROM t", 'DELETE FROM "t"'):
             with wrapper.cursor() as cursor, pytest.raises(ClusterUnavailable, match="raftnode"):
                 cursor.execute(sql)

@@ -45,7 +45,7 @@ def assert_written() -> None:
 
 
 class TestKeptAndCaptured(TestCase):
-    """On a connection that has replicated before."""
+    """These tests run on a connection that has already replicated writes."""
 
     @classmethod
     def setUpClass(cls) -> None:

@@ -31,7 +31,7 @@ class TestNested(TestCase):
         self.enterContext(mock.patch.object(client, "propose", noting))
 
     def kinds(self) -> list[list[str]]:
-        return [kinds(each) for each in self.found]
+        return [kinds(write_set) for write_set in self.found]
 
     def test_each_statement_makes_one_entry(self) -> None:
         Account.objects.create(name="bob")

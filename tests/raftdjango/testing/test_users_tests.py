@@ -153,7 +153,8 @@ PROJECT = {
             assert names("ledger") == ["lost"]
     """,
 }
-IN_CLASSES, ALL = 8, 9
+IN_CLASSES = 8
+ALL = 9
 LIKE_WINDOWS = """
     # The standard library goes by sys.platform, so it is imported before names disappear.
     import asyncio, concurrent.futures.process, ctypes, http.server, multiprocessing.pool, os
@@ -224,7 +225,7 @@ def run_tests(project: Path, *options: str) -> None:
 def test_a_projects_tests_pass_under_djangos_runner(project: Path) -> None:
     run_tests(project)
     run_tests(project, "--parallel", "2", "--keepdb")
-    # The kept database of each process must get the new migration.
+    # Each process's preserved test database must get the new migration.
     with (project / "shop/models.py").open("a") as models:
         models.write("    paid = models.BooleanField(default=False)\n")
     run(project, "manage.py", "makemigrations", "shop")

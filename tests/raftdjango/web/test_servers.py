@@ -70,7 +70,7 @@ class Site(WebServer):
         return connection
 
     def open_stream(self):
-        with self.send_get("/stream") as connection:  # The response keeps it open.
+        with self.send_get("/stream") as connection:  # The response keeps the connection open.
             stream = self.response(connection)
         assert stream.readline() == b"first\n"
         return stream

@@ -26,8 +26,8 @@ def workers(cluster):
     """The application processes by machine name. An error in any of them fails the test."""
     workers = {name: Workers(cluster, name) for name in cluster.names}
     yield workers
-    for each in workers.values():
-        each.raise_errors()
+    for machine in workers.values():
+        machine.raise_errors()
 
 
 @pytest.fixture

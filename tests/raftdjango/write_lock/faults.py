@@ -12,7 +12,7 @@ ELECTION_S_MAX = 30
 
 
 def is_lock_message(item, *kinds: int) -> bool:
-    """Return whether an item is about locks and, if `kinds` are given, of one of these."""
+    """Return whether an item is a lock message and, if `kinds` are given, has one of them."""
     return type(item) is LockMessage and (not kinds or item.kind in kinds)
 
 
@@ -22,7 +22,7 @@ def silence(cluster, name: str) -> None:
 
 
 def hold_back(cluster, is_late) -> list[tuple]:
-    """Withhold the items that match `is_late(sender, to, item)`, and return their list."""
+    """Withhold the items that match `is_late(sender, to, item)` in the returned list."""
     late = []
 
     def is_lost(sender, to, item) -> bool:
@@ -35,8 +35,8 @@ def hold_back(cluster, is_late) -> list[tuple]:
 
 
 def deliver(cluster, late: list[tuple]) -> None:
-    for each in late:
-        cluster.network.send(*each)
+    for delivery in late:
+        cluster.network.send(*delivery)
     cluster.pass_time(MOMENT_S)
 
 
@@ -54,12 +54,13 @@ def overhear(cluster, kind: type = LockMessage) -> list:
 
 
 def elect(cluster, *candidates: str, unaware: str = "") -> None:
-    """Have one of these nodes win the next election, and return a moment after it has.
+    """Make one of the candidates win the next election, and return shortly afterward.
 
     This clears all network faults, except that `unaware` stays partitioned until `mend()`.
     """
     term = max(cluster.status(name)["term"] for name in cluster.running)
-    network, carry = cluster.network, cluster.network.carry
+    network = cluster.network
+    carry = cluster.network.carry
 
     def is_unheard(sender, to, item) -> bool:
         return unaware in (sender, to)
@@ -73,8 +74,9 @@ def elect(cluster, *candidates: str, unaware: str = "") -> None:
         is_to_unaware = to == unaware and type(item) in (PreVote, RequestVote)
         return None if is_leaders or is_rivals or is_to_unaware else carry(sender, to, item)
 
-    network.carry, began = until_elected, cluster.now
-    while network.carry is until_elected:  # The pauses of `wait_until` are too long for this.
+    network.carry = until_elected
+    began = cluster.now
+    while network.carry is until_elected:  # `wait_until` polls too slowly for this.
         assert cluster.now - began < ELECTION_S_MAX, f"none of {candidates} is elected"
         cluster.pass_time(0.005)
     cluster.pass_time(MOMENT_S)

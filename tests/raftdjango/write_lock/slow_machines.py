@@ -16,8 +16,9 @@ COMMIT_TIMEOUT_S = 10
 
 
 def slow_log(cluster, name: str, seconds: float, group: str = GROUP) -> None:
-    """Have each sync of a machine's log take this long. Call `keep_logs_off_the_loop` first."""
-    disk, directory = cluster[name].disk, cluster.settings(name).group_dir(group)
+    """Make each sync of a machine's log take `seconds`. Call `keep_logs_off_the_loop` first."""
+    disk = cluster[name].disk
+    directory = cluster.settings(name).group_dir(group)
 
     def sync(file) -> None:
         if Path(file.name).is_relative_to(directory):
@@ -33,17 +34,20 @@ def keep_logs_off_the_loop(monkeypatch) -> None:
 
 
 def slow_applier(cluster, name: str, seconds: float) -> None:
-    """Have each batch of a machine's applier take this long."""
+    """Make a machine's applier take `seconds` for each batch."""
     cluster[name].before_applying = lambda: cluster.pass_time(seconds)
 
 
 class Traffic:
-    """Application processes of one machine. Each begins a transaction every `interval_s`, if it can."""
+    """One machine's application processes. Each tries to begin a transaction every `interval_s`."""
 
     def __init__(
         self, cluster, name: str, interval_s: float, workers: int = 1, group: str = GROUP
     ) -> None:
-        self._cluster, self._name, self._interval_s, self._group = cluster, name, interval_s, group
+        self._cluster = cluster
+        self._name = name
+        self._interval_s = interval_s
+        self._group = group
         self.waits: list[float] = []
         """How long each committed transaction has waited for the write lock."""
         self.failures: list[str] = []
@@ -59,7 +63,8 @@ class Traffic:
         cluster = self._cluster
         with closing(cluster.client(self._name, self._group)) as client:
             while self._goes_on:
-                began, token = cluster.now, proposal_ids.next()
+                began = cluster.now
+                token = proposal_ids.next()
                 try:
                     self.waits.append(self._transact(client, token))
                 except (ClusterUnavailable, CommitUncertain) as error:
@@ -68,7 +73,8 @@ class Traffic:
                 cluster.pass_time(began + self._interval_s - cluster.now)
 
     def _transact(self, client, token: bytes) -> float:
-        cluster, began = self._cluster, self._cluster.now
+        cluster = self._cluster
+        began = self._cluster.now
         take = asking(token, hold_limit_ms=32_000, stall_timeout_ms=1000 * COMMIT_TIMEOUT_S)
         while not (state := client.lock(take, timeout_s=COMMIT_TIMEOUT_S)).granted:
             if not state.waiting or cluster.now - began >= ACQUIRE_TIMEOUT_S:

@@ -26,13 +26,14 @@ from tests.support.node.nodes import asking, command, insert, lock
 from tests.support.waiting import wait_until
 
 HEARTBEAT_S = 0.1
-"""In this time, a node that was unaware of the new leader hears from it and answers."""
+"""Long enough for a node that was unaware of the new leader to hear from it and respond."""
 
 
 @pytest.mark.parametrize("kind", ["ACQUIRE", "WAITING", "HOLD", "GRANTED", "END"])
 def test_a_lost_message_only_delays(cluster, n2, n3, kind):
     n2.take(b"first")
-    kind, lost = LockMessage.Kind.Value(kind), []
+    kind = LockMessage.Kind.Value(kind)
+    lost = []
     lost = hold_back(cluster, lambda sender, to, item: not lost and is_lock_message(item, kind))
     n3.take(b"second")
     cluster.pass_time(3 * RESEND_INTERVAL_S)
@@ -272,7 +273,7 @@ def test_a_follower_grants_nothing(cluster):
     assert (said, cluster.status("n3")["turns"]["waiting"]) == ([take], 0)
 
 
-# -- all of it at random ---------------------------------------------------------------------------
+# -- random combinations of faults -----------------------------------------------------------------
 
 
 def do_something(cluster, rng, token, home):
@@ -295,7 +296,8 @@ def do_something(cluster, rng, token, home):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_after_random_faults_all_writes_finish_and_no_lock_remains(cluster, workers, seed):
-    rng, kinds = random.Random(seed), (LockMessage, Forward, ForwardResponse)
+    rng = random.Random(seed)
+    kinds = (LockMessage, Forward, ForwardResponse)
     late = hold_back(cluster, lambda sender, to, item: type(item) in kinds and rng.random() < 0.2)
     homes = [(b"%d" % number, workers[rng.choice(cluster.names)]) for number in range(6)]
     for _ in range(300):
@@ -311,10 +313,10 @@ def test_after_random_faults_all_writes_finish_and_no_lock_remains(cluster, work
     said = overhear(cluster)
     cluster.pass_time(1)
     assert (said, is_idle(cluster, cluster.leader())) == ([], True)
-    for each in workers.values():
-        assert each.take(b"last")
-        each.end(b"last")
-    ends = {token: end for each in workers.values() for token, end in each.ends.items()}
+    for machine in workers.values():
+        assert machine.take(b"last")
+        machine.end(b"last")
+    ends = {token: end for machine in workers.values() for token, end in machine.ends.items()}
     assert set(ends) == cluster.proposed
     assert set(applied(cluster)) == {token for token in ends if ends[token] != SENT_BACK}
 
@@ -336,12 +338,14 @@ def test_a_request_does_not_wait_for_entries_that_were_lost_with_their_leader(cl
 
 
 def test_request_changed_from_nowait_to_wait_is_not_rejected(cluster, n2):
-    """A process asks with NOWAIT while it has another database's lock. If its node is slow to ask
-    the leader, it gives that lock up and asks to wait.
+    """A process uses NOWAIT while it holds another database's lock.
+
+    If its node is slow to forward the request, the process releases that lock and asks to wait.
     """
     n2.take(b"holder")
     cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.ACQUIRE))
-    client, take = cluster.client("n3"), asking(b"a", wait_policy=WaitPolicy.NOWAIT.value)
+    client = cluster.client("n3")
+    take = asking(b"a", wait_policy=WaitPolicy.NOWAIT.value)
     assert client.lock(take, timeout_s=10).waiting
     cluster.network.mend()
     take.wait_policy = WaitPolicy.WAIT.value

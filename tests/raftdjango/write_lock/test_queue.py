@@ -1,4 +1,4 @@
-"""The write lock goes from one holder to the next, and other writes pass between them."""
+"""The write lock passes from holder to holder, and other writes commit between holders."""
 
 from __future__ import annotations
 
@@ -25,15 +25,17 @@ from tests.support.waiting import wait_until
 
 def test_the_lock_is_granted_in_order_of_request(cluster, n1, n2, n3):
     line = [(n2, b"a"), (n1, b"b"), (n3, b"c"), (n1, b"d"), (n2, b"e")]
-    for each, token in line:
-        each.take(token)
+    for machine, token in line:
+        machine.take(token)
     cluster.pass_time(3)
     index = cluster.status("n1")["last_index"]
-    for position, (each, token) in enumerate(line):
+    for position, (machine, token) in enumerate(line):
         assert [at.has(other) for at, other in line] == [at <= position for at in range(len(line))]
-        assert each.answered[token].index == index, "the grant names the entry of the holder before"
-        each.write(token)
-        index = each.ends[token]
+        assert machine.answered[token].index == index, (
+            "the grant names the entry of the holder before"
+        )
+        machine.write(token)
+        index = machine.ends[token]
     assert (is_idle(cluster), locks(cluster)["granted"]) == (True, len(line))
 
 
@@ -58,8 +60,8 @@ def test_next_holder_does_not_wait_for_the_previous_holders_applier(cluster, n2,
 def test_writes_without_the_lock_are_appended_between_two_holders(cluster, n1, n2, n3):
     n2.take(b"first")
     n3.take(b"second")
-    for each in (n3, n1, n2):
-        each.write(each.name.encode())
+    for machine in (n3, n1, n2):
+        machine.write(machine.name.encode())
     assert (applied(cluster), locks(cluster)["holder"], locks(cluster)["held"]) == ([], "n2", 3)
     n2.write(b"first")
     assert applied(cluster) == [b"first", b"n3", b"n1", b"n2"]
@@ -331,7 +333,9 @@ def test_held_back_writes_are_bounded(cluster, n2, n3, monkeypatch, limit):
     said = overhear(cluster, ForwardResponse)
     n3.write(b"one")
     n3.write(b"two")
-    assert {(each.proposal_id, each.result) for each in said} == {(b"two", ForwardResponse.BUSY)}
+    assert {(response.proposal_id, response.result) for response in said} == {
+        (b"two", ForwardResponse.BUSY)
+    }
     n2.end(b"holder")
     cluster.pass_time(0.2)
     assert applied(cluster) == [b"one", b"two"]
@@ -343,7 +347,7 @@ def test_a_request_without_a_token_holds_up_no_other(n2):
 
 
 def test_request_numbers_wrap_around_at_32_bits(cluster, n2, n3):
-    """A node goes on counting from the highest number that its leader has answered."""
+    """A node continues counting from the highest request number that its leader has answered."""
     n3.take(b"first")
     n2.take(b"last")
     said = overhear(cluster)

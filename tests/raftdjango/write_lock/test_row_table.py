@@ -25,11 +25,9 @@ from raftdjango.write_lock.rows import RowLocks, RowsResult
 
 NOTES = Table("note", ("id", "text"), (0,))
 A, B, C, D = (pack_row_id(LockedRow("note", (key,))) for key in range(4))
-GRANTED, WAITING, DENIED = (
-    (RowsResult.GRANTED, ()),
-    (RowsResult.WAITING, ()),
-    (RowsResult.REJECTED, ()),
-)
+GRANTED = (RowsResult.GRANTED, ())
+WAITING = (RowsResult.WAITING, ())
+DENIED = (RowsResult.REJECTED, ())
 
 
 def update(*keys: int) -> bytes:

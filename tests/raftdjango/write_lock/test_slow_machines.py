@@ -24,12 +24,12 @@ from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
 
 INTERVAL_S = 0.4
-"""Two machines with this interval run five transactions a second."""
+"""Two machines with this interval run five transactions per second in total."""
 
 
 @pytest.fixture
 def cluster(monkeypatch):
-    """Three nodes with the default timeouts, of which `n1` leads."""
+    """Three nodes with the default timeouts, led by `n1`."""
     keep_logs_off_the_loop(monkeypatch)
     with Cluster(3, election_timeout_ms=1000, heartbeat_ms=250) as cluster:
         cluster.version = make_table(cluster.form().client("n1"))
@@ -40,7 +40,10 @@ def cluster(monkeypatch):
 
 
 def others_write(cluster, slow: str) -> list[Traffic]:
-    """Start five transactions a second on two other machines. `r1` is made a replica first."""
+    """Run five transactions per second in total on two machines other than `slow`.
+
+    If `slow` is "r1", add that replica first.
+    """
     if slow == "r1":
         cluster.add_replica("r1", "n2")
         cluster.await_ready("r1")
@@ -72,7 +75,7 @@ def test_slow_machine_is_granted_the_lock(cluster, slow, name, seconds):
     cluster.pass_time(15)
     assert (len(own.waits), cluster.status(name)["ready"]) == (2, True)
     assert max(own.waits) < 3
-    assert not any(each.failures for each in [own, *others])
+    assert not any(traffic.failures for traffic in [own, *others])
 
 
 @pytest.mark.parametrize(
@@ -87,9 +90,11 @@ def test_a_busy_slow_machine_leaves_service_and_the_others_keep_their_pace(
     own = Traffic(cluster, name, interval_s=0, workers=4)
     assert "s later than the other nodes" in await_slowness(cluster, name)
     assert not cluster.status(name)["may_serve_reads"]
-    before = [len(each.waits) for each in [own, *others]]
+    before = [len(traffic.waits) for traffic in [own, *others]]
     cluster.pass_time(10)
-    turns = [len(each.waits) - count for each, count in zip([own, *others], before, strict=True)]
+    turns = [
+        len(traffic.waits) - count for traffic, count in zip([own, *others], before, strict=True)
+    ]
     assert turns[0] > 0
     assert min(turns[1:]) >= 0.75 * 10 / INTERVAL_S
 
@@ -125,7 +130,7 @@ def test_machine_too_slow_to_get_the_lock_is_reported_and_can_be_replaced(cluste
         "Degraded: n3 is not ready. The node is slow: it applies writes"
     )
     assert "Check its disk" in wait_until(lambda: own.failures, "the end of the wait")[0]
-    assert all(max(each.waits) < 4 and not each.failures for each in others)
+    assert all(max(traffic.waits) < 4 and not traffic.failures for traffic in others)
 
     advice = await_problem(ProblemKind.SLOW_DISK, lambda: cluster.status("n1"))
     assert "stop the slow raftnode" in advice
@@ -146,7 +151,7 @@ def test_a_slow_machine_serves_when_no_other_does(cluster):
     with_transactions.finish()
     cluster.kill("n1")
     cluster.pass_time(6)
-    throughout(cluster, 10, lambda: any(cluster.status(each)["ready"] for each in ("n2", "n3")))
+    throughout(cluster, 10, lambda: any(cluster.status(name)["ready"] for name in ("n2", "n3")))
 
 
 def test_slowness_in_different_databases_leaves_a_machine_in_service(monkeypatch):
@@ -164,7 +169,7 @@ def test_slowness_in_different_databases_leaves_a_machine_in_service(monkeypatch
             cluster.pass_time(1)
             served.append(sum(cluster.status(n, group)["ready"] for group, n in slow.items()))
         assert min(served) < 3
-        # Several may leave at the same moment, until they hear of each other.
+        # Several machines may go out of service at once, until each learns about the others.
         assert served.count(0) <= 3, served
 
 
@@ -182,7 +187,7 @@ def test_if_all_machines_are_slow_all_stay_ready_and_get_the_lock(cluster, slow,
         slow(cluster, name, seconds)
     everywhere = [Traffic(cluster, name, interval_s=0) for name in cluster.names]
     throughout(cluster, 20, lambda: all(cluster.status(name)["ready"] for name in cluster.names))
-    assert all(each.waits and max(each.waits) <= 5 * seconds for each in everywhere)
+    assert all(traffic.waits and max(traffic.waits) <= 5 * seconds for traffic in everywhere)
 
 
 @pytest.mark.parametrize("syncs_s", [(2, 2, 2), (0, 3, 3)])
@@ -192,7 +197,8 @@ def test_syncs_longer_than_the_election_timeout_elect_a_leader_that_stays(cluste
     cluster.kill("n1")
     cluster.start("n1")
     leader = cluster.leader()
-    term, traffic = cluster.status(leader)["term"], Traffic(cluster, leader, 0, workers=2)
+    term = cluster.status(leader)["term"]
+    traffic = Traffic(cluster, leader, 0, workers=2)
     throughout(cluster, 15, lambda: cluster.status(leader)["term"] == term)
     assert traffic.waits
     assert not traffic.failures

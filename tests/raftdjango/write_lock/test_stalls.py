@@ -26,7 +26,7 @@ class Leader:
         return self.time
 
     def holds_after(self, *sweeps_s: float) -> bool:
-        """Sweep after each of these times, and return whether the process still has the lock."""
+        """Sweep after each interval, and return whether the process still holds the lock."""
         for seconds in sweeps_s:
             self.time += seconds
             self.manager.sweep()

@@ -18,7 +18,7 @@ from tests.support.node.nodes import NOTES, asking
 from tests.support.simulated_nodes.clockwork import Event
 
 MOMENT_S = 0.04
-"""The time that passes after each step: enough for a write to show on all nodes."""
+"""The time that passes after each step, enough for a write to become visible on all nodes."""
 TIMEOUT_S = 600.0
 SENT_BACK = "sent back"
 
@@ -27,16 +27,18 @@ class Workers:
     """One machine's application processes, each with one transaction and its own connection."""
 
     def __init__(self, cluster, name: str) -> None:
-        self.cluster, self.name = cluster, name
+        self.cluster = cluster
+        self.name = name
         self.answered: dict[bytes, LockState] = {}
-        """The last answer to each transaction, unless that said to go on waiting."""
+        """Each transaction's last response, unless it told the transaction to keep waiting."""
         self.reason: dict[bytes, str] = {}
         """The reason for waiting that each transaction last received."""
         self.ends: dict[bytes, int | str] = {}
         """The log index of each write that has returned, or `SENT_BACK`."""
         self.leased_keys: dict[bytes, int] = {}
         """The key that each lease was granted, by proposal id."""
-        self._clients, self._calls = {}, {}
+        self._clients = {}
+        self._calls = {}
         self._may_apply = Event()
 
     def take(self, token: bytes, *keys: int, **options) -> bool:
@@ -68,7 +70,7 @@ class Workers:
             return client.keep_alive(token)
 
     def end(self, token: bytes, *, keep_rows: bool = False) -> None:
-        """End a transaction, also one that waits. With `keep_rows`, only yield the write lock."""
+        """End a transaction, even if it is waiting. With `keep_rows`, only yield the write lock."""
         if self.waits(token):
             self._calls.pop(token).interrupt()
         elif token in self._clients:
@@ -161,13 +163,13 @@ def applied(cluster) -> list[bytes]:
 
 
 def locks(cluster, leader: str = "n1") -> dict:
-    """Return what the leader's status says of its locks."""
+    """Return the lock information from the leader's status."""
     status = cluster.status(leader)
     assert status["role"] == "leader"
     return status["turns"]
 
 
 def is_idle(cluster, leader: str = "n1") -> bool:
-    """Return whether the leader knows of no lock, no request for one and no write that waits."""
+    """Return whether the leader has no held locks, lock requests or waiting writes."""
     idle = {"holder": None, "waiting": 0, "held": 0, "rows": 0}
     return locks(cluster, leader).items() >= idle.items()

@@ -32,7 +32,8 @@ class Request:
 
     def __init__(self, held: Any) -> None:
         headers = json.loads(held.payload)["headers"]
-        self.held, self.id = held, headers["id"]
+        self.held = held
+        self.id = headers["id"]
         self.task = TASKS[headers["task"]]
         self.acknowledge = self.on_failure = self.execute_using_pool = lambda: None
         self.on_success = lambda: None
@@ -43,9 +44,11 @@ class Worker:
     """A fake Celery worker that drives a holder and a gate."""
 
     def __init__(self, world: World, size: int, prefetch: int, names: str) -> None:
-        self.world, self.size = world, size
+        self.world = world
+        self.size = size
         self.holder = Holder("default", lambda: None, lambda: world.now)
-        self.holder.queues, self.holder.prefetch_limit = list(names), prefetch
+        self.holder.queues = list(names)
+        self.holder.prefetch_limit = prefetch
         self.pool = SimpleNamespace(num_processes=size, is_green=False)
         self.gate = self.holder.gate = TaskGate(self.holder, self.pool, TASKS, self._run)
         self.running: list[Request] = []

@@ -55,7 +55,8 @@ def test_a_revoked_task_is_deleted_and_its_result_says_so(app: Celery, revoke, s
         signalled.append(request.id)
 
     app.conf.task_serializer = serializer
-    results, signalled = [], []
+    results = []
+    signalled = []
     for name, order in [("unwanted", "8"), ("wanted", "9")]:
         signature = echo(app, name)
         signature.stamp(order=order)

@@ -43,11 +43,12 @@ def test_no_task_is_lost_and_only_a_worker_crash_repeats_a_task(world: World, se
     dice = random.Random(seed)
     is_late: dict[str, bool] = {}
     repeats: Counter[str] = Counter()
-    """How often a worker died with a task that had begun, and was not acknowledged in the table."""
+    """Per task, how often a worker died after starting it without a stored acknowledgement."""
     for number in range(150):
         while len(world.workers) < 3:
             world.add(dice.randint(1, 2), dice.randint(0, 4), dice.choice(["ab", "ba", "a"]))
-        worker, roll = dice.choice(world.workers), dice.random()
+        worker = dice.choice(world.workers)
+        roll = dice.random()
         world.now += 0.05
         if roll < 0.2:
             is_late[str(number)] = late = dice.random() < 0.6
@@ -62,13 +63,14 @@ def test_no_task_is_lost_and_only_a_worker_crash_repeats_a_task(world: World, se
             world.fault = "outage"
             world.pass_time(10 * LEASE_S, step_s=2 * LEASE_S)
             world.fault = ""
-            for each in world.workers:  # The first to write finds all other leases very old.
-                each.step()
-                each.step()
+            # The first worker to write finds that all other leases are long overdue.
+            for survivor in world.workers:
+                survivor.step()
+                survivor.step()
         elif roll < 0.5:
             world.pass_time(6)
         elif roll < 0.52:
-            worker.holder.close()  # It stops. Its tasks go on.
+            worker.holder.close()  # The worker stops consuming, but its tasks keep running.
             world.add(names="ab")
         else:
             world.fault = dice.choice(["", "", "committed", "not committed"])
@@ -80,7 +82,8 @@ def test_no_task_is_lost_and_only_a_worker_crash_repeats_a_task(world: World, se
         assert world.now < 10_000
         world.pass_time(2, finish=True)
 
-    runs, aside = Counter(world.runs), rows()
+    runs = Counter(world.runs)
+    aside = rows()
     for name, late in is_late.items():
         assert runs[name] >= 1 or name in aside, f"{name} is lost"
         assert runs[name] <= 1 + repeats[name] * late, f"{name} ran too often"
@@ -196,7 +199,7 @@ def test_after_a_restore_workers_follow_the_table(world: World) -> None:
     worker.finish(worker.running[0])
     put("sent since")
     world.pass_time(4)
-    backup[0].pk = QueuedTask.objects.get().pk  # A restore sets the keys back.
+    backup[0].pk = QueuedTask.objects.get().pk  # A restore causes primary keys to be reused.
     for row in backup:
         row.save()
     worker.finish(worker.running[0])

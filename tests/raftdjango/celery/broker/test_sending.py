@@ -42,7 +42,8 @@ def results(app: Celery, monkeypatch) -> None:
 
 def third_write_fails():
     """Make the insert of the third task fail, once, whether or not it is inserted in bulk."""
-    rows, insert = [], QuerySet._insert
+    rows = []
+    insert = QuerySet._insert
 
     def faulty(queryset, objs, *args, **kwargs):
         if queryset.model is QueuedTask:
@@ -102,7 +103,7 @@ def test_async_code_can_send_a_group(app: Celery) -> None:
 
 
 def test_a_context_that_outlives_its_group_still_sends_tasks(app: Celery) -> None:
-    """An asyncio task that a signal receiver creates has such a context."""
+    """For example, a signal receiver may create an asyncio task, which copies the context."""
 
     def receiver(**kwargs) -> None:
         contexts.append(copy_context())

@@ -46,8 +46,9 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 
 
 def fails_once(*errors: Exception, after_writing: bool = False):
-    """Patch the write of a message, so that it raises these errors first."""
-    left, put = list(errors), queues.put
+    """Make the first attempts to write a message raise these errors."""
+    left = list(errors)
+    put = queues.put
 
     def faulty(*args, **kwargs) -> None:
         if after_writing or not left:
@@ -188,7 +189,8 @@ def test_only_the_senders_transaction_has_to_fit_the_arguments(app: Celery) -> N
 def test_a_chord_calls_back_after_its_transaction_has_failed(app: Celery, error) -> None:
     app.conf.result_backend = "raftdjango.celery.results.ResultBackend"
     backend: ResultBackend = app.backend
-    header, callback = group([echo(app, "part")]).freeze(), echo(app, "callback")
+    header = group([echo(app, "part")]).freeze()
+    callback = echo(app, "callback")
     backend.apply_chord((header.id, header.results), callback)
     backend.store_result("part", 1, "SUCCESS")
     with fails_once(error):
@@ -219,7 +221,7 @@ def test_a_worker_sends_a_task_once_the_cluster_is_back(app: Celery, was_written
 
 
 def test_no_error_makes_a_worker_reconnect(app: Celery) -> None:
-    """The pool of Celery 5.5 would forget the tasks that run, and so never acknowledge them."""
+    """Celery 5.5's pool would lose track of its running tasks and never acknowledge them."""
     with app.connection() as connection:
         assert connection.connection_errors + connection.channel_errors == ()
 
@@ -328,10 +330,12 @@ def test_listeners_get_all_notices_since_their_start_even_after_a_restore(app) -
     bodies: list[dict] = []
     app.control.revoke("before")
     with app.connection() as first, app.connection() as second:
-        for name, each in [("first", first), ("second", second)]:
+        for name, broker_connection in [("first", first), ("second", second)]:
             queue = app.control.mailbox.get_queue(name)
             callbacks = [lambda body, message: bodies.append(body)]
-            Consumer(each.default_channel, [queue], no_ack=True, callbacks=callbacks).consume()
+            Consumer(
+                broker_connection.default_channel, [queue], no_ack=True, callbacks=callbacks
+            ).consume()
         app.control.revoke("after")
         assert heard(first) == heard(second) == ["after"]
         last = Notice.objects.latest("pk")

@@ -60,7 +60,8 @@ def test_a_new_task_wakes_an_idle_holder(holder):
 
 
 def test_wakeups_that_find_no_work_are_combined(holder, monkeypatch):
-    is_pausing, may_continue = threading.Event(), threading.Event()
+    is_pausing = threading.Event()
+    may_continue = threading.Event()
 
     def pause(seconds: float) -> None:
         is_pausing.set()

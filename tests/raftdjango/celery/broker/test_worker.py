@@ -69,7 +69,7 @@ def acks_late(app: Celery):
     app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
     with (
         patch("celery._state.default_app", app),  # New threads use the default app.
-        patch.object(WorkerProcessState, "is_worker", new=False),  # The solo pool sets it.
+        patch.object(WorkerProcessState, "is_worker", new=False),  # The solo pool sets this flag.
     ):
         yield
     state.reset_state()

@@ -1,4 +1,4 @@
-"""The real uv accepts the result. It works offline, with empty stand-ins for other packages."""
+"""The real uv accepts the edited requirements. It runs offline, with stubs for other packages."""
 
 import os
 import sys

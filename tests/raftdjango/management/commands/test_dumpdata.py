@@ -62,7 +62,7 @@ class TestDumpOfABackup(TestCase):
             output = io.StringIO()
             call_command("dumpdata", "auth.group", database=database, stdout=output)
             fields = [row["fields"] for row in json.loads(output.getvalue())]
-            return [(each["name"], len(each["permissions"])) for each in fields]
+            return [(record["name"], len(record["permissions"])) for record in fields]
 
         with mock.patch("raftdjango.routers.replicated_alias_of", lambda model: "other"):
             assert dumped("plain") == [("before", 1)]

@@ -39,7 +39,8 @@ def lock_row() -> list[tuple[object, ...]]:
 
 class TestLock(TransactionTestCase):
     def test_lock_has_one_holder_at_a_time(self) -> None:
-        mine, other = MigrationLease(connection.replication), MigrationLease(connection.replication)
+        mine = MigrationLease(connection.replication)
+        other = MigrationLease(connection.replication)
         assert mine.acquire()
         assert not other.acquire()
         mine.renew()
@@ -118,7 +119,8 @@ class TestLock(TransactionTestCase):
         assert len(worked) == 1
 
     def test_a_waiting_migrate_names_the_locks_holder(self) -> None:
-        other, told = MigrationLease(connection.replication), []
+        other = MigrationLease(connection.replication)
+        told = []
         assert other.acquire()
 
         def on_wait(holder: str) -> None:
@@ -193,7 +195,8 @@ class TestSchemaConflict(TransactionTestCase):
     def losing(self, times: int, *, first: int = 0) -> Iterator[list[int]]:
         """Make `times` transactions that write rows conflict, starting with number `first`."""
         client = connection.replication.client
-        propose, seen = client.propose, []
+        propose = client.propose
+        seen = []
 
         def late(proposal_id: bytes, command: bytes, **kwargs: object) -> object:
             body = decode_command(command).body
@@ -215,7 +218,7 @@ class TestSchemaConflict(TransactionTestCase):
         raw("CREATE TABLE another (id INTEGER PRIMARY KEY)")
 
     def migrate(self, *, atomic: bool = True, sql: str = "REINDEX backend_tag") -> str:
-        """A migration that changes the schema and writes rows, in one transaction or in two."""
+        """Run a migration that changes the schema and writes rows, in one transaction or two."""
 
         def rows(apps: object, editor: object) -> None:
             for slug in ("first", "second"):

@@ -1,4 +1,4 @@
-"""What `migrate` puts into which entry: a migration with its record, and large updates as SQL."""
+"""`migrate` commits a migration and its record in one entry, and sends large updates as SQL."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.backend.models import Account, Booking
 
 MIGRATION = importlib.import_module("django.contrib.sessions.migrations.0001_initial").Migration
 CREATE = MIGRATION.operations[0]
-"""It creates `django_session`, with an index that is deferred SQL."""
+"""Creates `django_session`, with an index that Django adds through deferred SQL."""
 REBUILD = migrations.AlterField("Session", "session_data", models.TextField(null=True))
 NOTHING = migrations.RunPython(migrations.RunPython.noop, migrations.RunPython.noop)
 RECORDED = "SELECT count(*) FROM django_migrations WHERE app = 'sessions'"
@@ -43,14 +43,14 @@ class MigrationTestCase(TransactionTestCase):
             yield
 
     def migrate(self, *arguments: str) -> list[list[str]]:
-        """Return the entries: the SQL of each statement, and the table of each row."""
+        """Migrate, and return each entry as a list of its SQL statements and its rows' tables."""
         proposer = connection.replication.proposer
         with mock.patch.object(proposer, "propose", wraps=proposer.propose) as propose:
             call_command("migrate", "sessions", *arguments, verbosity=0)
         return [
             [
-                each.sql if isinstance(each, Statement) else each.table.name
-                for each in body.operations
+                operation.sql if isinstance(operation, Statement) else operation.table.name
+                for operation in body.operations
             ]
             for (body, *_), _ in propose.call_args_list
             if isinstance(body, WriteSet)
@@ -59,7 +59,8 @@ class MigrationTestCase(TransactionTestCase):
 
 class TestRecord(MigrationTestCase):
     def test_migration_and_record_share_an_entry_in_both_directions(self) -> None:
-        (forwards,), (backwards,) = self.migrate(), self.migrate("zero")
+        (forwards,) = self.migrate()
+        (backwards,) = self.migrate("zero")
         assert "CREATE INDEX" in forwards[-2]
         assert "DROP TABLE" in backwards[-2]
         assert forwards[-1] == backwards[-1] == "django_migrations"
@@ -81,7 +82,8 @@ class TestRecord(MigrationTestCase):
             with self.migration(CREATE, NOTHING, atomic=atomic, replaces=replaces):
                 for target in ((), ("zero",)):
                     rows = [
-                        each.count("django_migrations") for each in self.migrate(*target, *options)
+                        entry.count("django_migrations")
+                        for entry in self.migrate(*target, *options)
                     ]
                     assert next(filter(None, rows)) >= len(replaces)
                     assert raw(RECORDED) == [(0 if target else 3,)]
@@ -107,7 +109,7 @@ class TestBackfills(MigrationTestCase):
         """Run the operations, and return for each part of their entry whether it is SQL."""
         with self.migration(*operations):
             (entry,) = self.migrate()
-        return [" " in each for each in entry[:-1]]
+        return [" " in part for part in entry[:-1]]
 
     def test_large_updates_replicate_as_sql_and_small_updates_as_rows(self) -> None:
         def change(*_: object) -> None:
@@ -136,7 +138,7 @@ class TestBackfills(MigrationTestCase):
             "amount = 0, id = id + 100",
             "(amount, id) = (1, id + 100)",
         )
-        updates = [migrations.RunSQL(f"UPDATE backend_booking SET {each}") for each in changes]
+        updates = [migrations.RunSQL(f"UPDATE backend_booking SET {change}") for change in changes]
         assert self.are_statements(*updates) == [False] * 5 * len(changes)
 
     def test_current_time_and_function_like_columns_replicate_as_sql(self) -> None:
@@ -149,7 +151,7 @@ class TestBackfills(MigrationTestCase):
             "sign = sign REGEXP 'a'",
             "date = STRFTIME('%Y-%m-%d %H:%M:%f', 'NOW')",
         )
-        updates = [migrations.RunSQL(f"UPDATE visit SET {each}") for each in changes]
+        updates = [migrations.RunSQL(f"UPDATE visit SET {change}") for change in changes]
         assert self.are_statements(*updates) == [True, *[False] * 6, True]
         assert raw("SELECT count(DISTINCT date) FROM visit WHERE date > '2000'") == [(1,)]
 

@@ -35,7 +35,7 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 
 def days_left(directory: Path, name: str) -> int:
-    """Return for how long peers accept a node's certificate, by the strictest rules."""
+    """Return how many more days peers will accept a node's certificate under strict checks."""
     ca_file, cert_file, key_file = (
         str(directory / f) for f in ("ca.crt", f"{name}.crt", f"{name}.key")
     )

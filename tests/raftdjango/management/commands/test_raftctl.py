@@ -161,14 +161,15 @@ def test_status_timeout_is_short_only_if_the_raftnode_has_exited() -> None:
     with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as listener:
         settings = {"DATA_DIR": directory, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
         with override_settings(RAFTDJANGO=settings):
-            lock, path = Path(directory, "lock"), get_settings().socket_path("default")
+            lock = Path(directory, "lock")
+            path = get_settings().socket_path("default")
             path.parent.mkdir()
-            listener.bind(str(path))  # Nobody listens, as after a kill.
+            listener.bind(str(path))  # Nothing is listening, as if the raftnode had been killed.
             lock.write_text(f"{os.getpid()}\n")
             assert overview.local_timeout_s("default") == overview.TIMEOUT_S
             lock.write_text(f"{ended.pid}\n")
             assert overview.local_timeout_s("default") == overview.SINGLE_ATTEMPT_TIMEOUT_S
-            listener.listen()  # It runs in another container.
+            listener.listen()  # Simulate a raftnode in another container.
             assert overview.local_timeout_s("default") == overview.TIMEOUT_S
 
 
@@ -180,7 +181,7 @@ def test_status_shows_why_the_raftnode_exited(tmp_path: Path) -> None:
     with override_settings(RAFTDJANGO=settings), raftnode_says(None):
         with pytest.raises(CommandError, match=r"exited with an error: Node 'n3' was removed"):
             raftctl("status", "--timeout", "0.1")
-        lock.acquire()  # The next one has started.
+        lock.acquire()  # A new raftnode has started.
         with pytest.raises(CommandError) as caught:
             raftctl("status", "--timeout", "0.1")
     assert "exited with an error" not in str(caught.value)
@@ -324,7 +325,7 @@ def test_verbosity_is_parsed_before_or_after_the_subcommand(arguments: list[str]
     "arguments", [[], ["dance"], ["status", "--database", "plain"], ["status", "--timeout", "0.1"]]
 )
 def test_shell_sees_exit_code_2(arguments: list[str], tmp_path: Path) -> None:
-    """Wrong usage and a missing raftnode both exit with 2 and print no traceback."""
+    """A usage error and a missing raftnode both cause exit status 2, without a traceback."""
     environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "demo_site.settings"}
     done = subprocess.run(
         [sys.executable, "manage.py", "raftctl", *arguments],

@@ -74,7 +74,7 @@ class Routing(TestCase):
         for key in (1, "1", enum.Enum("E", {"ONE": "1"}, type=str).ONE, one, str(one)):
             with shard(key):
                 pass
-        assert {each.key for each in ShardKey.objects.all()} == {"1", str(one)}
+        assert {shard_key.key for shard_key in ShardKey.objects.all()} == {"1", str(one)}
         for wrong in (None, True, 1.0, b"1", User(pk=1)):
             self.assertRaisesMessage(TypeError, "a str, int or UUID", shard, wrong)
         for wrong in ("", "x" * 256):
@@ -86,7 +86,7 @@ class Routing(TestCase):
         for query in (Order.objects.count, Order.objects.create, Order().save):
             self.assertRaisesMessage(NoShardChosen, "shop.Order requires a shard", query)
         self.assertRaises(NoShardChosen, self.client.post, "/order")
-        with shard("a"):  # As after a generator that an earlier request has left unfinished.
+        with shard("a"):  # Simulate a generator that an earlier request left unfinished.
             self.assertRaises(NoShardChosen, self.client.post, "/order")
         assert counts() == [0, 0]
 
@@ -148,9 +148,11 @@ class Routing(TestCase):
         for key in "ab":
             with shard(key):
                 order = Order.objects.create(pk=1, tenant=key)
-                line, currency = order.line_set.create(pk=1), Currency.objects.create(pk=1)
+                line = order.line_set.create(pk=1)
+                currency = Currency.objects.create(pk=1)
                 order.currencies.add(currency)
-        mine, lines = Order.objects.using("shard_0").get(), Line.objects.using("shard_0")
+        mine = Order.objects.using("shard_0").get()
+        lines = Line.objects.using("shard_0")
         stored = pickle.dumps(Line.objects.filter(order=order).query)
         mistakes = [
             lambda: Line.objects.filter(order=order).delete(),
@@ -217,7 +219,7 @@ class Routing(TestCase):
             Order.objects.update_or_create(pk=mine.pk)
 
     def test_a_data_migration_has_run_in_each_shard(self) -> None:
-        keys = [Currency.objects.using(each).get().pk for each in all_shards()]
+        keys = [Currency.objects.using(alias).get().pk for alias in all_shards()]
         assert keys == [10**12 + 1, 2 * 10**12 + 1]
 
     def test_a_half_migrated_shard_gets_no_keys(self) -> None:
@@ -244,7 +246,7 @@ class Routing(TestCase):
         for key in "ab":
             self.client.post("/admin/shop/order/add/", {"tenant": key, **form}, HTTP_TENANT=key)
         page = self.client.get("/admin/shop/order/", HTTP_TENANT="b").context["cl"]
-        assert [each.tenant for each in page.result_list] == ["b"]
+        assert [order.tenant for order in page.result_list] == ["b"]
         url = f"/admin/shop/order/{page.result_list[0].pk}"
         # The admin's log is in `default`, and identifies an object only by its primary key.
         assert len(self.client.get(f"{url}/history/", HTTP_TENANT="b").context["action_list"]) == 1
@@ -256,7 +258,7 @@ class Routing(TestCase):
 
     def test_checks_report_invalid_settings_and_models(self) -> None:
         def found() -> list[str]:
-            return [each.id for each in checks.run_checks(tags=["models"])]
+            return [message.id for message in checks.run_checks(tags=["models"])]
 
         assert found() == []
         with override_settings(DATABASE_ROUTERS=[]):
@@ -268,10 +270,11 @@ class Routing(TestCase):
         with mock.patch.object(Order.user.field.remote_field, "on_delete", models.CASCADE):
             assert found() == ["raftdjango.E029"]
         with mock.patch.dict(vars(Line.order.field), foreign_related_fields=[Order.tenant.field]):
-            assert sorted(found()) == ["fields.E311", "raftdjango.W024"]  # It is not even unique.
+            # Django reports E311 because the referenced field is not unique.
+            assert sorted(found()) == ["fields.E311", "raftdjango.W024"]
 
     def test_the_token_of_32_shards_is_small(self) -> None:
-        """Both the header and the cookie carry it, and nginx allows 4 KiB for all headers."""
+        """The token is in both a header and a cookie, and nginx allows 4 KiB for all headers."""
         (cluster, _), _ = read_your_writes._local_position("shard_0")
         seen = {(os.urandom(16).hex()[: len(cluster)], f"shard_{n}"): 7**9 * n for n in range(32)}
         response = HttpResponse()

@@ -21,7 +21,7 @@ def order(*keys: str) -> list[str]:
     aliases = []
     for key in keys:
         with shard(key) as alias:
-            atomic_retry(using=alias)(_write_order)(key)  # A busy machine may change the leader.
+            atomic_retry(using=alias)(_write_order)(key)  # The leader may change on a busy machine.
         aliases.append(alias)
     return aliases
 
@@ -33,7 +33,9 @@ def _write_order(key: str) -> None:
 @linearizable
 def orders(key: str) -> dict[str, int]:
     """Count a key's orders in each shard that has any."""
-    counts = {each: Order.objects.using(each).filter(tenant=key).count() for each in all_shards()}
+    counts = {
+        alias: Order.objects.using(alias).filter(tenant=key).count() for alias in all_shards()
+    }
     return {alias: count for alias, count in counts.items() if count}
 
 

@@ -1,4 +1,4 @@
-"""The cluster tests' settings, with as many shards as the file `count` beside the database says."""
+"""The cluster tests' settings. The file `count` beside the database sets the number of shards."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Views and an admin for the tenant that the header `Tenant` names."""
+"""Views and an admin site that select the tenant from the `Tenant` header."""
 
 from django.contrib import admin
 from django.http import HttpRequest, HttpResponse
@@ -21,9 +21,9 @@ async def order(request: HttpRequest) -> HttpResponse:
 def everywhere(request: HttpRequest) -> HttpResponse:
     orders = [Order.objects.using(alias) for alias in all_shards()]
     if request.method == "POST":
-        for each in orders:
-            each.create(tenant="everywhere")
-    return HttpResponse(sum(each.filter(tenant="everywhere").count() for each in orders))
+        for queryset in orders:
+            queryset.create(tenant="everywhere")
+    return HttpResponse(sum(queryset.filter(tenant="everywhere").count() for queryset in orders))
 
 
 class LineInline(admin.TabularInline):

@@ -46,7 +46,7 @@ def fill(test: Any) -> None:
 
 
 def found() -> list[str]:
-    return [each.id for each in checks.run_checks()]
+    return [message.id for message in checks.run_checks()]
 
 
 class Filled(TestCase):
@@ -63,13 +63,13 @@ class Relations(Filled):
             line = Line.objects.get()
             Note.objects.create(target=line, text="on a line")
             notes = Note.objects.order_by("pk")
-            for each in (
+            for queryset in (
                 notes,
                 notes.prefetch_related("target"),
                 notes.prefetch_related(GenericPrefetch("target", [Line.objects.all()])),
                 notes.select_related("content_type"),
             ):
-                assert [note.target for note in each] == [order, line]
+                assert [note.target for note in queryset] == [order, line]
             assert notes.get(order=order).content_type == ContentType.objects.get_for_model(Order)
             again = Order.objects.prefetch_related("notes", "user").get(notes__text="on <b>")
             with self.assertNumQueries(0, using=alias), self.assertNumQueries(0):
@@ -132,7 +132,8 @@ class Admin(Filled):
     def test_common_admin_options_work_in_a_shard(self) -> None:
         self.choose(1)
         order = self.orders[1]
-        line, note = order.line_set.get(), order.notes.get()
+        line = order.line_set.get()
+        note = order.notes.get()
         suggest = "/admin/autocomplete/?app_label=shop&model_name=order&field_name="
         for page, text in {
             ORDERS: "boss",
@@ -164,7 +165,11 @@ class Admin(Filled):
         deletion = {"action": "delete_selected", "_selected_action": new.pk}
         self.assertContains(self.client.post(ORDERS, deletion), "renamed")
         self.client.post(ORDERS, {**deletion, "post": "yes"})
-        assert [each.objects.using("shard_1").count() for each in (Order, Line, Note)] == [1, 1, 1]
+        assert [model.objects.using("shard_1").count() for model in (Order, Line, Note)] == [
+            1,
+            1,
+            1,
+        ]
 
     def test_staff_choose_the_tenant(self) -> None:
         self.assertContains(self.client.get("/admin/"), "&lt;b&gt;</option>")
@@ -203,7 +208,8 @@ class Admin(Filled):
             return {"csrfmiddlewaretoken": self.client.cookies["csrftoken"].value, **fields}
 
         self.client.post(ORDERS, form(_shard_key=self.tenants[1].pk))
-        stale, page = form(name="late"), "/admin/shop/label/add/"
+        stale = form(name="late")
+        page = "/admin/shop/label/add/"
         self.tenants[1].delete()
         assert self.client.post(page, stale).status_code == 403
         assert self.client.get(page, follow=True).status_code == 200

@@ -2,7 +2,7 @@ from django.db import migrations, models
 
 
 def add_currency(apps, schema_editor):
-    apps.get_model("shop.Currency").objects.create(code="EUR")  # It names no database.
+    apps.get_model("shop.Currency").objects.create(code="EUR")  # This query specifies no database.
 
 
 def key():

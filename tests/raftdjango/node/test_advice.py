@@ -1,8 +1,8 @@
 """Following the next step of each problem leads to a healthy cluster.
 
-A case causes the problem, yields the machine that has it and words of the advice, and then does what
-the advice says. A problem that needs real files, sockets or processes, or a cluster of another
-shape, has a test that `carries_out` its advice instead.
+A case causes the problem, yields the affected machine and an excerpt of the advice, and then
+follows the advice. A problem that needs real files, sockets or processes, or a different cluster
+topology, has a test that `carries_out` its advice instead.
 """
 
 from __future__ import annotations
@@ -368,12 +368,14 @@ def test_the_advice_ends_in_a_healthy_cluster(failing, cluster, monkeypatch, kin
 
     def why_not_shown():
         health = cluster.status(machine).get("health", {"problems": []})
-        shown = " ".join(f"{each['text']} {each['next_step']}" for each in health["problems"])
+        shown = " ".join(
+            f"{problem['text']} {problem['next_step']}" for problem in health["problems"]
+        )
         return "" if advice in shown and has(cluster, machine, kind) else shown or "no problem"
 
     wait_while(why_not_shown, f"{machine} to advise {advice!r}")
     assert next(steps, None) is None
-    await_health(*(partial(cluster.status, each) for each in cluster.running))
+    await_health(*(partial(cluster.status, member) for member in cluster.running))
     cluster.assert_equal()
 
 
@@ -480,7 +482,7 @@ def test_more_severe_problem_is_listed_first(cluster):
 
         def members():
             problems = cluster.status("n1")["health"]["problems"]
-            return [each["member"] for each in problems if "is not ready" in each["text"]]
+            return [problem["member"] for problem in problems if "is not ready" in problem["text"]]
 
         wait_until(lambda: len(members()) == 2, "both problems")
         assert members() == ["n3", "n2"]

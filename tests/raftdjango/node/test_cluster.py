@@ -93,7 +93,7 @@ def test_appended_write_is_uncertain_without_majority_and_resolves_later(cluster
     assert uncertain.value.resolve(timeout_s=0.2) is None, "still no majority"
     cluster.start(*(name for name in cluster.names if name != leader))
     cluster.leader()
-    # Its entry was in the log of a leader that may have stayed or have been replaced.
+    # The entry was in the old leader's log, and that leader may or may not have been replaced.
     resolved = uncertain.value.resolve(timeout_s=NODE_TIMEOUT_S)
     assert resolved is bool(cluster.rows(leader))
     token = CommitToken.parse(uncertain.value.token)
@@ -168,7 +168,8 @@ def test_oversized_command_is_rejected_by_client_and_node():
             proposal = command(insert(0, 1, "x" * 2000), client=client)
             with pytest.raises(TransactionTooLarge, match=r"2[0-9]{3} bytes"):
                 client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
-            client.transaction_bytes_max = 10_000  # Imitate an application with other settings.
+            # Simulate an application with different settings.
+            client.transaction_bytes_max = 10_000
             with pytest.raises(TransactionTooLarge):
                 client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
 
@@ -202,7 +203,7 @@ def test_a_follower_shows_what_the_leader_knows_of_all(cluster):
     follower, cut = cluster.followers()
     cluster.network.cut_between(leader, cut)
     write(cluster, cluster.client(leader), 1)
-    cluster.pass_time(2.5)  # The leader tells the others once a second.
+    cluster.pass_time(2.5)  # The leader updates the other members once a second.
     status = cluster.status(follower)
     assert member(status, cut)["lag"] == 1
     assert member(status, cut)["last_contact_ms"] > 700
@@ -227,7 +228,8 @@ def test_an_idle_group_works_less_but_reports_and_fails_over(cluster):
         cluster.pass_time(1)
         return cluster.loop.events - before
 
-    leader, others = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    others = cluster.followers()
     write(cluster, cluster.client(leader), 1)
     cluster.pass_time(0.5)
     after_a_write = events_in_a_second()

@@ -1,4 +1,4 @@
-"""No write fails, is lost or is doubled while raftnodes are killed, paused and restarted."""
+"""No write fails, is lost or is duplicated while raftnodes are killed, paused and restarted."""
 
 from __future__ import annotations
 
@@ -47,7 +47,8 @@ def test_writes_survive_restart_of_the_local_raftnode(cluster):
 
 
 def test_a_paused_leader_is_replaced_and_comes_back_harmless(cluster):
-    leader, others = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    others = cluster.followers()
     writers = writing_on(cluster, others)
     cluster[leader].process.paused = True
     await_writes(*writers)
@@ -59,19 +60,21 @@ def test_a_paused_leader_is_replaced_and_comes_back_harmless(cluster):
 
 def test_a_killed_leader_is_replaced_before_the_election_timeout(cluster):
     """The followers notice that the leader no longer accepts connections."""
-    # The first leader was elected after the timeout. From now on no node waits it out.
+    # The first election needed the timeout. Now make the timeout too long to ever expire.
     for name in [*cluster.followers(), cluster.leader()]:
         cluster.stop(name)
         cluster[name].settings = replace(cluster.settings(name), election_timeout_ms=600_000)
         cluster.start(name).leader()
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     cluster.kill(leader)
     write(cluster, cluster.client(follower), 1, timeout_s=5)
 
 
 def test_without_a_majority_a_write_fails_in_time_and_is_not_made_later(cluster):
     alone = cluster.followers()[0]
-    client, others = cluster.client(alone), [name for name in cluster.names if name != alone]
+    client = cluster.client(alone)
+    others = [name for name in cluster.names if name != alone]
     write(cluster, client, 1)
     cluster.kill(*others)
     began = cluster.now

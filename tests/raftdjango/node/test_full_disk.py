@@ -23,8 +23,10 @@ ROOM = 10_000 * MIB
 @pytest.mark.parametrize("what", ["log", "database"])
 def test_node_resumes_after_full_disk_and_loses_nothing(cluster, what):
     """The leader's disk is full, while writes continue through another node."""
-    name, others = cluster.leader(), cluster.followers()
-    own, notes = cluster.client(name), Notes(cluster, name)
+    name = cluster.leader()
+    others = cluster.followers()
+    own = cluster.client(name)
+    notes = Notes(cluster, name)
     notes.write()
     cluster.settle()
     cluster[name].free_bytes = 0 if what == "log" else 1
@@ -61,7 +63,9 @@ def test_node_resumes_after_full_disk_and_loses_nothing(cluster, what):
 def test_node_keeps_retrying_if_disk_is_full_again_on_reopening(cluster, what):
     """There appears to be free space, but reopening the group fails with a full disk."""
     name = cluster.followers()[0]
-    machine, own, attempts = cluster[name], cluster.client(name), []
+    machine = cluster[name]
+    own = cluster.client(name)
+    attempts = []
 
     def refuse(path: Path) -> None:
         if what == "log" and path == cluster.data_dir(name):
@@ -77,7 +81,8 @@ def test_node_keeps_retrying_if_disk_is_full_again_on_reopening(cluster, what):
     machine.free_bytes = 0
     with pytest.raises(CommitUncertain, match="The disk is full"):
         write(cluster, own, 1)
-    machine.free_bytes, machine.before_io = ROOM, refuse
+    machine.free_bytes = ROOM
+    machine.before_io = refuse
     wait_until(lambda: len(attempts) > 1, "attempts to open the group")
     assert "will resume automatically" in cluster.status(name)["not_ready_reason"]
     with pytest.raises(ClusterUnavailable, match="The disk is full"):
@@ -115,7 +120,7 @@ def test_a_small_disk_is_nearly_full_below_a_tenth(monkeypatch, tmp_path):
 def test_exceeded_quota_is_distinguished_from_io_error(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, number: int, full: bool
 ) -> None:
-    """SQLite reports both as an I/O error."""
+    """SQLite reports both EDQUOT and EIO as an I/O error."""
 
     def fail(**options: Any) -> None:
         raise OSError(number, "so it is")

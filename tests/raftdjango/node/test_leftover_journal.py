@@ -1,4 +1,4 @@
-"""A rollback journal that a power failure has left behind does not need an operator."""
+"""A node recovers automatically from a rollback journal left behind by a power failure."""
 
 import sqlite3
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""Members and replicas open, fetch and install alike, and survive a crash between any two steps."""
+"""Members and replicas share the open, fetch and install steps, and survive a crash at each."""
 
 from __future__ import annotations
 
@@ -60,7 +60,9 @@ def wipe(cluster, name):
 
 def crash_at(cluster, name, harm, step):
     """Cut the power at file operation number `step`. Return False if the node heals first."""
-    machine, steps, before = cluster[name], itertools.count(), cluster.log_of(name)
+    machine = cluster[name]
+    steps = itertools.count()
+    before = cluster.log_of(name)
 
     def is_healed():
         logged = cluster.log_of(name).removeprefix(before)
@@ -99,7 +101,8 @@ def crash_at(cluster, name, harm, step):
 def test_a_crash_at_any_step_loses_nothing(name, harm):
     with formed(3) as cluster:
         if name == "r1":
-            add_chain(cluster, cluster.followers()[0], "r1")  # It would leave the leader.
+            # Use a follower as the source, because a replica would move away from the leader.
+            add_chain(cluster, cluster.followers()[0], "r1")
         for step in itertools.count():
             write(cluster, cluster.client(name), step)
             has_crashed = crash_at(cluster, name, harm, step)
@@ -161,7 +164,8 @@ def test_member_started_with_join_reports_from_copy_after_healing():
 
 
 def test_replica_applies_entries_received_with_snapshot_while_source_is_unavailable():
-    has_copy, installs = [], Event()
+    has_copy = []
+    installs = Event()
 
     def wait(path):
         if path == cluster.database("r1") and any(cluster.data_dir("r1").glob("*/copy.taken")):

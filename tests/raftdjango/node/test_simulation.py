@@ -77,7 +77,8 @@ def test_a_real_thread_keeps_the_real_clock():
 
 
 def test_no_raftnode_reads_the_real_clock():
-    # Otherwise a run depends on how busy the machine is. A default argument escapes the stand-in.
+    # Reading the real clock would make a run depend on the machine's load. A clock function that is
+    # bound as a default argument bypasses the simulated clock.
     readers = set()
 
     def note(frame, event, function):

@@ -42,7 +42,8 @@ def cancel(task: asyncio.Task) -> None:
 
 
 def test_closing_cancels_the_tasks_and_waits_for_their_end(loop):
-    tasks, notes = Tasks(), []
+    tasks = Tasks()
+    notes = []
     task = tasks.start(endless(notes))
     assert finish(tasks.start(asyncio.sleep(1, "result"))) == "result"
     tasks.check()
@@ -53,7 +54,8 @@ def test_closing_cancels_the_tasks_and_waits_for_their_end(loop):
 
 
 def test_a_task_that_is_started_after_closing_never_runs(loop):
-    tasks, notes = Tasks(), []
+    tasks = Tasks()
+    notes = []
     finish(tasks.close())
     task = tasks.start(endless(notes))
     sleep(1)
@@ -91,14 +93,16 @@ def test_cancelling_leaves_the_thread_behind_and_drops_its_outcome(loop, divisor
 
 
 def test_a_thread_may_outlast_the_event_loop():
-    loop, called = asyncio.new_event_loop(), []
+    loop = asyncio.new_event_loop()
+    called = []
     loop.close()
     post_to_loop(loop, called.append, True)
     assert not called
 
 
 def test_run_periodically_calls_immediately_and_at_each_period(loop):
-    loop.now_s, times = 100.5, []
+    loop.now_s = 100.5
+    times = []
     task = loop.create_task(run_periodically(2.0, lambda: times.append(loop.time())))
     sleep(6)
     cancel(task)
@@ -131,7 +135,8 @@ def test_wait_until_returns_whether_condition_was_met_in_time(loop):
 
 
 def test_wait_for_returns_whether_the_event_came_in_time(loop):
-    loop.now_s, event = 100.0, asyncio.Event()
+    loop.now_s = 100.0
+    event = asyncio.Event()
     loop.call_at(107, event.set)
     assert (finish(wait_for(event, 5)), loop.time()) == (False, 105)
     assert (finish(wait_for(event, 5)), loop.time()) == (True, 107)
@@ -156,7 +161,8 @@ def test_cancel_on_returns_result_or_error_of_work_that_ends_first(loop):
 
 
 def test_cancel_on_cancels_the_work_and_waits_for_it(loop):
-    event, notes = asyncio.Event(), []
+    event = asyncio.Event()
+    notes = []
     loop.call_later(5, event.set)
     with pytest.raises(Stopped):
         finish(cancel_on(event, endless(notes)))
@@ -164,7 +170,8 @@ def test_cancel_on_cancels_the_work_and_waits_for_it(loop):
 
 
 def test_cancel_on_starts_nothing_if_event_is_set(loop):
-    event, notes = asyncio.Event(), []
+    event = asyncio.Event()
+    notes = []
     event.set()
     with pytest.raises(Stopped):
         finish(cancel_on(event, endless(notes)))

@@ -40,7 +40,7 @@ def before_each(method: str, action: Callable[[int], Any]) -> Iterator[list[int]
     def wrapped(*args: Any, **kwargs: Any) -> Any:
         calls.append(len(calls) + 1)
         if method == "propose":
-            client.unlock(args[0])  # The write lock is lost on the way.
+            client.unlock(args[0])  # Lose the write lock before the proposal arrives.
         action(len(calls))
         return original(*args, **kwargs)
 
@@ -127,7 +127,7 @@ def raw_function(value: str) -> Any:
 
 
 class TestDeposedLeader(TransactionTestCase):
-    """A transaction that proposes nothing asks whether the leader that granted its lock still leads."""
+    """A transaction with nothing to propose checks that its lock came from the current leader."""
 
     def setUp(self) -> None:
         Tag.objects.create(slug="in the first term")
@@ -221,7 +221,7 @@ class TestOrFail(OrFail, TransactionTestCase):
     def test_rows_kept_by_or_fail_are_one_entry(self) -> None:
         with entries() as found, pytest.raises(IntegrityError):
             raw(self.insert)
-        assert [kinds(each) for each in found] == [["Insert", "Insert"]]
+        assert [kinds(write_set) for write_set in found] == [["Insert", "Insert"]]
 
     def test_or_fail_is_retried_after_a_concurrent_insert(self) -> None:
         def overtake(number: int) -> None:
@@ -320,10 +320,12 @@ class TestCommit(TransactionTestCase):
         with isolate_apps("tests.support.backend"):
 
             class Own(models.Model):
-                name, balance = models.TextField(), models.IntegerField()
+                name = models.TextField()
+                balance = models.IntegerField()
 
                 class Meta:
-                    app_label, db_table = "backend", "own"
+                    app_label = "backend"
+                    db_table = "own"
 
             Own.objects.create(name="ada", balance=1)
             again = Own.objects.create(name="ada", balance=2)
@@ -356,7 +358,7 @@ class TestCommit(TransactionTestCase):
         field = Account._meta.get_field("balance")
         with mock.patch.object(field, "pre_save", side_effect=range(9)):
             Account.objects.bulk_create([Account(name=name) for name in "abcde"], batch_size=2)
-        assert [each.balance for each in Account.objects.order_by("name")] == [0, 1, 2, 3, 4]
+        assert [account.balance for account in Account.objects.order_by("name")] == [0, 1, 2, 3, 4]
 
     def test_oversized_bulk_create_fails_before_inserting_any_row(self) -> None:
         account = Account.objects.create(name="ada")

@@ -110,7 +110,9 @@ class TestDriverMethods(TransactionTestCase):
         assert driver().setlimit(lengths, before) == 10_000
 
     def test_setconfig_cannot_disable_triggers_or_foreign_keys(self) -> None:
-        triggers, foreign_keys, double_quotes = 1003, 1002, 1013
+        triggers = 1003
+        foreign_keys = 1002
+        double_quotes = 1013
         for setting in (triggers, foreign_keys):
             self.assert_rejected(
                 lambda setting=setting: driver().setconfig(setting, False), "setconfig"
@@ -178,7 +180,7 @@ class TestDriverMethods(TransactionTestCase):
     def test_write_by_a_plain_sqlite3_cursor_commits_with_the_transaction(self) -> None:
         with transaction.atomic():
             with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
-                sqlite3.Cursor(driver()).execute(INSERT)  # The block has not begun to write.
+                sqlite3.Cursor(driver()).execute(INSERT)  # The transaction has not written yet.
             Account.objects.create(name="one")
             sqlite3.Cursor(driver()).execute(INSERT)
         assert elsewhere(Account.objects.count) == 2

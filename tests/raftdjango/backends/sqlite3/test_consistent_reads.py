@@ -247,7 +247,7 @@ def test_last_write_and_recording_report_the_log_index(node: Node) -> None:
     assert written["default"] < applied_index()
 
 
-# -- by setting ------------------------------------------------------------------------------------
+# -- levels from the settings ----------------------------------------------------------------------
 
 
 @committed

@@ -85,7 +85,7 @@ def test_consistent_read_on_a_removed_file_raises_cluster_unavailable(
 
 @committed
 def test_a_transaction_is_not_committed_after_its_file_was_replaced(monkeypatch) -> None:
-    """The cluster may have gone back, and then the index of its snapshot means other entries."""
+    """If the cluster was rolled back, the snapshot's log index refers to a different entry."""
     with pytest.raises(ClusterUnavailable, match="removed or replaced"), transaction.atomic():
         Account.objects.create(name="ada")
         Account.objects.count()

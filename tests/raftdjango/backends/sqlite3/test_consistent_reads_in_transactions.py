@@ -44,7 +44,7 @@ def test_transaction_refreshes_once_at_its_start(node: Node) -> None:
 
 
 def test_level_entered_before_the_first_read_takes_effect(node: Node) -> None:
-    """As with a decorated view under ATOMIC_REQUESTS."""
+    """This happens with a decorated view under ATOMIC_REQUESTS."""
     with transaction.atomic():
         with linearizable():
             assert balance() == 7

@@ -56,7 +56,7 @@ class TestIterator(TransactionTestCase):
             account.save()
             assert Account.objects.get(pk=account.pk).balance == 5
             seen += 1
-            # So are they by another iteration.
+            # A second iterator also sees the write.
             assert next(Account.objects.filter(pk=account.pk).iterator()).balance == 5
         assert seen == 10
 

@@ -1,4 +1,4 @@
-"""Where Django's versions differ."""
+"""Tests of behavior that differs between Django versions."""
 
 from __future__ import annotations
 

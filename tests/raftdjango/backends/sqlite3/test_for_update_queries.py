@@ -37,10 +37,10 @@ def accounts() -> list[Account]:
 
 
 def locked_rows() -> set[tuple[str, Any]]:
-    """Tables and keys of the rows that this block has locked so far."""
+    """Return the table and key of each row that this transaction has locked so far."""
     locked = connection.replication.transaction.lock.locked_rows
     assert len(keeper().rows) == len(locked)
-    return {(each.table.removeprefix("backend_"), *each.key) for each in locked}
+    return {(row.table.removeprefix("backend_"), *row.key) for row in locked}
 
 
 def all_of(*rows: models.Model) -> set[tuple[str, Any]]:
@@ -120,7 +120,8 @@ def test_exists_locks_only_the_row_it_finds(accounts):
 
 
 def test_rows_of_all_joined_tables_are_locked_unless_of_is_given(accounts):
-    booking, account = Booking.objects.get(), accounts[3]
+    booking = Booking.objects.get()
+    account = accounts[3]
     bookings = Booking.objects.select_related("account")
     for query, expected in [
         (Booking.objects.select_for_update(), [booking]),
@@ -155,10 +156,8 @@ def test_inherited_model_locks_its_parent_row_unless_of_is_self():
 
 
 def test_text_and_composite_keys_are_locked():
-    named, pair = (
-        NamedKey.objects.create(name="x"),
-        PairKey.objects.create(left=1, right="y", value=3),
-    )
+    named = NamedKey.objects.create(name="x")
+    pair = PairKey.objects.create(left=1, right="y", value=3)
     with transaction.atomic():
         assert NamedKey.objects.select_for_update().get() == named
         assert PairKey.objects.select_for_update().get() == pair

@@ -25,7 +25,8 @@ def orphan():
 @committed
 @pytest.mark.parametrize("in_block", [False, True], ids=["alone", "in a block"])
 def test_assigning_an_orphans_missing_parent_again_fails(orphan, in_block):
-    orphan.amount, found = 1, Booking.objects.filter(amount=0)
+    orphan.amount = 1
+    found = Booking.objects.filter(amount=0)
     upsert = {"update_conflicts": True, "unique_fields": ["pk"], "update_fields": ["account"]}
     for write in (
         orphan.save,
@@ -137,7 +138,7 @@ class TestDeferred(TransactionTestCase):
         raw("INSERT INTO parent VALUES (1)")
 
     def test_deferral_survives_a_concurrent_write(self) -> None:
-        Account.objects.create(name="ada")  # so that the connection has a journal
+        Account.objects.create(name="ada")  # Give the connection a journal.
         with transaction.atomic():
             raw("PRAGMA defer_foreign_keys = ON")
             assert raw("SELECT count(*) FROM parent") == [(0,)]
@@ -171,7 +172,7 @@ class TestOff(TransactionTestCase):
             raw("DELETE FROM backend_booking")
 
     def test_foreign_keys_can_be_disabled_outside_of_blocks(self) -> None:
-        for _ in range(2):  # the second time the pragmas come from the driver's cache
+        for _ in range(2):  # On the second pass, the pragmas come from the driver's cache.
             with pytest.raises(IntegrityError):
                 Booking.objects.create(account_id=-1)
             with connection.constraint_checks_disabled():
@@ -202,5 +203,5 @@ class TestOff(TransactionTestCase):
         assert type(only(found)[0]).__name__ == "Delete"
         with connection.constraint_checks_disabled(), entries() as found, transaction.atomic():
             Account(name="bob").save(force_insert=True)
-        assert not any(type(each).__name__.startswith("Blind") for each in only(found))
+        assert not any(type(operation).__name__.startswith("Blind") for operation in only(found))
         assert elsewhere(Booking.objects.count) == 1

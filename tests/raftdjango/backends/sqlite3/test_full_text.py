@@ -125,7 +125,9 @@ class TestStandaloneTable(ProjectTriggers):
             name = models.TextField()
 
             class Meta:
-                app_label, db_table, managed = "backend", "found", False
+                app_label = "backend"
+                db_table = "found"
+                managed = False
 
         made = Found.objects.create(rowid=1, name="ada")
         made.name = "grace"

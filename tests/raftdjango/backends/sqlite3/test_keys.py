@@ -59,9 +59,9 @@ def test_keys_are_consecutive_across_all_kinds_of_insert(_database):
     for way in (create, insert, bulk):
         assert way(way.__name__) == stored()[way.__name__]
         with transaction.atomic():
-            for each in (create, bulk, insert):
-                name = f"{way.__name__} {each.__name__}"
-                assert each(name) == stored()[name]
+            for writer in (create, bulk, insert):
+                name = f"{way.__name__} {writer.__name__}"
+                assert writer(name) == stored()[name]
     assert sorted(stored().values()) == list(range(first, first + 17))
 
 
@@ -91,7 +91,7 @@ def test_keys_continue_after_an_explicit_key(_database):
         Place.objects.create(pk=last + 50, name="given")
         assert create("next") == last + 51
     made = Place.objects.bulk_create([Place(name="a"), Place(pk=last + 70, name="b")])
-    assert [each.pk for each in made] == [last + 71, last + 70]
+    assert [account.pk for account in made] == [last + 71, last + 70]
 
 
 @committed
@@ -142,7 +142,7 @@ def test_yield_keeps_keys_if_a_wrapper_adds_sql_comments(form):
 
 @committed
 def test_a_transaction_can_yield_while_a_field_prepares_its_value(monkeypatch):
-    """A `FileField` uploads its file then, which may take any time."""
+    """A `FileField` uploads its file at that point, which can take arbitrarily long."""
     replication = connection.replication
 
     def pre_save(row, add):

@@ -69,7 +69,7 @@ def test_others_can_write_between_chunks_and_see_no_staged_rows(after_first, pro
     assert seen == [(0, staged_rows() + 3)]
     assert proposed == [["BlindInsert"], ["InsertStaged"]]
     found = Account.objects.exclude(name="other").values_list("pk", "name")
-    assert dict(found) == {each.pk: each.name for each in made}
+    assert dict(found) == {account.pk: account.name for account in made}
 
 
 def test_rows_of_several_tables_keep_their_order(proposed):
@@ -78,11 +78,11 @@ def test_rows_of_several_tables_keep_their_order(proposed):
         Tag.objects.create(slug="between")
         Booking.objects.bulk_create(Booking(account=first, amount=n) for n in range(7))
     assert proposed == [["InsertStaged", "Insert", "InsertStaged"]]
-    assert [each.amount for each in first.booking_set.order_by("pk")] == list(range(7))
+    assert [booking.amount for booking in first.booking_set.order_by("pk")] == list(range(7))
 
 
 def test_single_statement_with_many_rows_is_sent_in_chunks(proposed):
-    """Django 6.1 opens no transaction for it."""
+    """Django 6.1 opens no transaction for a single statement."""
     raw(f'INSERT INTO "backend_tag" ("slug") VALUES {", ".join(["(%s)"] * 13)}', list(range(13)))
     assert proposed == [["InsertStaged"]]
     assert Tag.objects.count() == 13
@@ -95,7 +95,7 @@ def test_long_rows_make_shorter_chunks(monkeypatch):
 
 
 def test_insert_that_ignores_conflicts_is_not_chunked(proposed):
-    """Its result depends on which rows exist, so it counts as a read."""
+    """The insert's result depends on which rows exist, so it counts as a read."""
     Account.objects.bulk_create([Account(name=str(n)) for n in range(13)], ignore_conflicts=True)
     assert proposed == [["Insert"] * 13]
 
@@ -190,7 +190,7 @@ def test_few_rows_locks_updates_reads_and_old_formats_are_not_chunked(monkeypatc
         create(prefix=f"after {Account.objects.count()}")
     monkeypatch.setattr(InProcessClient, "format_version", lambda self: 5)
     create(prefix="earlier")
-    assert [each.count("Insert") for each in proposed] == [6, 13, 13, 13, 13]
+    assert [operations.count("Insert") for operations in proposed] == [6, 13, 13, 13, 13]
 
 
 def test_an_insert_that_gets_no_lease_sends_the_rows_of_its_replay(monkeypatch):

@@ -122,7 +122,7 @@ def test_a_task_of_celery_is_named_without_its_arguments():
 
 
 def test_a_task_of_django_is_named_without_its_arguments():
-    with suppress(ImportError):  # Django has tasks since 6.0, and CI runs this on both.
+    with suppress(ImportError):  # Django added tasks in 6.0, and CI also runs an older version.
         from django.tasks import task
 
         assert task(mail).enqueue("s3cret").return_value == f"task {__name__}.mail"
@@ -134,9 +134,9 @@ class Notes(list["LockEvent"]):
     def events(self) -> list[str]:
         """The events of the test's own thread."""
         return [
-            LOCK_EVENT_NAMES[each.event]
-            for each in self
-            if each.event and each.caller == "the test"
+            LOCK_EVENT_NAMES[note.event]
+            for note in self
+            if note.event and note.caller == "the test"
         ]
 
 
@@ -165,7 +165,7 @@ def test_idle_holder_reports_lost_idle(notes):
         create("bob")
         elsewhere(lambda: create("carl"))
     assert notes.events[0] == "lost_idle"
-    assert sum(each.idle_ms for each in notes if each.caller == "the test") > 0
+    assert sum(note.idle_ms for note in notes if note.caller == "the test") > 0
 
 
 @with_database

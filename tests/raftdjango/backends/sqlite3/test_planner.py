@@ -51,7 +51,8 @@ def test_a_wrapper_of_the_compilers_sees_every_write(monkeypatch, proposed):
 
 
 def test_a_wrapper_of_the_cursor_sees_every_write(monkeypatch, proposed):
-    seen, original = [], CursorWrapper.execute
+    seen = []
+    original = CursorWrapper.execute
 
     def execute(self, sql, params=None):
         seen.append(sql)
@@ -81,12 +82,12 @@ def test_debug_mode_logs_every_write_and_keeps_blind_writes(settings, proposed):
     assert (writes(query["sql"] for query in connection.queries), proposed) == (VERBS, KINDS)
 
 
-# -- raw SQL in Django's shape ------------------------------------------------------------------
+# -- raw SQL that looks like Django's -----------------------------------------------------------
 
 
 @pytest.fixture
 def make():
-    """Executes statements that make the tables `t` and `u`, which are dropped at the end."""
+    """Yield a function that executes SQL to create tables `t` and `u`. Drop both afterwards."""
     yield lambda script: [raw(sql) for sql in script.split(";")]
     with connection.constraint_checks_disabled():
         raw("DROP TABLE IF EXISTS u")
@@ -104,7 +105,7 @@ TWO = (IDS, None, "x", None, "y")
 
 
 def new(*values, sql=ID):
-    """One INSERT for each value, whose key is left to SQLite."""
+    """Return one INSERT per value, leaving SQLite to choose the primary key."""
     return [(sql, None, value) for value in values]
 
 
@@ -154,7 +155,8 @@ def result_of(cursor, sql, params, *, has_rowid):
     """Return the statement's row count, last rowid, description and rows, or its error."""
     try:
         cursor.execute(sql, params)
-        names, rows = cursor.description, cursor.fetchall()
+        names = cursor.description
+        rows = cursor.fetchall()
     except Exception as error:
         cause = error.__cause__ if isinstance(error, DatabaseError) else error
         return type(error).__name__, str(error), type(cause)
@@ -165,7 +167,8 @@ def result_of(cursor, sql, params, *, has_rowid):
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
 def test_raw_sql_gives_the_same_results_as_stock_sqlite(make, program):
     columns, *statements = program
-    has_rowid = columns.startswith("id integer")  # A rowid that is no key differs among nodes.
+    # A rowid that is not the primary key differs between nodes.
+    has_rowid = columns.startswith("id integer")
     make(f"CREATE TABLE t ({columns})")
     stock = sqlite3.connect(":memory:", detect_types=sqlite3.PARSE_DECLTYPES, isolation_level=None)
     with closing(stock), connection.cursor() as cursor:

@@ -14,12 +14,13 @@ from raftdjango.transaction import atomic_retry, transaction_mode
 from tests.support.backend.helpers import together
 from tests.support.backend.models import Account, Booking, Tag
 
-WORKERS, ROUNDS = 4, 8
+WORKERS = 4
+ROUNDS = 8
 
 
 @atomic_retry(attempts=200)
 def transfer(source: int, target: int) -> None:
-    """Read, compute in Python, write."""
+    """Read the balances, compute the new values in Python, and write them back."""
     one, other = (Account.objects.get(pk=pk) for pk in (source, target))
     one.balance -= 1
     other.balance += 1

@@ -71,7 +71,7 @@ class Run:
         return cursor
 
     def attempt(self, do: Callable[[], Any]) -> Any:
-        """Do it in a savepoint, and go on if it fails."""
+        """Call `do` in a savepoint. Return its result, or the message of an IntegrityError."""
         try:
             with transaction.atomic(using=self.alias):
                 return do()
@@ -102,7 +102,8 @@ class Run:
         cursor = self.raw("SELECT name, balance FROM backend_account ORDER BY name")
         first = cursor.fetchone()
         if self.alias == "plain":
-            rest = cursor.fetchall()  # It would see rows that are written meanwhile.
+            # Fetch now, or the stock cursor would see rows that are written later.
+            rest = cursor.fetchall()
             self.later.append(lambda: rest)
         else:
             self.later.append(cursor.fetchall)
@@ -117,7 +118,7 @@ class Run:
         return self.account(key).update(balance=F("balance") + 1)
 
     def save(self, key: int) -> Any:
-        """Read, compute in Python, write by key."""
+        """Read a row, compute a new value in Python, and write it back by primary key."""
         for account in self.account(key):
             account.balance += 1
             account.save()
@@ -128,7 +129,7 @@ class Run:
             self.later.append(lambda: cursor.rowcount)
 
     def sum_up(self) -> Any:
-        """Write what is in another table."""
+        """Set balances from another table, by summing each account's bookings."""
         sums = Booking.objects.using(self.alias).filter(account=OuterRef("pk")).values("account")
         sums = sums.annotate(sum=Sum("amount")).values("sum")
         self.accounts().filter(booking__isnull=False).update(balance=Subquery(sums))
@@ -159,7 +160,7 @@ class Run:
         return self.accounts().update_or_create(name=str(key), defaults={"balance": value})[1]
 
     def add_raw(self, key: int, value: int) -> Any:
-        """SQLite chooses the key."""
+        """Insert a row with raw SQL, leaving SQLite to choose the primary key."""
 
         def do() -> None:
             sql = "INSERT INTO backend_account (name, balance) VALUES (%s, %s)"
@@ -247,7 +248,8 @@ class Others:
     """Runs transactions, each on its thread's connection, and records them in commit order."""
 
     def __init__(self, mode: str, warned: bool) -> None:
-        self.mode, self.warned = mode, warned
+        self.mode = mode
+        self.warned = warned
         self.done: list[tuple[list[Step], list[Any], str]] = []
         self.committed = self.lost = 0
 
@@ -255,7 +257,8 @@ class Others:
         """Run a transaction. It may conflict only if another transaction has committed."""
         plan, late = block
         before = self.committed
-        run, failure = Run("default"), ""
+        run = Run("default")
+        failure = ""
         with self.coming_before_the_commit(late):
             try:
                 with transaction_mode(self.mode), transaction.atomic():
@@ -264,7 +267,7 @@ class Others:
                             self.give_way(step)
                         else:
                             run.execute([step])
-                    # A row that no step reads; so that there is an entry, whatever was read.
+                    # Write a row that no step reads, so that the transaction always has an entry.
                     Tag.objects.create(slug=str(far_key()))
                     run.ask_later()
             except TransactionConflict:
@@ -272,7 +275,7 @@ class Others:
                 self.lost += 1
                 return
             except IntegrityError as error:
-                failure = str(error)  # Rows were replaced that others refer to.
+                failure = str(error)  # The transaction replaced rows that other rows refer to.
         steps = [step for step in plan if step[0] not in {"away", "others"}]
         self.done.append((steps, run.told, failure))
         if not failure:
@@ -282,7 +285,7 @@ class Others:
         if not self.warned:
             lose_lock()
         give_way()
-        lose_lock()  # Those that come between cannot wait for its rows.
+        lose_lock()  # The interleaved transactions must not wait for this transaction's row locks.
         for other in step[1:]:
             elsewhere(partial(self.run, other))
 
@@ -292,7 +295,7 @@ class Others:
         late = list(late)
 
         def propose(proposal_id: bytes, command: bytes, **how: Any) -> Outcome:
-            # A lease of keys has another id.
+            # Ignore proposals that lease keys, which have a different id.
             while late and proposal_id == connection.replication.transaction.lock.token:
                 lose_lock()
                 elsewhere(lambda: self.run(late.pop()))
@@ -305,7 +308,8 @@ class Others:
 
 
 def contents(alias: str) -> list[Any]:
-    accounts, bookings = Account.objects.using(alias), Booking.objects.using(alias)
+    accounts = Account.objects.using(alias)
+    bookings = Booking.objects.using(alias)
     return [
         sorted(accounts.values_list("name", "balance")),
         sorted(bookings.values_list("account__name", "amount")),

@@ -24,7 +24,7 @@ ALL = "SELECT * FROM backend_account"
 
 
 def request(view: Callable[[], Any]) -> tuple[Any, Any]:
-    """Return the driver's connection that a request has used, and what its view has returned."""
+    """Run a request, and return the driver connection that it used and the view's result."""
     connection.ensure_connection()
     try:
         return connection.replication.capture.connection, view()

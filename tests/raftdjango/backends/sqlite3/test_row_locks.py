@@ -315,7 +315,7 @@ def test_concurrent_code_loses_no_update_and_creates_each_row_once(mode):
     def work(_: int) -> list[bool]:
         return [made for n in range(ROUNDS) for made in transaction.atomic(block)(str(n))]
 
-    assert {sum(each) for each in zip(*together(work, 4), strict=True)} == {1}
+    assert {sum(created) for created in zip(*together(work, 4), strict=True)} == {1}
     assert balance() == balance("bob") == 4 * ROUNDS
 
 

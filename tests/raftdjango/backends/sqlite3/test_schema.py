@@ -1,4 +1,4 @@
-"""Schema changes: statements, and the rows of `RunPython`, in one ordered entry per migration."""
+"""A migration's schema statements and `RunPython` rows are sent in order, in a single entry."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_a_check_warns_if_sqlite_renames_columns_in_the_wrong_table() -> None:
             "ALTER TABLE log RENAME name TO who; INSERT INTO reading VALUES (1, 2)"
         )
         is_corrupt = stock.execute("SELECT doubled FROM reading").fetchall() != [(4,)]
-    warned = [each.msg for each in check_databases() if each.id == "raftdjango.W036"]
+    warned = [message.msg for message in check_databases() if message.id == "raftdjango.W036"]
     assert any("Reading.doubled" in message for message in warned) == is_corrupt
 
 
@@ -99,10 +99,12 @@ class TestMigration(TransactionTestCase):
     def test_rows_copied_by_the_schema_editor_are_sent_as_a_statement(self) -> None:
         with entries() as found:
             migrate(Made)
-        statements = [each.sql for each in found[0].operations if isinstance(each, Statement)]
+        statements = [
+            operation.sql for operation in found[0].operations if isinstance(operation, Statement)
+        ]
         assert any(sql.startswith('INSERT INTO "new__backend_thing"') for sql in statements)
-        inserts = [each for each in found[0].operations if isinstance(each, Insert)]
-        names = [each.table.name for each in inserts]
+        inserts = [operation for operation in found[0].operations if isinstance(operation, Insert)]
+        names = [insert.table.name for insert in inserts]
         assert names == ["backend_thing"] * 3 + ["django_migrations"]
 
     def test_failed_migration_writes_nothing(self) -> None:
@@ -128,7 +130,7 @@ class TestMigration(TransactionTestCase):
 
         with entries() as found:
             migrate(Loose)
-        assert [kinds(each) for each in found[:2]] == [["Statement"], ["Insert"]]
+        assert [kinds(write_set) for write_set in found[:2]] == [["Statement"], ["Insert"]]
 
     def test_broken_foreign_keys_are_found_before_proposing(self) -> None:
         class Breaks(migrations.Migration):
@@ -209,7 +211,7 @@ class TestStatements(TransactionTestCase):
             raw(sql)
             with connection.replication.as_statements():
                 raw(copying)
-            # What follows in the same entry sees what the applier will see.
+            # Later statements in the entry see the same rows as the applier will.
             rows = raw("SELECT * FROM copied ORDER BY id")
             raw("UPDATE copied SET a = a / 2 WHERE id = 1")
         assert elsewhere(lambda: raw("SELECT * FROM copied WHERE id = 2")) == [rows[1]]
@@ -248,7 +250,7 @@ class TestStatements(TransactionTestCase):
         for sql in ("ANALYZE", "ANALYZE backend_account", "REINDEX", "REINDEX backend_account"):
             with entries() as found:
                 raw(sql)
-            assert [kinds(each) for each in found] == [["Statement"]], sql
+            assert [kinds(write_set) for write_set in found] == [["Statement"]], sql
         analyzed = {table for (table,) in raw("SELECT tbl FROM sqlite_stat1")}
         assert "backend_account" in analyzed
         assert "raftdjango_state" not in analyzed

@@ -40,7 +40,7 @@ def add() -> None:
 
 
 def rolled_back(do: Callable[[], Any]) -> None:
-    """Do it in a savepoint that is undone."""
+    """Call `do` in a savepoint, and then roll the savepoint back."""
     with transaction.atomic():
         do()
         transaction.set_rollback(True)

@@ -72,7 +72,7 @@ def test_single_statements_in_opposite_lock_orders_do_not_deadlock():
 
 @pytest.fixture
 def patient_writers():
-    """Only a deadlock can make a holder that has written yield."""
+    """Ensure that only a deadlock can force a transaction that has written to yield."""
     with ExitStack() as stack:
         for alias in ORDERS[0]:
             connections[alias].close()
@@ -130,7 +130,7 @@ def test_writers_in_a_deadlock_both_commit(patient_writers):
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("both_read", [False, True], ids=["one reads", "both read"])
 def test_no_writer_yields_because_a_query_waits(patient_writers, order, both_read):
-    """On SQLite a query waits for nobody, so there is no deadlock."""
+    """On stock SQLite a read never waits for a writer, so there is no deadlock."""
     both_have_one = threading.Barrier(2)
 
     def work(first: str, second: str, *, reads: bool) -> None:

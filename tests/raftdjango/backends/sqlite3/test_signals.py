@@ -64,7 +64,8 @@ class TestSignals(TransactionTestCase):
         found = set()
 
         def attempt(calls: int) -> bool:
-            before, armed = Account.objects.get().balance, []
+            before = Account.objects.get().balance
+            armed = []
             try:
                 with suppress(Interrupted, ValueError):
                     work(lambda: armed.append(interrupt(files, calls, handler)))

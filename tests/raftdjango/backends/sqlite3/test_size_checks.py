@@ -147,7 +147,8 @@ def test_transaction_that_catches_the_size_error_commits_nothing(inner):
 
 @pytest.mark.parametrize("block", [transaction.atomic, suppress])
 def test_huge_value_is_rejected_before_it_is_copied(block):
-    value, reading = b"x" * 5_000_000, Reading.objects.create()
+    value = b"x" * 5_000_000
+    reading = Reading.objects.create()
     for write in (Reading.objects.create, Reading.objects.filter(pk=reading.pk).update):
         with allocating_less_than(1_000_000), pytest.raises(TransactionTooLarge), block():
             write(data=value)
@@ -255,7 +256,7 @@ def test_signal_handlers_exception_is_not_swallowed(monkeypatch):
             insert_texts(1)
             with pytest.raises(TimeoutError):
                 signal.setitimer(signal.ITIMER_VIRTUAL, 0.02)
-                # SQLite counts for far longer than that before it changes the first row.
+                # The count takes far longer than the timer, which fires before any row changes.
                 raw(
                     f"UPDATE backend_reading SET number = ({NUMBERS} SELECT count(*) FROM n)",
                     [10**6],
@@ -313,7 +314,8 @@ def test_large_executemany_can_be_replayed(monkeypatch, tmp_path, has_room):
 
 
 def cascade(rows, directory):
-    account, columns = create(str(rows)), "account_id, amount, note"
+    account = create(str(rows))
+    columns = "account_id, amount, note"
     raw(
         f"{NUMBERS} INSERT INTO backend_booking ({columns}) SELECT %s, 0, '' FROM n",
         [rows, account.pk],
@@ -337,12 +339,13 @@ def loaddata(rows, directory):
 def test_ten_times_the_rows_take_ten_times_the_work(monkeypatch, tmp_path, prepare):
     def work(rows):
         """Return the number of Python calls, including the applier's, and of local SQLite steps."""
-        run, steps = prepare(rows, tmp_path), itertools.count()
+        run = prepare(rows, tmp_path)
+        steps = itertools.count()
         connection.ensure_connection()
         connection.connection.set_progress_handler(lambda: next(steps) < 0, 100)
         with cProfile.Profile() as profile:
             run()
-        return sum(each.callcount for each in profile.getstats()), next(steps)
+        return sum(entry.callcount for entry in profile.getstats()), next(steps)
 
     monkeypatch.setattr(InProcessClient, "transaction_bytes_max", 4 * LIMIT)
     for small, large in zip(work(600), work(6000), strict=True):
@@ -352,7 +355,7 @@ def test_ten_times_the_rows_take_ten_times_the_work(monkeypatch, tmp_path, prepa
 def test_a_block_that_ran_out_of_memory_does_not_seem_to_commit(monkeypatch):
     def out_of_memory(*args, **kwargs):
         with connection.replication.capture.guard.disabled():
-            connection.connection.rollback()  # SQLite may do that after SQLITE_NOMEM.
+            connection.connection.rollback()  # SQLite may roll back by itself after SQLITE_NOMEM.
         raise MemoryError
 
     with pytest.raises(TransactionConflict, match="out of memory"), transaction.atomic():

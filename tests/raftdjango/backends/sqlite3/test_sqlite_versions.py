@@ -25,11 +25,11 @@ DDL = 'CREATE TABLE "t" ("id" integer PRIMARY KEY, "i" integer, "j" bigint, "r" 
 INSERT = "INSERT INTO t VALUES (?, ?, ?, ?, ?, ?, ?)"
 ALL = "SELECT id, +i, +j, +r, +d, +w, +c FROM t ORDER BY id"
 LEAST = -(2**63)
-"""What is calculated and comes to just this, beyond all integers, is stored in two ways."""
+"""A result that overflows the integer range and rounds to this value can be stored in two ways."""
 
 
 class Words:
-    """Random SQL, as Django's compilers write it."""
+    """Generates random SQL in the style of Django's compilers."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -87,14 +87,15 @@ class Words:
 
 
 def shown(rows: Any) -> list[list[str]]:
-    """`repr` tells 1 from 1.0, and 0.0 from -0.0."""
+    """Return the `repr()` of each value, which distinguishes 1 from 1.0, and 0.0 from -0.0."""
     return [[repr(float(v) if v == LEAST else v) for v in row] for row in rows]
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_conditional_writes_give_the_same_rows_on_both_versions(seed: int) -> None:
     words = Words(seed)
-    old, new = sqlite3.connect(":memory:", isolation_level=None), apsw.Connection(":memory:")
+    old = sqlite3.connect(":memory:", isolation_level=None)
+    new = apsw.Connection(":memory:")
     old.execute(DDL)
     new.execute(DDL)
     spec = read_spec(old, "t")
@@ -127,7 +128,8 @@ def test_inserted_numbers_are_the_same_on_both_versions() -> None:
     old, new = sqlite3.connect(":memory:"), apsw.Connection(":memory:")
     new.execute(DDL)
     old.execute(DDL)
-    spec, insert = read_spec(old, "t"), PlainInsert("t", ("id", "r", "d"), 1, ())
+    spec = read_spec(old, "t")
+    insert = PlainInsert("t", ("id", "r", "d"), 1, ())
     draw = random.Random(1)
     for key in range(20_000):
         texts = [f"{draw.randrange(-(10**9), 10**9) / 10**6:.6f}" for _ in "rd"]

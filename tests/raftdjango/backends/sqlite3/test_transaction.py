@@ -46,7 +46,8 @@ class TestOneEntry(TransactionTestCase):
         assert not found
 
     def test_a_signal_handler_cannot_write_during_a_commit_but_can_close(self) -> None:
-        ada, client = create("ada"), connection.replication.client
+        ada = create("ada")
+        client = connection.replication.client
         propose = client.propose
 
         def interrupted(*arguments, **options):
@@ -120,7 +121,7 @@ class TestOneEntry(TransactionTestCase):
 
 class TestSavepoints(TransactionTestCase):
     def test_nested_savepoints_are_kept_or_undone_in_every_order(self) -> None:
-        """Three nested savepoints, each kept or undone, against a model of what stays."""
+        """Keep or roll back each of three nested savepoints, and compare the rows with a model."""
         for fates in itertools.product([True, False], repeat=3):
             Account.objects.all().delete()
             with transaction.atomic():

@@ -1,4 +1,4 @@
-"""Blocks that a conflict or an error has aborted."""
+"""Tests of transactions that were aborted by a conflict or an error."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class TestAborted(TransactionTestCase):
         assert Account.objects.get().balance == 5
 
     def test_swallowing_every_error_still_commits_nothing(self) -> None:
-        """`except Exception: pass` around every statement and every inner block."""
+        """The application wraps every statement and inner block in `except Exception: pass`."""
         with entries() as found, pytest.raises(TransactionConflict), transaction.atomic():
             self.lose()
             for number in range(3):
@@ -73,7 +73,9 @@ class TestAborted(TransactionTestCase):
                 except Exception:
                     pass
         assert [
-            kinds(each) for each in found if each.operations[0].table.name != "backend_account"
+            kinds(write_set)
+            for write_set in found
+            if write_set.operations[0].table.name != "backend_account"
         ] == []
         assert names() == ["ada"]
         assert Account.objects.get().balance == 5

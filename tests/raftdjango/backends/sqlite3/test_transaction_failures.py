@@ -205,7 +205,7 @@ class TestConfirmed(Replayed):
             fails(lambda: create("ada"))
             ada.delete()
             create("bob")
-        (block,) = [each for each in found if each.operations]
+        (block,) = [write_set for write_set in found if write_set.operations]
         assert kinds(block) == ["Insert", "Delete", "Insert"]
         assert not connection.connection.in_transaction
         assert connection.replication.capture.length() == 0

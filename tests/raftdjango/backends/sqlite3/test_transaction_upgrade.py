@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class TestUpgrade(TransactionTestCase):
-    """The first write finds that others have committed since the block began."""
+    """At its first write, a transaction finds that others have committed since it began."""
 
     def setUp(self) -> None:
         self.enterContext(transaction_mode("DEFERRED"))
@@ -41,7 +41,7 @@ class TestUpgrade(TransactionTestCase):
             assert Account.objects.get(name="bob").balance == 1
             change_elsewhere(balance=5)
             Account.objects.filter(name="bob").update(balance=2)
-            # On the new snapshot, as if it had begun just now.
+            # The transaction now reads from the new snapshot, as if it had just begun.
             assert Account.objects.get(name="ada").balance == 5
         assert Account.objects.get(name="bob").balance == 2
 
@@ -195,5 +195,5 @@ class TestUpgrade(TransactionTestCase):
             Tag.objects.create(slug="x")
             Account.objects.create(pk=far_key(), name="carl")
         assert isinstance(caught.value, IntegrityError)
-        # The next query sees the winner's row, as get_or_create() needs it.
+        # The next query sees the winner's row, which get_or_create() relies on.
         assert Account.objects.filter(name="carl").exists()

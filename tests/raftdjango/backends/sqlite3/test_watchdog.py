@@ -207,7 +207,8 @@ class TestYieldAtEveryPoint(TransactionTestCase):
         self,
     ) -> None:
         connection.ensure_connection()
-        own, is_over = connection.replication.transaction, threading.Event()
+        own = connection.replication.transaction
+        is_over = threading.Event()
 
         def disturb() -> None:
             while not is_over.wait(random.uniform(0, 0.03)):

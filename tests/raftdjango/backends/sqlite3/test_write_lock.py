@@ -59,7 +59,7 @@ def ada() -> Iterator[Account]:
 
 @pytest.fixture
 def patient(settings: Any) -> None:
-    """No holder is idle for too long, however busy the machine is."""
+    """Prevent lock holders from being treated as idle, however busy the machine is."""
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
 
 
@@ -292,7 +292,7 @@ def test_the_transaction_of_a_test_case_takes_no_lock(mode):
     assert names() == ["ada", "bob"]
 
 
-# Taking turns -----------------------------------------------------------------------------------
+# Lock contention --------------------------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("patient")
@@ -309,7 +309,7 @@ def test_ordinary_blocks_neither_fail_nor_leave_wrong_rows(ada, mode):
     with options(transaction_mode=mode, timeout=60):
         together(work, 4)
     assert Booking.objects.count() == 4
-    assert [each.balance for each in Account.objects.order_by("pk")] == list(range(1, 18))
+    assert [account.balance for account in Account.objects.order_by("pk")] == list(range(1, 18))
 
 
 @pytest.mark.usefixtures("patient")
@@ -407,7 +407,7 @@ def by_create() -> dict[str, int]:
 
 def by_bulk_create() -> dict[str, int]:
     made = Account.objects.bulk_create([Account(name=f"n{n}") for n in range(5)], batch_size=2)
-    return {each.name: each.pk for each in made}
+    return {account.name: account.pk for account in made}
 
 
 def by_upsert() -> dict[str, int]:
@@ -416,7 +416,7 @@ def by_upsert() -> dict[str, int]:
     Account.objects.bulk_create(
         rows, update_conflicts=True, unique_fields=["name"], update_fields=["balance"]
     )
-    return {each.name: each.pk for each in rows}
+    return {account.name: account.pk for account in rows}
 
 
 def after_a_rollback() -> dict[str, int]:

@@ -73,7 +73,7 @@ def error_message(answer: application_pb2.Response, reason: int) -> str:
 
 
 def assert_input_budget_is_free(node, monkeypatch) -> None:
-    """Check that no input budget is reserved. Only then is a frame over the budget read."""
+    """Check that no input budget is reserved. Otherwise the node would not read this frame."""
     monkeypatch.setattr(server, "APP_INPUT_BYTES_MAX", 1)
     with Raw(node) as raw:
         raw.socket.sendall((1_000_000).to_bytes(4, "big") + b"\xff" * 1_000_000)
@@ -268,7 +268,8 @@ def test_aborted_large_frame_releases_its_input_budget(node, monkeypatch):
     with ThreadPoolExecutor(1) as thread:
         with Raw(node) as raw:
             raw.hello()
-            # This is more than the socket's buffers take, so the node has begun to read the frame.
+            # This exceeds the socket's buffers, so it returns only after the node has started
+            # reading.
             raw.socket.sendall((10_000_000).to_bytes(4, "big") + b"x" * 9_000_000)
             waiting = thread.submit(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
             for _ in range(20):
@@ -308,7 +309,8 @@ def _status_request(sequence: int) -> bytes:
 
 def test_node_stops_reading_from_client_that_reads_no_responses(node, monkeypatch):
     """Otherwise the responses would pile up in the node's memory."""
-    answered_bytes, send = Counter(), server.Connection.respond
+    answered_bytes = Counter()
+    send = server.Connection.respond
 
     def count_and_send(connection, answer) -> None:
         answered_bytes[connection] += answer.ByteSize()
@@ -318,7 +320,9 @@ def test_node_stops_reading_from_client_that_reads_no_responses(node, monkeypatc
     with Raw(node) as raw:
         raw.hello()
         raw.socket.setblocking(False)
-        sent, unsent, was_full = 0, b"", False
+        sent = 0
+        unsent = b""
+        was_full = False
         while sent < 100_000:
             unsent = unsent or _status_request(sent + 2)
             try:
@@ -326,10 +330,12 @@ def test_node_stops_reading_from_client_that_reads_no_responses(node, monkeypatc
             except BlockingIOError:
                 if was_full:
                     break
-                node.status()  # Meanwhile the node reads every connection that it listens to.
+                # This round trip lets the node read from every connection that it has not paused.
+                node.status()
                 was_full = True
             else:
-                sent, was_full = sent + (not unsent), False
+                sent = sent + (not unsent)
+                was_full = False
         assert max(answered_bytes.values()) < 1_000_000
         raw.socket.settimeout(NODE_TIMEOUT_S)
         for sequence in range(2, sent + 2):
@@ -395,7 +401,8 @@ def test_connection_opened_during_shutdown_is_closed(tmp_path_factory, turns):
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 def test_burst_of_rejected_connections_uses_few_descriptors(tmp_path_factory, monkeypatch, run):
-    path, descriptors = tmp_path_factory.mktemp("c") / "s", []
+    path = tmp_path_factory.mktemp("c") / "s"
+    descriptors = []
     monkeypatch.setattr(server, "is_descriptor_reserved", lambda each: not descriptors.append(each))
 
     async def burst():

@@ -1,4 +1,4 @@
-"""What a raftnode answers to an application process."""
+"""Tests of a raftnode's responses to an application process."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,4 @@
-"""One machine's wrong clock does not move the time by which a node dates entries."""
+"""A wrong clock on one machine does not affect the timestamps that a node gives to entries."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ START_MS = 1_800_000_000_000
 
 class Machine:
     def __init__(self, ahead_ms=0):
-        self.uptime_ms, self.ahead_ms = 0, ahead_ms
+        self.uptime_ms = 0
+        self.ahead_ms = ahead_ms
         self.clock = SteadyClock(lambda: self.true_ms + self.ahead_ms, lambda: self.uptime_ms)
 
     @property
@@ -25,7 +26,7 @@ class Machine:
         found = []
         for _ in range(seconds):
             self.uptime_ms += 1000
-            self.clock.compare([self.true_ms + each for each in others_ahead_ms])
+            self.clock.compare([self.true_ms + ahead_ms for ahead_ms in others_ahead_ms])
             found.append(self.clock.now_ms() - self.true_ms)
         return list(dict.fromkeys(found))
 
@@ -35,7 +36,7 @@ def test_wrong_clock_is_outvoted_by_other_members(wrong_ms):
     machine = Machine(wrong_ms)
     assert machine.errors(1000, 0, 0) == [0]
     assert machine.clock.ahead_ms() == wrong_ms
-    assert machine.errors(1000, 0) == [0]  # One of the two others is down.
+    assert machine.errors(1000, 0) == [0]  # One of the two other members is down.
     machine.ahead_ms = 0
     assert machine.errors(1000, wrong_ms, 0) == machine.errors(1000, wrong_ms) == [0]
 

@@ -35,7 +35,8 @@ class Node:
     """A log, an applier and a feed."""
 
     def __init__(self, directory):
-        self.directory, self.log = directory, MemoryLog()
+        self.directory = directory
+        self.log = MemoryLog()
         self.connection = open_database(directory / "db")
         self.applier = Applier(self.connection)
         self.applier.prepare()
@@ -43,7 +44,7 @@ class Node:
         self.restart()
 
     def restart(self):
-        """Begin a new feed, as after a kill."""
+        """Start a new feed, as a node does after it was killed."""
         self.close_feed()
         self.state = SimpleNamespace(
             name="default",
@@ -78,7 +79,7 @@ class Node:
     def outcomes(self, after=0):
         self.feed.catch_up()
         entries = self.feed.read(after, 10**6)
-        return [(bool(each.apply_result), each.is_applied, each.rejection) for each in entries]
+        return [(bool(entry.apply_result), entry.is_applied, entry.rejection) for entry in entries]
 
 
 @pytest.fixture
@@ -187,10 +188,13 @@ def test_entry_time_is_commit_time_on_the_local_clock():
     clock = SimpleNamespace(monotonic=9000, wall=5_009_000)
     times = CommitTimes(lambda: clock.monotonic, lambda: clock.wall)
     times.observe(2, cluster_ms=100, applied_at_ms=1100)
-    times.observe(2, cluster_ms=200, applied_at_ms=8000)  # It has waited for the applier.
+    times.observe(2, cluster_ms=200, applied_at_ms=8000)  # This entry had to wait for the applier.
     times.update_offsets(0)
-    assert [times.unix_time_ms(2, each, None) for each in (100, 200)] == [5_001_100, 5_001_200]
-    clock.wall -= 3_000_000  # The clock was set.
+    assert [times.unix_time_ms(2, cluster_ms, None) for cluster_ms in (100, 200)] == [
+        5_001_100,
+        5_001_200,
+    ]
+    clock.wall -= 3_000_000  # The wall clock was set back.
     times.update_offsets(0)
     assert times.unix_time_ms(2, 300, None) == 2_001_300
 

@@ -1,4 +1,4 @@
-"""Writers continue each other's segments, and never another history's."""
+"""An archive writer continues another writer's segments only if they share the same history."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ class FakeFeed:
     """A feed whose history diverges from index `forks_at` on."""
 
     def __init__(self, first_index=1, forks_at=10**9, last_index=0, ahead_ms=0):
-        self.first_index, self.last_index, self._forks_at = first_index, last_index, forks_at
+        self.first_index = first_index
+        self.last_index = last_index
+        self._forks_at = forks_at
         self._ahead_ms = ahead_ms
 
     def cluster_ms(self, index):
@@ -28,8 +30,8 @@ class FakeFeed:
     def read(self, after, bytes_max):
         indexes = range(after + 1, self.last_index + 1)
         return [
-            FeedEntry(each, 1, self.cluster_ms(each), each + self._ahead_ms, None)
-            for each in indexes
+            FeedEntry(index, 1, self.cluster_ms(index), index + self._ahead_ms, None)
+            for index in indexes
         ]
 
 
@@ -54,7 +56,9 @@ def archive(tmp_path):
 
 def written(archive):
     return {
-        timeline.name: [(each.first, each.last, each.machine) for each in timeline.segments]
+        timeline.name: [
+            (segment.first, segment.last, segment.machine) for segment in timeline.segments
+        ]
         for timeline in archive.timelines()
     }
 
@@ -66,7 +70,7 @@ def test_only_one_of_two_concurrent_writers_continues(archive):
     one.writes(), two.writes()
     assert [node.sees(9).is_writer for node in (one, two)] == [False, True]
     two.writes()
-    assert [each.index for each in archive.timelines()[0].entries(1, 9)] == [*range(1, 10)]
+    assert [entry.index for entry in archive.timelines()[0].entries(1, 9)] == [*range(1, 10)]
 
 
 def test_the_unfinished_file_of_a_dead_writer_is_written_again(archive, tmp_path):
@@ -117,7 +121,7 @@ def test_another_history_gets_a_timeline_of_its_own(archive, last):
         rolled_back.writes()
     found = written(archive)
     assert found["aa-1"] == [(1, 9, "n1")]
-    assert [each[1] for each in found["aa-2"]] == [last]
+    assert [segment[1] for segment in found["aa-2"]] == [last]
     assert len(found) == 2
 
 
@@ -147,7 +151,7 @@ def test_entry_times_do_not_decrease_unless_clock_is_over_a_day_behind(
     Node(archive, "n1", ahead_ms=ahead_ms).sees(3).writes()
     node = Node(archive, writer)
     node.sees(5).writes(), node.sees(7).writes()
-    assert [each.time_ms for each in archive.timelines()[0].entries(4, 7)] == later
+    assert [entry.time_ms for entry in archive.timelines()[0].entries(4, 7)] == later
 
 
 def test_entry_times_do_not_decrease_within_a_segment(archive):
@@ -156,11 +160,12 @@ def test_entry_times_do_not_decrease_within_a_segment(archive):
         FeedEntry(index, 1, 10 * index, time_ms, None) for index, time_ms in enumerate((5, 9, 7), 1)
     ]
     node.writes()
-    assert [each.time_ms for each in archive.timelines()[0].entries(1, 3)] == [5, 9, 9]
+    assert [entry.time_ms for entry in archive.timelines()[0].entries(1, 3)] == [5, 9, 9]
 
 
 def test_a_timeline_that_two_histories_have_written_at_once_is_left_by_both(archive):
-    site, copy = Node(archive, "n1"), Node(archive, "n1", forks_at=4)
+    site = Node(archive, "n1")
+    copy = Node(archive, "n1", forks_at=4)
     site.sees(3).writes()
     site.sees(8), copy.sees(5)
     site.writes(), copy.writes()

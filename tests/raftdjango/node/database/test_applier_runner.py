@@ -51,7 +51,7 @@ class Applier:
         self.locked = False
 
     def apply_batch(self, entries):
-        self.batches.append([one.index for one in entries])
+        self.batches.append([entry.index for entry in entries])
         assert self.gate.wait(NODE_TIMEOUT_S)
         return self._apply(entries)
 
@@ -59,14 +59,14 @@ class Applier:
         assert threading.current_thread() is threading.main_thread()
         if self.locked:
             return None
-        self.here.append([one.index for one in entries])
+        self.here.append([entry.index for entry in entries])
         return self._apply(entries)
 
     def _apply(self, entries):
         self.clock.time += self.took_s
         if self.faults:
             raise self.faults.pop(0)
-        return [Applied(one.index, None, None, one.time_ms) for one in entries]
+        return [Applied(entry.index, None, None, entry.time_ms) for entry in entries]
 
 
 class Applying:
@@ -213,7 +213,7 @@ def test_inline_batch_never_overtakes_the_thread(applying):
     applying.loop.run()
     applying.applier.gate.set()
     wait_until(lambda: not applying.runner.pending_bytes, "both batches")
-    # These are applied but not reported yet, so a later batch must not overtake them.
+    # These entries are applied but not yet reported, so a later batch must not overtake them.
     applying.put(3)
     assert applying.reported == []
     applying.hear(3)
@@ -312,14 +312,14 @@ class Late(list):
 
     def __init__(self, applying: Applying) -> None:
         super().__init__()
-        self.applying, self.looked = applying, False
+        self.applying = applying
+        self.looked = False
 
     def __bool__(self) -> bool:
         if not self.looked:
             self.looked = True
-            self.applying.runner._queued_index = (
-                2  # the thread is not idle yet, as far as the loop knows
-            )
+            # The loop does not know yet that the thread is idle.
+            self.applying.runner._queued_index = 2
             self.applying.put(2)
             wait_until(lambda: len(self), "the second")
             wait_until(lambda: self.applying.loop.posted, "its post")

@@ -64,7 +64,8 @@ class Compared:
     """The comparer of n1, with a record of its actions. The test acts as its applier and peers."""
 
     def __init__(self, directory: Path, **settings: Any) -> None:
-        self.directory, self.settings = directory, settings
+        self.directory = directory
+        self.settings = settings
         self.proposed: list[Any] = []
         self.left: list[str] = []
         """The reason for each time that the node left service."""
@@ -79,11 +80,9 @@ class Compared:
             "n1", ("n1", "n2", "n3"), directory=self.directory, **self.settings
         )
         state.directory.mkdir(exist_ok=True)
-        state.role, state.format_version, state.applied_index = (
-            Role.LEADER,
-            RESTORE_FORMAT_VERSION,
-            4,
-        )
+        state.role = Role.LEADER
+        state.format_version = RESTORE_FORMAT_VERSION
+        state.applied_index = 4
         state.cluster_time_ms = lambda: self.now_ms
         state.problems.on_leaving_service = lambda problem: self.left.append(problem.detail)
         self.applier = SimpleNamespace(state=SimpleNamespace(applied_index=4, time_ms=self.now_ms))
@@ -146,7 +145,8 @@ def node(loop, tmp_path: Path):
 def test_a_peer_is_awaited_while_it_may_be_working(
     loop: Any, monkeypatch: Any, size: int, moves: bool, is_awaited: bool
 ) -> None:
-    clock, digests = SimpleNamespace(now=0), SAME
+    clock = SimpleNamespace(now=0)
+    digests = SAME
     monkeypatch.setattr(comparing, "time", SimpleNamespace(monotonic=lambda: clock.now))
 
     async def call(call: GetDigests) -> CallEnvelope:
@@ -182,7 +182,8 @@ def test_a_replica_gets_no_digests_that_nobody_has_confirmed(node: Any) -> None:
 
 
 def test_a_comparison_that_failed_is_not_waited_for(node: Any) -> None:
-    n, closed = node(), sqlite3.connect(":memory:")
+    n = node()
+    closed = sqlite3.connect(":memory:")
     closed.close()
     with mock.patch.object(integrity_check, "open_snapshot", return_value=closed):
         n.compare(4)
@@ -289,7 +290,8 @@ def test_automatic_resyncs_pause_at_the_daily_limit(node: Any) -> None:
 
 
 def test_leader_proposes_comparisons_periodically(node: Any) -> None:
-    n, minute_ms = node(verify_hours=1), 60_000
+    n = node(verify_hours=1)
+    minute_ms = 60_000
 
     def due(after_ms: int) -> int:
         """Return how many comparisons are proposed while cluster time advances by `after_ms`."""

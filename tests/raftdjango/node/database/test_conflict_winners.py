@@ -7,7 +7,8 @@ from tests.support.node.nodes import NODE_TIMEOUT_S, NOTES, command, insert
 
 
 def test_the_entry_that_won_is_named_on_every_node(cluster) -> None:
-    first, version = cluster.client("n1"), cluster.version
+    first = cluster.client("n1")
+    version = cluster.version
     first.propose(*command(insert(version, 1, "a"), client=first), timeout_s=NODE_TIMEOUT_S)
 
     def change(text: str) -> WriteSet:

@@ -30,7 +30,7 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture
 def notes(cluster):
-    """All nodes have some notes, and a table `rare` with an index, which no write touches."""
+    """Give all nodes some notes, and an indexed table `rare` that no write touches."""
     cluster.version = run_sql(
         cluster.client("n1"),
         "CREATE TABLE rare (id INTEGER PRIMARY KEY, name TEXT)",
@@ -65,7 +65,8 @@ def test_node_heals_after_application_reports_corruption(cluster, notes):
 
 
 def test_leader_heals_after_comparison_finds_corrupt_index(cluster, notes):
-    victim, client = cluster.leader(), cluster.client(cluster.followers()[0])
+    victim = cluster.leader()
+    client = cluster.client(cluster.followers()[0])
     damage.overwrite_root(cluster.database(victim), "by_name")
     client.propose(*command(Compare(), client=client), timeout_s=NODE_TIMEOUT_S)
     assert "its database is damaged" in await_healing(cluster, victim)
@@ -84,7 +85,8 @@ def test_node_heals_after_applier_finds_corrupt_page(cluster, notes):
 
 
 def test_backup_of_corrupt_database_fails_and_node_heals(cluster, notes, tmp_path):
-    database, target = cluster.database("n2"), tmp_path / "backup.sqlite3"
+    database = cluster.database("n2")
+    target = tmp_path / "backup.sqlite3"
     damage.overwrite_root(database, "rare")
     with pytest.raises(OperationAborted, match="database is corrupt"):
         run_command(cluster["n2"], back_up, database, target, lambda done, total: None)
@@ -182,7 +184,8 @@ def test_single_node_recreates_deleted_database_file():
 
 def test_single_node_keeps_corrupt_file_and_gives_recovery_advice():
     with Cluster(1) as cluster:
-        notes, database = form_with_notes(cluster), cluster.database("n1")
+        notes = form_with_notes(cluster)
+        database = cluster.database("n1")
         notes.write(2)
         damage.overwrite_root(database, "note")
         report_corruption(cluster.settings("n1").group_dir(GROUP))

@@ -25,7 +25,7 @@ from tests.support.harness import damage
 
 
 def write_log(group_dir: Path) -> None:
-    """Write five entries and then a vote, and note the end as a raftnode does."""
+    """Write five entries and a vote, and record the log's watermark as a raftnode does."""
     with (
         closing(WriteAheadLog.open(group_dir / "log", segment_bytes=4096)) as log,
         closing(watermarks.WatermarkFile(group_dir)) as notes,
@@ -70,7 +70,8 @@ def test_log_opens_despite_torn_write_or_corrupt_watermarks(tmp_path: Path) -> N
 def test_bit_flip_never_yields_a_different_identity(tmp_path: Path) -> None:
     identity = open_identity(tmp_path, group="g", node_id="n1")
     path = tmp_path / "identity.json"
-    content, noticed = path.read_bytes(), 0
+    content = path.read_bytes()
+    noticed = 0
     for offset in range(len(content)):
         path.write_bytes(content)
         damage.flip_bit(path, offset, offset % 8)
@@ -99,7 +100,7 @@ def test_row_missing_from_index_is_corruption(database: Path) -> None:
 
 
 def test_violated_constraint_and_stale_index_are_not_corruption(database: Path) -> None:
-    """Identical databases can share both findings. The index used other time zone rules."""
+    """Identical databases can have both problems. The index was built with old time zone rules."""
     with closing(open_database(database)) as connection:
         connection.create_function(
             "django_datetime_cast_date", 3, lambda *_: "earlier", deterministic=True
@@ -142,7 +143,7 @@ def test_quarantine_keeps_first_and_latest_files(tmp_path: Path) -> None:
 def test_a_connection_to_the_old_file_leaves_the_new_one_alone(
     database: Path, *, is_empty: bool
 ) -> None:
-    """SQLite finds a `-wal` by its name, and deletes it when it closes or sees an empty file."""
+    """SQLite finds the `-wal` by name, and deletes it on close or if the database is empty."""
     if is_empty:
         damage.truncate(database, 0)
     old = sqlite3.connect(database)

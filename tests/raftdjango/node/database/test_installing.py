@@ -133,7 +133,8 @@ def test_required_free_space_matches_the_manual(context, monkeypatch):
             monkeypatch.setattr(shutil, "disk_usage", lambda _, disk=disk: disk)
             assert bool(problem()) == (free < size)
 
-    present, download = context.database.stat().st_size, Download(context)
+    present = context.database.stat().st_size
+    download = Download(context)
     size = present + 1000
     assert_needs(2 * size, lambda: download.describe_space_shortage(CallEnvelope(size=size)))
     with closing(open_database(context.database)):

@@ -62,7 +62,8 @@ def child_that(does: str) -> str:
 
 
 def test_the_child_reads_the_database_as_it_was(path: Path, writer: Any) -> None:
-    before, examination = digests_now(path), IntegrityCheck(path)
+    before = digests_now(path)
+    examination = IntegrityCheck(path)
     writer.execute("DELETE FROM t WHERE id = 7")
     with mock.patch.object(integrity_check, "check_and_digest", side_effect=AssertionError):
         assert examination.run() == before != digests_now(path)
@@ -83,7 +84,8 @@ def test_node_reads_the_database_itself_if_child_fails(
         monkeypatch.setattr(
             integrity_check, "_CHILD_SCRIPT", f"import os; os.write(1, b'+'); {then}"
         )
-    before, examination = digests_now(path), IntegrityCheck(path)
+    before = digests_now(path)
+    examination = IntegrityCheck(path)
     writer.execute("DELETE FROM t WHERE id = 7")
     assert examination.run() == before
     assert "will read the database itself" in caplog.text
@@ -173,5 +175,5 @@ def test_progress_increases_and_estimated_total_is_close(path: Path) -> None:
     told: list[tuple[int, int]] = []
     with closing(open_snapshot(path)) as connection:
         check_and_digest(connection, lambda done, total: told.append((done, total)), set())
-    assert all(one[0] < next_one[0] < next_one[1] for one, next_one in pairwise(told))
+    assert all(earlier[0] < later[0] < later[1] for earlier, later in pairwise(told))
     assert 0.5 < told[-1][0] / told[0][1] < 2

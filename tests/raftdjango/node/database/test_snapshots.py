@@ -23,7 +23,8 @@ MIDDLE = 16 * CHUNK_BYTES
 @pytest.fixture
 def offsets(monkeypatch):
     """The offsets of the stored chunks, by the digest of their snapshot."""
-    stored, add = defaultdict(list), transfer.IncomingFile.add
+    stored = defaultdict(list)
+    add = transfer.IncomingFile.add
 
     def note(file, data):
         stored[file.digest].append(file.received)
@@ -56,7 +57,7 @@ def kill_in_the_middle(cluster, name: str) -> None:
 
 
 def download_starts(offsets) -> int:
-    return sum(each.count(0) for each in offsets.values())
+    return sum(chunk_offsets.count(0) for chunk_offsets in offsets.values())
 
 
 def lose_the_database(cluster, notes):
@@ -113,7 +114,8 @@ def test_new_incarnation_does_not_resume_snapshot_that_predates_it(cluster, note
     part.parent.mkdir(parents=True)
     part.write_bytes(begun)
     cluster.start("n4", wait=False)
-    identity, cluster_id = part.with_name("identity.json"), cluster.status("n1")["cluster_id"]
+    identity = part.with_name("identity.json")
+    cluster_id = cluster.status("n1")["cluster_id"]
     cluster.kill_when("n4", lambda: identity.exists() and cluster_id in identity.read_text())
     cluster.start("n4").await_ready("n4")
     notes.assert_everywhere()

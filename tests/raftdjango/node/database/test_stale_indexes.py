@@ -1,6 +1,6 @@
-"""Indexes that other software has computed are rebuilt, and the nodes stay in service.
+"""Indexes computed by different software are rebuilt while the nodes stay in service.
 
-An upgrade is imitated by an SQL function whose result changes.
+An upgrade is simulated by an SQL function whose result changes.
 """
 
 from __future__ import annotations
@@ -316,7 +316,8 @@ def test_a_mismatch_of_one_node_is_corruption(cluster, software):
 
 
 def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, monkeypatch):
-    waiting, released = [], []
+    waiting = []
+    released = []
 
     async def is_shared_later(
         comparer, index, damage, is_shared=MemberComparer._is_corruption_shared

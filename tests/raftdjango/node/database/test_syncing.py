@@ -1,4 +1,4 @@
-"""A power failure sets a database back by a fraction of a second at most."""
+"""A database loses at most a fraction of a second of writes in a power failure."""
 
 from tests.support.node.notes import form_with_notes
 from tests.support.simulated_nodes.cluster import Cluster

@@ -68,7 +68,8 @@ def test_wal_shrinks_after_reader_ends_and_writes_continue_meanwhile(cluster, na
 
 def test_nothing_is_applied_during_wal_truncation(cluster, monkeypatch):
     """Only one thread at a time may use the applier's connection."""
-    begun, ends = [], Event()
+    begun = []
+    ends = Event()
     monkeypatch.setattr(Applier, "truncate_wal", lambda self: begun.append(self) or ends.wait())
     write_long_note(cluster, "n1", 1, LARGE)
     wait_until(lambda: len(begun) == 2, "both nodes to begin")

@@ -134,7 +134,7 @@ def test_staging_that_began_out_of_reach_never_calls_production(cluster):
     copies = [copy_of(cluster, name) for name in MEMBERS]
     for copy in copies:
         cluster.network.cut |= {(copy, name) for name in MEMBERS}
-    # The third stays down, so that the table of members keeps its address in production.
+    # The third clone stays down, so that the members table keeps its production address.
     cluster.start(*copies[:2]).leader(*copies[:2])
     run_sql(cluster.client(copies[0]), "INSERT INTO note VALUES (100, 'staging')")
     cluster.network.mend()
@@ -175,7 +175,7 @@ def test_machine_that_joins_cloned_site_learns_no_production_address(cluster, li
 def test_rebooted_member_is_not_mistaken_for_a_clone(cluster, change):
     cluster.stop("n1")
     cluster["n1"].put_image(cluster["n1"].take_image())
-    (cluster.data_dir("n1") / "whereabouts.json").unlink()  # Release 0.3 wrote none.
+    (cluster.data_dir("n1") / "whereabouts.json").unlink()  # Release 0.3 did not write this file.
     if change == "TLS":
         nodes = {name: f"https://{name}" for name in MEMBERS}
         cluster.network.machines[nodes["n1"]] = cluster["n1"]

@@ -107,7 +107,7 @@ def test_lost_writes_are_saved_from_the_log_after_power_loss(cluster):
     before = cluster["n1"].take_image()
     lose_writes(cluster)
     cluster["n1"].lose_power()
-    for name in ("db.sqlite3", "db.sqlite3-wal"):  # The worst that a power cut can do.
+    for name in ("db.sqlite3", "db.sqlite3-wal"):  # Simulate the worst case of a power failure.
         shutil.copy(before / name, cluster["n1"].directory)
     Notes(cluster, "n2").write(3)
     cluster.start("n1")
@@ -174,7 +174,8 @@ def test_lost_writes_are_saved_next_to_target_of_symlinked_database(cluster):
 def test_lost_writes_survive_crash_before_installing_snapshot_of_same_index(cluster, in_a_new_term):
     lose_writes(cluster, in_a_new_term=in_a_new_term)
     cluster.kill("n1")
-    notes, n1 = Notes(cluster, "n2"), cluster["n1"]
+    notes = Notes(cluster, "n2")
+    n1 = cluster["n1"]
     await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
     index = cluster.status("n1")["applied_index"]
     while cluster.status("n2")["last_index"] < index - 1:  # The last entry readmits n1.
@@ -210,7 +211,8 @@ def test_resync_is_rejected_until_majority_decides_between_histories(cluster):
 
 
 def test_disk_rollback_that_loses_no_writes_raises_no_alarm(cluster):
-    notes, image = Notes(cluster, "n1"), cluster["n2"].take_image()
+    notes = Notes(cluster, "n1")
+    image = cluster["n2"].take_image()
     notes.write(5)
     cluster.kill("n2")
     cluster["n2"].put_image(image)
@@ -226,7 +228,8 @@ leaders = st.lists(st.tuples(st.integers(1, 2), st.integers(1, 3), st.integers(1
 
 def log_of(terms):
     """Build a log from one (term increment, entry count, start time) tuple per leader."""
-    entries, term = [], 0
+    entries = []
+    term = 0
     for step, count, began_ms in terms:
         term += step
         for _ in range(count):
@@ -254,6 +257,6 @@ def test_histories_differ_where_the_logs_do(common, one, other, unknown):
 def test_the_status_names_a_wrong_clock(cluster, ahead_s, words):
     cluster["n2"].clock_ahead_s = ahead_s
     await_advice(cluster, f"The clock of n2 is {words} that of n1 and n3.", *cluster.names)
-    assert [each["code"] for each in cluster.status("n1")["health"]["problems"]] == ["clock"]
+    assert [problem["code"] for problem in cluster.status("n1")["health"]["problems"]] == ["clock"]
     cluster["n2"].clock_ahead_s = 0
     await_advice_ends(cluster)

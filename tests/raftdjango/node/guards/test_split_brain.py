@@ -36,13 +36,20 @@ def test_exactly_one_of_any_two_clusters_takes_precedence() -> None:
     kinds = product((X, Y, recovered_id(X)), (1, 3), (5, 9), both, both, (0, 7))
     clusters = [
         cluster_info(
-            each, machines, applied_index=index, has_tables=tables, wants_to_join=joins, rows=rows
+            cluster_id,
+            machines,
+            applied_index=index,
+            has_tables=tables,
+            wants_to_join=joins,
+            rows=rows,
         )
-        for each, machines, index, tables, joins, rows in kinds
+        for cluster_id, machines, index, tables, joins, rows in kinds
     ]
-    for one, other in combinations(clusters, 2):
-        if one.id != other.id:
-            assert bool(precedence_reason(one, other)) != bool(precedence_reason(other, one))
+    for cluster, other in combinations(clusters, 2):
+        if cluster.id != other.id:
+            assert bool(precedence_reason(cluster, other)) != bool(
+                precedence_reason(other, cluster)
+            )
 
 
 @pytest.mark.parametrize(
@@ -97,8 +104,10 @@ class Node:
     def __init__(self, name: str = "a", members: str = "ab", nodes: str = "abc") -> None:
         self.asked: dict[str, tuple[ClusterInfo, asyncio.Future]] = {}
         self.state = state = member_state(name, members, nodes={n: f"http://{n}" for n in nodes})
-        state.cluster_id, state.applied_index = X, 100
-        state.leader, state.has_caught_up = "a", True
+        state.cluster_id = X
+        state.applied_index = 100
+        state.leader = "a"
+        state.has_caught_up = True
         state.opened.applier.state = AppliedState(schema_version=1)
         state.transport.is_admitted = lambda peer: peer in members
         answer_calls(state, self._on_call)
@@ -153,7 +162,8 @@ def test_precedence_is_reversed_immediately_only_if_node_was_behind(loop, had_le
     node.state.has_caught_up = had_leader
     node.answer(cluster_info(Y, 2, applied_index=101))
     assert node.problems[ProblemKind.YIELDS]
-    node.state.has_caught_up, node.state.applied_index = True, 102
+    node.state.has_caught_up = True
+    node.state.applied_index = 102
     node.answer(cluster_info(Y, 2, applied_index=101))
     assert bool(node.problems[ProblemKind.YIELDS]) == had_leader
 
@@ -170,7 +180,8 @@ def test_a_cluster_of_one_waits_for_the_first_answers_but_not_for_long(loop) -> 
 
 def test_replica_may_switch_only_to_a_later_recovery(tmp_path) -> None:
     once = recovered_id(X)
-    twice, other = recovered_id(once), recovered_id(X)
+    twice = recovered_id(once)
+    other = recovered_id(X)
     ids = [X, Y, once, twice, other]
     allowed = {
         (mine, theirs)

@@ -8,6 +8,6 @@ from raftdjango.node.link.roster import Roster
 
 
 def bind(host: Roster, node_id: str, incarnation: bytes) -> None:
-    """Have the host's table of members name this incarnation."""
+    """Record this incarnation of the node in the host's members table."""
     rows = {**host.rows, node_id: replace(host.rows[node_id], incarnation=incarnation)}
     host.set_members(rows.values())

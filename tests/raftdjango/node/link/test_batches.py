@@ -30,7 +30,9 @@ if TYPE_CHECKING:
 
 
 def append(*data: bytes) -> AppendEntries:
-    entries = tuple(Entry(5 + n, 2, EntryKind.COMMAND, n, each) for n, each in enumerate(data))
+    entries = tuple(
+        Entry(5 + n, 2, EntryKind.COMMAND, n, payload) for n, payload in enumerate(data)
+    )
     return AppendEntries(3, "n1", 4, 2, entries, 4, 1)
 
 

@@ -1,4 +1,4 @@
-"""Calls and their answers travel as release 0.5 sends and expects them."""
+"""Requests and responses keep the wire format of release 0.5."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def copy(**fields):
 
 
 def received(batch):
-    """Return a batch as the other node parses it, since an empty field may get lost on the way."""
+    """Return a batch as the receiver parses it, since encoding may drop an empty field."""
     return Batch.FromString(batch.SerializeToString())
 
 
@@ -69,7 +69,7 @@ REQUESTS_OF_0_5 = [
     ("messages", Batch(cluster=ClusterInfo()), CompareClusters(ClusterInfo())),
 ]
 UNREAD_REQUESTS_OF_0_5 = [("overview", copy(), GetStatus()), ("activity", copy(), GetActivity())]
-"""At these routes, 0.3 does not look into the batch."""
+"""On these routes, release 0.3 ignores the contents of the batch."""
 ANSWERS_OF_0_5 = [
     (GetSnapshot(7), HEAD, Batch(call=HEAD)),
     (GetSnapshot(7), CallEnvelope(), copy()),
@@ -133,7 +133,7 @@ def test_declined_call_uses_the_error_field_that_0_5_reads(call):
 
 
 def test_declined_join_is_never_sent_as_a_successful_response():
-    """Release 0.5 would take any successful response for its admission."""
+    """Release 0.5 would treat any successful response as admission to the cluster."""
     with pytest.raises(Declined):
         answered(JoinCluster(JOIN), decline)
 

@@ -78,7 +78,8 @@ def test_the_last_answer_serves_until_there_is_a_new_one(monkeypatch: pytest.Mon
     monkeypatch.setattr(lookup, "REFRESH_INTERVAL_S", 0)
 
     async def main() -> None:
-        resolver, host = Resolver(monkeypatch), lookup.HostLookup("n2.example", 7001)
+        resolver = Resolver(monkeypatch)
+        host = lookup.HostLookup("n2.example", 7001)
         resolver.error = failure = socket.gaierror(socket.EAI_AGAIN, "Temporary failure")
         with pytest.raises(socket.gaierror, match="Temporary failure"):
             await host.addresses()

@@ -1,4 +1,4 @@
-"""A call finds a node at one of its addresses, and is repeated only where that may help."""
+"""A call finds a node at any of its addresses, and is retried only if a retry may succeed."""
 
 from __future__ import annotations
 

@@ -73,7 +73,8 @@ def test_new_nodes_with_same_nodes_setting_admit_each_other() -> None:
 
 
 def test_different_nodes_settings_are_rejected_with_both_lists() -> None:
-    n1, n2 = node("n1"), node("n2", nodes={**URLS, "n4": "http://10.0.0.4:7001"})
+    n1 = node("n1")
+    n2 = node("n2", nodes={**URLS, "n4": "http://10.0.0.4:7001"})
     for host, guest in ((n1, n2), (n2, n1)):
         error = rejection(host, guest)
         assert error.code == "different_nodes"
@@ -84,7 +85,8 @@ def test_different_nodes_settings_are_rejected_with_both_lists() -> None:
 
 
 def test_formed_and_new_node_with_different_lists_reject_each_other() -> None:
-    n1, n2 = formed("n1"), node("n2", nodes={**URLS, "n4": "http://10.0.0.4:7001"})
+    n1 = formed("n1")
+    n2 = node("n2", nodes={**URLS, "n4": "http://10.0.0.4:7001"})
     assert rejection(n1, n2).code == "different_nodes"
     assert rejection(n2, n1).code == "different_nodes"
     assert "is asking to join" in rejection(n2, n1).detail, "the cluster may have grown since"
@@ -114,7 +116,8 @@ def test_two_clusters_never_mix() -> None:
 def test_a_successor_is_told_to_wait_and_not_to_change_anything() -> None:
     host = node("n1", nodes={"n1": URLS["n1"]})
     host.set_cluster(X, {"n1": URLS["n1"]})  # The cluster has grown since it was formed.
-    new, stray = node("n2", disk="b"), node("n2", disk="c")
+    new = node("n2", disk="b")
+    stray = node("n2", disk="c")
     incarnation = new.identity.incarnation
     first = [MemberRow(name, url, b"a" * 16) for name, url in URLS.items()]
     host.set_members(first)
@@ -130,7 +133,8 @@ def test_a_successor_is_told_to_wait_and_not_to_change_anything() -> None:
 
 
 def test_non_member_is_rejected_with_join_advice() -> None:
-    host, guest = formed("n1"), formed("n4", nodes={**URLS, "n4": "u"})
+    host = formed("n1")
+    guest = formed("n4", nodes={**URLS, "n4": "u"})
     assert rejection(host, guest).code == "not_a_member"
     assert "ask to join automatically" in rejection(host, guest).detail
     expected = MemberRow("n4@", "u", role=MemberRole.EXPECTED)
@@ -143,21 +147,26 @@ class TestLateThirdNode:
     """Two nodes have formed the cluster, and the third starts for the first time."""
 
     def test_late_node_is_admitted_and_may_respond(self) -> None:
-        leader, late = formed("n1"), node("n3")
+        leader = formed("n1")
+        late = node("n3")
         leader.admit(late.identity, lambda: late.nodes)
         assert may_receive(leader, late, ANSWERS) == {True}
 
     def test_late_node_accepts_entries_and_vote_requests(self) -> None:
-        leader, late = formed("n1"), node("n3")
+        leader = formed("n1")
+        late = node("n3")
         late.admit(leader.identity)
         assert may_receive(late, leader, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {True}
 
     def test_the_formed_cluster_ignores_its_bootstrap_vote(self) -> None:
-        leader, late = formed("n1"), node("n3")
+        leader = formed("n1")
+        late = node("n3")
         assert may_receive(leader, late, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
 
     def test_late_node_stops_bootstrapping_once_it_learns_of_the_cluster(self) -> None:
-        leader, late, other = formed("n1"), node("n3"), node("n2")
+        leader = formed("n1")
+        late = node("n3")
+        other = node("n2")
         assert all(late.may_send(message) for message in BOOTSTRAP_VOTES)
         late.admit(leader.identity)
         assert not any(late.may_send(message) for message in [*BOOTSTRAP_VOTES, *LEADERSHIP])
@@ -165,14 +174,16 @@ class TestLateThirdNode:
         assert may_receive(late, other, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
 
     def test_late_node_may_lead_once_cluster_id_is_in_its_log(self) -> None:
-        leader, late = formed("n1"), node("n3")
+        leader = formed("n1")
+        late = node("n3")
         late.admit(leader.identity)
         late.set_logged_cluster(X)
         assert may_receive(leader, late, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {True}
         assert all(late.may_send(message) for message in BOOTSTRAP_VOTES)
 
     def test_another_id_in_its_log_does_not_count(self) -> None:
-        leader, late = formed("n1"), node("n3")
+        leader = formed("n1")
+        late = node("n3")
         late.set_logged_cluster(Y)
         late.admit(leader.identity)
         leader.admit(late.identity)
@@ -223,7 +234,9 @@ class TestWipedNode:
         assert rejection(n2, node("n3", disk="b")).code == "other_incarnation"
 
     def test_readmitted_node_replaces_its_former_incarnation(self) -> None:
-        n2, former, joined = formed("n2"), node("n3"), node("n3", disk="b")
+        n2 = formed("n2")
+        former = node("n3")
+        joined = node("n3", disk="b")
         bind(n2, "n3", former.identity.incarnation)
         leaving = replace(n2.rows["n3"], role=MemberRole.LEAVING)
         new = MemberRow("n3@62", URLS["n3"], joined.identity.incarnation)
@@ -243,7 +256,9 @@ class TestWipedNode:
         assert "was removed from the cluster" in n3.eviction_reason
 
     def test_two_wiped_nodes_form_nothing_once_a_survivor_is_heard(self) -> None:
-        survivor, n2, n3 = formed("n1"), node("n2", disk="b"), node("n3", disk="b")
+        survivor = formed("n1")
+        n2 = node("n2", disk="b")
+        n3 = node("n3", disk="b")
         assert may_receive(n2, n3, BOOTSTRAP_VOTES) == {True}, (
             "before: neither knows of the survivor"
         )

@@ -101,10 +101,12 @@ def test_request_signed_with_another_secret_is_rejected() -> None:
 
 
 def test_request_is_rejected_if_only_one_side_has_a_secret() -> None:
-    with_one, without = signer("n1"), signer("n2", "")
+    with_one = signer("n1")
+    without = signer("n2", "")
     header, _ = request(with_one, without)
     assert rejection_code(without.verify_request, "POST", PATH, header, BODY) == "no_secret"
-    with_one, without = signer("n2"), signer("n1", "")
+    with_one = signer("n2")
+    without = signer("n1", "")
     header, _ = request(without, with_one)
     assert rejection_code(with_one.verify_request, "POST", PATH, header, BODY) == "unsigned"
 
@@ -117,7 +119,9 @@ def test_without_secrets_headers_travel_unsigned() -> None:
 
 
 def test_a_fallback_verifies_but_never_signs() -> None:
-    old, changing, new = signer("n1", "old"), signer("n2", "new", "old"), signer("n1", "new")
+    old = signer("n1", "old")
+    changing = signer("n2", "new", "old")
+    new = signer("n1", "new")
     header, sent = request(old, changing)
     assert changing.verify_request("POST", PATH, header, BODY) == sent
     answer = changing.sign_response(200, PATH, b"", request=sent, sender=N2)
@@ -131,7 +135,9 @@ def test_a_fallback_verifies_but_never_signs() -> None:
 
 
 def test_request_signed_for_earlier_boot_is_stale() -> None:
-    n1, before, after = signer("n1"), signer("n2"), signer("n2")
+    n1 = signer("n1")
+    before = signer("n2")
+    after = signer("n2")
     header, _ = request(n1, before)
     with pytest.raises(StaleBoot):
         after.verify_request("POST", PATH, header, BODY)
@@ -146,7 +152,9 @@ def test_forged_stale_request_is_rejected_as_bad_signature() -> None:
 
 
 def test_replay_is_still_rejected_after_sender_restarts() -> None:
-    before, after, n2 = signer("n1"), signer("n1"), signer("n2")
+    before = signer("n1")
+    after = signer("n1")
+    n2 = signer("n2")
     old, _ = request(before, n2)
     n2.verify_request("POST", PATH, old, BODY)
     n2.verify_request("POST", PATH, request(after, n2)[0], BODY)
@@ -216,7 +224,9 @@ def test_request_signature_is_not_valid_for_a_response() -> None:
 
 
 def test_response_to_callers_earlier_boot_is_rejected() -> None:
-    before, after, n2 = signer("n1"), signer("n1"), signer("n2")
+    before = signer("n1")
+    after = signer("n1")
+    n2 = signer("n2")
     _, sent_before = request(before, n2)
     _, sent_after = request(after, n2)
     assert sent_before.counter == sent_after.counter

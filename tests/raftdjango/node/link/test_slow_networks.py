@@ -72,7 +72,7 @@ def test_an_address_that_drops_packets_does_not_hide_the_others(
         await n1.listen()
         await n2.listen()
         with contextlib.ExitStack() as stack:
-            # Once its queue is full, a listener that accepts nothing drops what comes.
+            # A listener that never accepts drops new connections once its backlog is full.
             deaf = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
             for _ in range(2):
                 client = stack.enter_context(socket.socket())

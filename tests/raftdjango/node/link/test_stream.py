@@ -1,4 +1,4 @@
-"""A fake peer writes frames on a stream: which ones the node accepts, and which end the stream."""
+"""A node accepts valid frames from a fake peer, and closes the stream on invalid frames."""
 
 from __future__ import annotations
 
@@ -55,7 +55,8 @@ class Peer:
 
     async def open(self, lane: str = "control", **headers: str) -> HttpReply:
         self.reader, self.writer = await asyncio.open_connection(*self.node.server.address)
-        path, body = f"{PATH}/{lane}", encode_batch([])
+        path = f"{PATH}/{lane}"
+        body = encode_batch([])
         given = {
             "Host": "x",
             "Connection": "Upgrade",
@@ -79,7 +80,7 @@ class Peer:
         self.writer.write(b"".join(map(self.frame, batches)))
 
     async def ended(self) -> None:
-        """Check that the node has closed the connection, and serves the next."""
+        """Check that the node has closed this connection, and still serves a new connection."""
         async with asyncio.timeout(TIMEOUT_S):
             try:
                 while await self.reader.read(1000):

@@ -338,7 +338,8 @@ def test_responses_from_wiped_node_are_dropped() -> None:
 @pytest.mark.parametrize("copy_comes_first", [False, True])
 def test_original_at_member_address_is_heard_and_clone_is_rejected(copy_comes_first):
     async def main() -> None:
-        n1, copy = make_node("n1"), make_node("n2")
+        n1 = make_node("n1")
+        copy = make_node("n2")
         n2 = make_node("n2", listen=f"127.0.0.1:{free_ports(1)[0]}")
         await n1.listen()
         await copy.listen()
@@ -369,14 +370,16 @@ def test_original_at_member_address_is_heard_and_clone_is_rejected(copy_comes_fi
 
 def test_clone_gets_no_stream_if_original_answers_during_handshake() -> None:
     async def main() -> None:
-        n1, copy = make_node("n1"), make_node("n2")
+        n1 = make_node("n1")
+        copy = make_node("n2")
         n2 = make_node("n2", listen=f"127.0.0.1:{free_ports(1)[0]}")
         await n1.listen()
         await copy.listen()
         urls = {"n1": n1.url, "n2": f"http://{n2.settings.listen}"}
         await n1.join(urls)
         lanes = n1.transport._link_by_name["n2"].lanes.values()
-        finish_handshake, handshakes = n1.transport.open, []
+        finish_handshake = n1.transport.open
+        handshakes = []
         n1.transport.open = lambda *arguments: handshakes.append(arguments)
         try:
             await copy.join(urls)
@@ -447,18 +450,19 @@ def test_groups_share_a_limit_on_concurrent_connection_attempts(
         raise TimeoutError
 
     async def main() -> None:
-        node, connection_limits = make_node("n1"), links.ConnectionLimits()
+        node = make_node("n1")
+        connection_limits = links.ConnectionLimits()
         nodes = {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"}
         rosters = [Roster(f"shard_{n}", "n1", nodes, bytes(16)) for n in range(20)]
         transports = [
             Transport(node.settings, r, node.group, connection_limits=connection_limits)
             for r in rosters
         ]
-        for each in transports:
-            each.start()
+        for peer_transport in transports:
+            peer_transport.start()
         await await_until(lambda: len(at_once) == 40, "a call of each lane")
-        for each in transports:
-            each.stop()
+        for peer_transport in transports:
+            peer_transport.stop()
 
     monkeypatch.setattr(links, "open_stream", time_out)
     asyncio.run(main())

@@ -14,7 +14,8 @@ def resync(cluster):
 
 def hold_copy(cluster):
     """Resync n2, and block the snapshot's download until the returned event is set."""
-    arrives, machine = Event(), cluster["n2"]
+    arrives = Event()
+    machine = cluster["n2"]
     asked = []
 
     def wait(path):

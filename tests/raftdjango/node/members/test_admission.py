@@ -88,7 +88,7 @@ ADMITTED = {
     ),
 }
 
-# Each row has the facts, the rule that must decide, and a part of its message.
+# Each row has the inputs, the rule that must decide, and part of that rule's message.
 REJECTED = [
     (
         first_member(LOW_FORMAT_VERSION, snapshot_index=9),

@@ -36,7 +36,7 @@ def cluster_id(cluster, name):
 
 
 def await_one_cluster(cluster):
-    """Wait until the log binds every machine's incarnation. Return the id that all of them have."""
+    """Wait until the log binds every machine's incarnation. Return their shared cluster id."""
     cluster.settle()
     unbound = "SELECT 1 FROM raftdjango_member WHERE NOT coalesce(length(incarnation), 0)"
     wait_until(lambda: not any(cluster.rows(name, unbound) for name in cluster.names), "bindings")

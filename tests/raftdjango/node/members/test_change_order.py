@@ -54,7 +54,8 @@ def voters_after_each_change(view):
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
 def test_no_intermediate_membership_survives_fewer_failures(size):
     for view in working_clusters(size):
-        running, before = view.responsive_ids, view.membership.voters
+        running = view.responsive_ids
+        before = view.membership.voters
         wanted = {member for member, role in view.wanted_roles.items() if role is MemberRole.VOTER}
         floor = min(failures_survived(before, running), failures_survived(wanted, running))
         for after in voters_after_each_change(view):

@@ -74,12 +74,12 @@ def test_a_machine_that_lost_its_disk_comes_back_under_its_name(cluster):
     assert (successor := member_id(cluster, "n2")).startswith("n2@")
     assert stored_members(cluster).keys() == {"n1", successor, "n3"}
 
-    # It is a member like any other, also after a restart without the flag.
+    # The machine is now an ordinary member, even after a restart without the flag.
     cluster.stop("n2")
     cluster.stop("n3")
     write(cluster, cluster.start("n2").client("n2"), 1)
 
-    # Its users know it by its name alone.
+    # Messages to users identify the member by its node name alone.
     cluster.start("n3").settle()
     with closing(sqlite3.connect(cluster.database("n2"), isolation_level=None)) as shell:
         shell.execute("DELETE FROM note")
@@ -131,7 +131,8 @@ def test_interrupted_join_resumes():
         machine = cluster.add("n3", joins=True)
         machine.before_io = fail
         assert "disk is full" in cluster.start("n3").await_end("n3")
-        machine.joins, machine.before_io = False, lambda path: None
+        machine.joins = False
+        machine.before_io = lambda path: None
         cluster.start("n3")
         await_voters(cluster, "n1", "n2", "n3")
 
@@ -201,7 +202,7 @@ def test_an_observer_has_the_data_and_no_vote():
         assert cluster.rows("n3") == [(1, "note 1")]
         former = member_id(cluster, "n3")
 
-        # Its successor is an observer, too, although no option says so.
+        # The successor is also an observer, although it is started without that option.
         wipe(cluster, "n3")
         cluster.start("n3").await_ready("n3")
         wait_until(lambda: former not in stored_members(cluster), "the former one to be removed")
@@ -225,7 +226,7 @@ def test_an_observer_notices_an_outage():
 
 
 def test_observer_with_corrupt_log_rejoins_as_observer_unless_removed():
-    """Only the others know its role, since its database is lost, too."""
+    """Only the other members know the observer's role, because its database is lost too."""
 
     def damaged_start():
         cluster.lose_database("n2")

@@ -70,7 +70,8 @@ def test_snapshot_may_be_newer_than_the_local_log(cluster, notes):
 def test_node_recovers_if_killed_while_fetching_snapshot(cluster, notes, moment):
     """The kill comes during the download, after the log is reset, or after the install."""
     log = log_folder(cluster, "n3")
-    taken, base = log.parent / "copy.taken", (log / "base").read_bytes()
+    taken = log.parent / "copy.taken"
+    base = (log / "base").read_bytes()
     has_come = {
         "download": lambda: any(log.parent.glob("copy.*.part")),
         "log": lambda: (log / "base").read_bytes() != base,
@@ -161,7 +162,8 @@ def test_replica_leaves_source_that_cannot_check_its_snapshot(cluster, monkeypat
 
 def test_snapshot_needs_free_space_on_sender_and_receiver(cluster, notes):
     """Neither the sender nor the receiver may fill its disk with the snapshot."""
-    cluster["n1"].free_bytes, cluster["n3"].free_bytes = 9 << 20, 1000
+    cluster["n1"].free_bytes = 9 << 20
+    cluster["n3"].free_bytes = 1000
     cluster.start("n3")
     wait_until(lambda: "not enough space for a snapshot" in cluster.log_of("n3"), "n3 to wait")
     cluster.pass_time(3)

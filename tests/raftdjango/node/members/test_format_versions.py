@@ -24,7 +24,8 @@ class Leader:
 
     def __init__(self) -> None:
         self.state = state = member_state("n1", NAMES)
-        state.role, state.format_version = Role.LEADER, 1
+        state.role = Role.LEADER
+        state.format_version = 1
         members = [*state.roster.rows.values()]
         state.roster.set_cluster(b"cluster", state.settings.nodes)
         state.roster.set_members(members)

@@ -39,7 +39,8 @@ def test_first_machine_resyncs_from_members_missing_from_its_settings():
 def test_snapshot_never_lowers_the_applied_index(cluster, has_uncommitted_entry):
     """The node keeps applying entries during the download. Uncommitted entries must not count."""
     transfer(cluster, "n2")
-    seen, arrives = watch_applied_index(cluster), hold_copy(cluster)
+    seen = watch_applied_index(cluster)
+    arrives = hold_copy(cluster)
     client = cluster.client("n2")
     for key in (1, 2, 3):
         write(cluster, client, key)
@@ -72,7 +73,8 @@ def test_snapshot_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path):
 
     with formed(2) as cluster, closing(sqlite3.connect(cluster.database("n2"))) as shell:
         assert shell.execute("SELECT count(*) FROM note").fetchall() == [(0,)]
-        seen, arrives = watch_applied_index(cluster), hold_copy(cluster)
+        seen = watch_applied_index(cluster)
+        arrives = hold_copy(cluster)
         ask(cluster, "n1", upload, through="n2")
         ask(cluster, "n2", upload)
         change(cluster, "n2", Restore(digest))
@@ -87,7 +89,8 @@ def test_snapshot_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path):
 def test_snapshot_install_waits_for_long_running_entry():
     """Closing a connection that another thread is using crashes the process."""
     with formed(2) as cluster:
-        arrives, entry_ends = hold_copy(cluster), Event()
+        arrives = hold_copy(cluster)
+        entry_ends = Event()
         cluster["n2"].before_applying = entry_ends.wait
         write(cluster, cluster.client("n1"), 1)
         cluster.pass_time(1)
@@ -104,7 +107,7 @@ def test_snapshot_install_waits_for_long_running_entry():
 
 def test_a_stop_leaves_the_database_open_for_an_entry_that_takes_long():
     def until_the_process_ends():
-        # A real thread, too, runs on for a moment after the raftnode has closed its files.
+        # A real thread also keeps running briefly after the raftnode has closed its files.
         with suppress(GreenletExit):
             Event().wait()
 

@@ -54,7 +54,7 @@ def test_machine_removed_while_down_exits_on_restart(cluster, lost):
             log.compact(SnapshotMeta(last, log.term(last), 0, Membership(frozenset({"n1"}))), last)
     cluster.start("n3", wait=False)
     assert "was removed" in cluster.await_end("n3")
-    # `raftctl status` reads this, since it finds no raftnode there.
+    # `raftctl status` reads the exit reason when no raftnode is running.
     assert "was removed" in (last_exit_reason(cluster.data_dir("n3")) or "")
 
 
@@ -79,7 +79,7 @@ def test_removal_of_former_member_does_not_stop_its_successor(cluster):
 
 
 def test_node_with_a_leader_does_not_exit_when_peer_rejects_it():
-    """It may be a member that is still catching up."""
+    """The rejected node may be a member that is still catching up."""
     with formed(3, election_timeout_ms=10_000, heartbeat_ms=1000) as cluster:
         transfer(cluster, "n1")
         cluster.network.lose(lambda sender, to, item: to == "n3")

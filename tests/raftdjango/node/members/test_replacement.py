@@ -136,7 +136,8 @@ def test_replacement_with_several_databases(lose, restarts):
 
 def kill_at_disk_operation(cluster, name, number):
     """Start a new machine, and return whether it was killed before it became a voter."""
-    machine, operations = cluster[name], itertools.count()
+    machine = cluster[name]
+    operations = itertools.count()
     newcomer = Newcomer(machine)
     machine.before_io = lambda path: next(operations) == number and machine.die()
     machine.start()

@@ -35,7 +35,8 @@ def notes(cluster):
 @pytest.mark.parametrize("harm", damage.OF_THE_LOG)
 def test_leader_with_corrupt_log_rejoins_as_new_member(cluster, notes, harm):
     victim = cluster.leader()
-    log, was = log_folder(cluster, victim), member(cluster.status(victim), victim)["member"]
+    log = log_folder(cluster, victim)
+    was = member(cluster.status(victim), victim)["member"]
     with notes.through(victim).steadily():
         cluster.kill(victim)
         cluster[victim].process.run(damage.drop_unacknowledged, log)
@@ -50,12 +51,15 @@ def test_leader_with_corrupt_log_rejoins_as_new_member(cluster, notes, harm):
 
 
 def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, notes):
-    """Nothing in the log or the database shows the loss, and no leader is there to tell."""
-    leader, (victim, behind) = cluster.leader(), cluster.followers()
-    log, database = log_folder(cluster, victim), cluster.database(victim)
+    """Neither the log nor the database shows the loss, and there is no leader to reveal it."""
+    leader = cluster.leader()
+    victim, behind = cluster.followers()
+    log = log_folder(cluster, victim)
+    database = cluster.database(victim)
     cluster.kill(behind)
     cluster.stop(victim)
-    older, (path, offsets) = database.read_bytes(), damage.records(log)
+    older = database.read_bytes()
+    path, offsets = damage.records(log)
     cluster.start(victim)
     notes.through(leader).write()
     cluster.kill()
@@ -103,11 +107,12 @@ def test_leader_heals_after_reading_corrupt_old_entry(monkeypatch):
     monkeypatch.setattr(startup, "Config", partial(Config, cache_bytes_max=2 * NOTE_BYTES))
     with Cluster(3) as cluster:
         notes = form_with_notes(cluster)
-        victim, behind = cluster.leader(), cluster.followers()[0]
+        victim = cluster.leader()
+        behind = cluster.followers()[0]
         cluster.kill(behind)
         notes.through(victim).write()
         path, offsets = damage.records(log_folder(cluster, victim))
-        notes.write(5)  # More than the leader keeps in memory.
+        notes.write(5)  # Write more entries than the leader keeps in memory.
         damage.flip_bit(path, offsets[-1] - 2)
         cluster.start(behind)
         assert "The log is corrupt" in await_healing(cluster, victim)

@@ -39,7 +39,7 @@ class LoaderWithNewRow(SourceFileLoader):
 
 
 def test_the_new_kind_is_shown_everywhere():
-    # Nothing of raftdjango may be imported before the loader is installed.
+    # No raftdjango module may be imported before the loader is installed.
     from raftdjango.admin.context import page_context
     from raftdjango.api.metrics import exposition
     from raftdjango.node.problems import ProblemKind

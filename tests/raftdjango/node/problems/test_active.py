@@ -58,7 +58,7 @@ def test_rows_that_may_be_wrong_reach_nobody(kind):
         (ProblemKind.BEHIND, "READINESS"),
         (ProblemKind.SUSPECT, "SNAPSHOTS ARCHIVE"),
         (ProblemKind.YIELDS, "READINESS READS WRITES ARCHIVE"),
-        # All nodes may have these at once, and the site then still has to serve pages.
+        # All nodes may have these problems at once, and the site must still serve pages.
         (ProblemKind.DISK_FULL, "READINESS SERVICE APPLYING FEEDING"),
         (ProblemKind.STOPPED_APPLYING, "READINESS SERVICE APPLYING FEEDING"),
         (ProblemKind.DISK_LOW, ""),
@@ -72,14 +72,15 @@ def test_warnings_are_the_problems_that_block_nothing():
     problems = having(
         ProblemKind.UNREACHED, ProblemKind.BEHIND, ProblemKind.SUSPECT, ProblemKind.DISK_LOW
     )
-    assert [each.kind for each in problems.warnings()] == [
+    assert [problem.kind for problem in problems.warnings()] == [
         ProblemKind.DISK_LOW,
         ProblemKind.UNREACHED,
     ]
 
 
 def test_watch_is_evaluated_each_time_and_ranked_by_kind():
-    problems, texts = having(ProblemKind.BEHIND), ["no leader"]
+    problems = having(ProblemKind.BEHIND)
+    texts = ["no leader"]
     problems.watch(ProblemKind.NO_LEADER, lambda: texts[-1])
     assert problems[ProblemKind.NO_LEADER] == problems.blocking(Blocks.READINESS) == "no leader"
     texts.append("")
@@ -99,7 +100,8 @@ def test_snapshot_and_archive_checks_run_no_write_path_watch():
 
 
 def test_a_node_leaves_service_once_for_each_new_reason():
-    problems, left = Problems("n1", "default"), []
+    problems = Problems("n1", "default")
+    left = []
     problems.on_leaving_service = lambda problem: left.append(
         (problem, problems.blocking(Blocks.SERVICE))
     )

@@ -129,7 +129,8 @@ def test_joining_large_busy_database_needs_only_one_snapshot(cluster, monkeypatc
         notes_are_written.wait()
         return installing.install(context)
 
-    notes, notes_are_written = Notes(cluster, "n1"), Event()
+    notes = Notes(cluster, "n1")
+    notes_are_written = Event()
     monkeypatch.setattr(compaction, "ABSENCE_TIMEOUT_MS", 2000)
     cluster.pass_time(3)
     monkeypatch.setattr(compaction, "ABSENCE_DATABASE_BYTES", 1)
@@ -183,14 +184,14 @@ def test_compaction_waits_for_format_version_with_snapshots(monkeypatch):
     ("match_index", "silent_ms", "led_ms", "known_s", "database_mib", "needed"),
     [
         (70, 0, 90_000, 99, 0, 70),
-        (10, 0, 90_000, 99, 0, 10),  # It is online.
-        (10, 59_000, 90_000, 99, 0, 10),  # It was online recently.
+        (10, 0, 90_000, 99, 0, 10),  # The member is online.
+        (10, 59_000, 90_000, 99, 0, 10),  # The member was online recently.
         (10, 61_000, 90_000, 99, 0, 90),
-        (40, 61_000, 90_000, 99, 0, 40),  # It is not far behind.
-        (0, None, 59_000, 99, 0, 0),  # A new leader has not heard of it yet.
+        (40, 61_000, 90_000, 99, 0, 40),  # The member is not far behind.
+        (0, None, 59_000, 99, 0, 0),  # A new leader has not heard from the member yet.
         (0, None, 61_000, 99, 0, 90),
-        (0, None, 90_000, 59, 0, 0),  # It has just joined.
-        (10, 299_000, 900_000, 999, 1024, 10),  # It may be installing a snapshot.
+        (0, None, 90_000, 59, 0, 0),  # The member has just joined.
+        (10, 299_000, 900_000, 999, 1024, 10),  # The member may be installing a snapshot.
         (10, 301_000, 900_000, 999, 1024, 90),
     ],
 )
@@ -203,7 +204,8 @@ def test_entries_are_kept_for_a_member_unless_long_absent_and_far_behind(
     state: Any = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
     state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=database_mib << 20))
     state.roster = SimpleNamespace(rows={})
-    state.peers, state.now = Peers(), lambda: 1000
+    state.peers = Peers()
+    state.now = lambda: 1000
     state.peers["n3"].known_since = 1000 - known_s
     found = compaction.LogCompactor(state, None, on_failure=None)
     members = (
@@ -220,8 +222,8 @@ def test_entries_are_kept_for_a_member_unless_long_absent_and_far_behind(
     [
         (MemberRole.VOTER, 80, 50),
         (MemberRole.OBSERVER, 80, 50),
-        (MemberRole.EXPECTED, 80, 90),  # It is announced, but has not asked to join.
-        (MemberRole.VOTER, 10, 90),  # The log does not grow without a bound.
+        (MemberRole.EXPECTED, 80, 90),  # The machine is announced, but has not asked to join.
+        (MemberRole.VOTER, 10, 90),  # The log's growth is bounded.
     ],
 )
 def test_the_log_is_kept_for_a_machine_that_is_not_yet_a_learner(role, admitted_at, needed):

@@ -15,7 +15,8 @@ from tests.support.waiting import wait_until
 
 def test_followers_do_not_wait_for_the_leaders_commit():
     with Cluster(3, election_timeout_ms=1000) as cluster:
-        leader, followers = cluster.form().leader(), cluster.followers()
+        leader = cluster.form().leader()
+        followers = cluster.followers()
         cluster.version = make_table(cluster.client(leader))
         cluster.settle()
         one, other = map(cluster.client, followers)

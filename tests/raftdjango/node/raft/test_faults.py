@@ -40,7 +40,7 @@ def test_database_fault_stops_the_applier_until_restart(cluster):
     status = cluster.status("n1")
     assert not status["ready"]
     assert "disk I/O error" in status["not_ready_reason"]
-    # After the cause is fixed, only a restart resumes, starting with the entry that failed.
+    # Once the cause is fixed, the node needs a restart, and then resumes at the failed entry.
     cluster["n1"].before_applying = None
     cluster.pass_time(10)
     assert cluster.rows("n1") == []
@@ -106,7 +106,7 @@ def test_a_start_that_fails_leaves_nothing_behind(node):
 
 
 def test_replaced_node_reports_its_replacement():
-    """Its votes no longer count, so it must not come back under its old name."""
+    """The node's votes no longer count, so it must not return under its old name."""
     with Cluster(3) as cluster:
         cluster.form().stop("n1")
         with closing(sqlite3.connect(cluster.database("n1"))) as database, database:

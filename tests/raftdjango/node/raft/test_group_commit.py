@@ -16,8 +16,12 @@ class Leader:
     """A fake core, loop and owner for a `GroupCommit`, with a clock that the test controls."""
 
     def __init__(self):
-        self.role, self.commit_index, self.last_index = Role.LEADER, 0, 0
-        self.now, self.timers, self.batches = 100.0, [], []
+        self.role = Role.LEADER
+        self.commit_index = 0
+        self.last_index = 0
+        self.now = 100.0
+        self.timers = []
+        self.batches = []
         self.group = GroupCommit(self, self, on_due=self.touch)
         self.touched = False
 
@@ -37,7 +41,9 @@ class Leader:
         self.last_index += 1
 
     def step(self):
-        before, touched, self.touched = self.last_index, self.touched, False
+        before = self.last_index
+        touched = self.touched
+        self.touched = False
         if touched and self.group.is_due():
             self.group.release()
             self.batches.append(self.last_index - before)
@@ -57,7 +63,8 @@ class Leader:
         end = self.now + seconds
         while self.timers and self.timers[0].at <= end:
             timer = self.timers.pop(0)
-            self.now = timer.at - group_commit.TIMER_TOLERANCE_S / 2  # Early, as real ones can be.
+            # Fire early, as a real timer can.
+            self.now = timer.at - group_commit.TIMER_TOLERANCE_S / 2
             timer.callback()
             self.step()
         self.now = end

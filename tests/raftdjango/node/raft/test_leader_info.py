@@ -1,4 +1,4 @@
-"""Which of the leaders' reports on the members a follower uses, and for how long."""
+"""Tests of which member reports from leaders a follower uses, and for how long."""
 
 from __future__ import annotations
 
@@ -46,17 +46,17 @@ FOLLOWER = replace(
 
 
 def test_leader_sends_member_info_to_all_followers(loop) -> None:
-    state, raft = member_state("n1", ("n1", "n2", "n3")), mock.Mock()
-    state.role, state.format_version, state.core.status.return_value = (
-        Role.LEADER,
-        FORMAT_VERSION,
-        LEADER,
-    )
+    state = member_state("n1", ("n1", "n2", "n3"))
+    raft = mock.Mock()
+    state.role = Role.LEADER
+    state.format_version = FORMAT_VERSION
+    state.core.status.return_value = LEADER
     raft.compaction.update_unneeded_index.return_value = 7
     state.tasks.start(InfoExchange(state, raft).run())
     sleep(0)
     expected = build_member_info(LEADER)
-    expected.held, expected.format_version = 7, FORMAT_VERSION
+    expected.held = 7
+    expected.format_version = FORMAT_VERSION
     told = [call.args for call in state.transport.send.call_args_list]
     assert told == [("n2", expected), ("n3", expected)]
 

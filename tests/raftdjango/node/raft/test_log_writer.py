@@ -35,7 +35,7 @@ class GatedLog(MemoryLog):
         self.took_s = 0.0
         self.syncs = 0
         self.here = 0
-        """Syncs on the test's own thread, which is the loop's."""
+        """The number of syncs on the test's own thread, which runs the event loop."""
         self.failure: Exception | None = None
         self.room = LOG_INLINE_BYTES_MAX
 
@@ -174,7 +174,7 @@ def test_inline_write_never_overtakes_the_thread(logged):
     logged.loop.run()
     logged.store.gate.set()
     wait_until(lambda: not logged.writer.pending_bytes, "both writes")
-    # These are durable but not reported yet, so a later ticket must not overtake them.
+    # These writes are durable but not yet reported, so a later ticket must not overtake them.
     logged.put(3)
     assert logged.tickets == []
     logged.hear(3)

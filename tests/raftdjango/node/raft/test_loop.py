@@ -105,7 +105,8 @@ def on_loop(test):
 
         asyncio.run(made())
 
-    run.__name__, run.__doc__ = test.__name__, test.__doc__
+    run.__name__ = test.__name__
+    run.__doc__ = test.__doc__
     return run
 
 
@@ -143,7 +144,8 @@ async def steps_after(driver, feed) -> int:
 
 @on_loop
 async def test_waiting_proposals_are_appended_in_the_step_that_follows_a_commit(driver):
-    raft_loop, core = driver.raft_loop, driver.core
+    raft_loop = driver.raft_loop
+    core = driver.core
 
     def append():
         core.last_index += 1
@@ -155,21 +157,24 @@ async def test_waiting_proposals_are_appended_in_the_step_that_follows_a_commit(
         assert [await steps_after(driver, propose) for _ in range(2)] == [1, 0]
         core.commit_index = 1
         assert await steps_after(driver, partial(raft_loop.receive, "acknowledgement")) == 1
-    assert [each.ticket for each in driver.persists] == [1, 2]
+    assert [persist.ticket for persist in driver.persists] == [1, 2]
     assert await steps_after(driver, lambda: None) == 0
 
 
 @on_loop
 async def test_disk_and_applier_bring_a_step_only_if_something_waits_for_them(driver):
-    raft_loop, core = driver.raft_loop, driver.core
-    persisted, applied = partial(raft_loop.persisted, 1), partial(raft_loop.applied, 0)
-    assert [await steps_after(driver, each) for each in (persisted, applied)] == [0, 0]
+    raft_loop = driver.raft_loop
+    core = driver.core
+    persisted = partial(raft_loop.persisted, 1)
+    applied = partial(raft_loop.applied, 0)
+    assert [await steps_after(driver, notify) for notify in (persisted, applied)] == [0, 0]
     core.commit_index = 1
-    assert [await steps_after(driver, each) for each in (persisted, applied)] == [1, 1]
+    assert [await steps_after(driver, notify) for notify in (persisted, applied)] == [1, 1]
     await driver.turn(Apply((entry(1),), 0))
     core.announces_writes = True
     assert await steps_after(driver, persisted) == 1, "a follower may commit by this write"
-    core.announces_writes, core.role = False, Role.CANDIDATE
+    core.announces_writes = False
+    core.role = Role.CANDIDATE
     assert await steps_after(driver, persisted) == 1, "its own vote may decide"
     await steps_after(driver, raft_loop.read_index)
     assert await steps_after(driver, applied) == 1

@@ -75,7 +75,8 @@ class FakeGroup:
         self.reads.sweep()
 
     def lead(self, leader: str | None, term: int) -> None:
-        self.leader, self.term = leader, term
+        self.leader = leader
+        self.term = term
         self.reads.on_leader()
 
 
@@ -214,7 +215,8 @@ def test_read_index_messages_use_the_newer_raft_field():
 
 
 def test_a_refresh_shows_what_was_committed_elsewhere_and_writes_nothing(cluster):
-    reader, writer = cluster.followers()[0], cluster.client(cluster.leader())
+    reader = cluster.followers()[0]
+    writer = cluster.client(cluster.leader())
     client = cluster.client(reader)
     for key in range(1, 20):
         written = write(cluster, writer, key)
@@ -227,10 +229,8 @@ def test_a_refresh_shows_what_was_committed_elsewhere_and_writes_nothing(cluster
 
 def test_partitioned_leader_serves_no_stale_consistent_read(cluster):
     isolated = cluster.leader()
-    client, rest = (
-        cluster.client(isolated),
-        [name for name in cluster.names if name != isolated],
-    )
+    client = cluster.client(isolated)
+    rest = [name for name in cluster.names if name != isolated]
     cluster.network.isolate(isolated)
     cluster.leader(*rest)
     write(cluster, cluster.client(rest[0]), 1)

@@ -15,7 +15,7 @@ NOTE_COUNT = 20
 
 @pytest.fixture
 def cluster(monkeypatch):
-    """A cluster without power, in which the database of n1 has lost all notes."""
+    """A cluster that is down after a power failure, in which n1's database lost all notes."""
     monkeypatch.setattr(syncing, "SYNC_DELAY_S", 3600)
     with Cluster(3) as cluster:
         notes = form_with_notes(cluster)

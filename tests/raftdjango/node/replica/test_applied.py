@@ -19,14 +19,15 @@ MEBIBYTE = bytes(1024 * 1024)
 
 
 def test_rejected_entry_is_marked_even_if_source_skipped_it_by_snapshot() -> None:
-    log, bodies = MemoryLog(), [Barrier(), Barrier(), Reject(2, "it never ends")]
+    log = MemoryLog()
+    bodies = [Barrier(), Barrier(), Reject(2, "it never ends")]
     commands = [encode_command(Command(bytes([n]) * 24, 9, body)) for n, body in enumerate(bodies)]
     log.append(None, [Entry(n, 1, EntryKind.COMMAND, 1, c) for n, c in enumerate(commands, 1)])
     state = member_state(log=log)
     state.applied_index = 3
     entries = LogEntries(state)
     asyncio.run(entries.begin_after(1))
-    assert [each.rejection for each in entries.read(1)] == ["it never ends", ""]
+    assert [entry.rejection for entry in entries.read(1)] == ["it never ends", ""]
 
 
 def test_tail_grows_for_lagging_replica_up_to_a_limit() -> None:

@@ -1,4 +1,4 @@
-"""A replica never serves a database that is not its cluster's, whatever happens to the files."""
+"""A replica never serves another cluster's database, whatever happens to its files."""
 
 from __future__ import annotations
 
@@ -60,7 +60,8 @@ def kept_keys(cluster) -> list[int]:
 def swap_disk(cluster, image) -> None:
     """Restart n1 with the files in `image`, and move its current files to `image`."""
     cluster.kill("n1")
-    directory, aside = cluster["n1"].directory, image.with_name("aside")
+    directory = cluster["n1"].directory
+    aside = image.with_name("aside")
     shutil.copytree(directory, aside)
     cluster.lose_disk("n1")
     shutil.copytree(image, directory, dirs_exist_ok=True)
@@ -156,7 +157,9 @@ def test_replica_resyncs_after_cluster_was_rolled_back(cluster, tmp_path, writes
     """The member's whole disk is restored from an earlier image."""
     cluster.stop("n1")
     image = shutil.copytree(cluster["n1"].directory, tmp_path / "image")
-    member, undone, instead = cluster.client("n1"), range(10, 20), range(100, 100 + writes)
+    member = cluster.client("n1")
+    undone = range(10, 20)
+    instead = range(100, 100 + writes)
     cluster.start("n1")
     for key in undone:
         write(cluster, member, key)
@@ -233,7 +236,8 @@ def test_clone_with_another_sites_settings_calls_no_remembered_member(cluster):
     copy = cluster.add_replica("s2", follow="s1", start=False, node_id="r1", nodes=nodes)
     cluster.stop("r1")
     shutil.copytree(cluster["r1"].directory, copy.directory, dirs_exist_ok=True)
-    record_database(copy.settings.group_dir(GROUP), copy.database)  # Its paths would be the same.
+    # A real clone would have the same paths as the original.
+    record_database(copy.settings.group_dir(GROUP), copy.database)
     cluster.start("r1", "s1", "s2").pass_time(10)
     write(cluster, cluster.client("n1"), 2)
     with pytest.raises(ClusterUnavailable, match=r"s1 as a source\. The source belongs to"):

@@ -72,7 +72,8 @@ def count(cluster, name: str) -> int:
 
 def increment(cluster, name: str) -> None:
     """Increment the first note under the write lock, as an application's transaction does."""
-    client, kind = cluster.client(name), None
+    client = cluster.client(name)
+    kind = None
     while kind is not ApplyResultKind.APPLIED:
         token = proposal_ids.next()
         state = lock(client, token, keep_alive_timeout_ms=1000)
@@ -106,11 +107,13 @@ def test_write_of_any_size_is_visible_when_it_returns(chain):
 
 
 def test_row_lock_from_a_replica_holds_on_all_machines(chain):
-    holder, token = chain.client("r2"), proposal_ids.next()
+    holder = chain.client("r2")
+    token = proposal_ids.next()
     assert lock(holder, token, 1).granted
 
     def taken(name: str) -> list[int]:
-        client, own = chain.client(name), proposal_ids.next()
+        client = chain.client(name)
+        own = proposal_ids.next()
         state = lock(client, own, 1, 2, wait_policy=WaitPolicy.SKIP.value)
         client.unlock(own)
         chain.pass_time(0.1)
@@ -135,7 +138,7 @@ def test_replica_that_cannot_apply_delays_only_its_own_clients(chain):
         increment(chain, leader)
         assert chain.now - began < 1
         chain.pass_time(3)
-        assert not any(each.done() for each in (reading, writing, counting))
+        assert not any(call.done() for call in (reading, writing, counting))
     assert reading.result() >= index
     assert 2 in keys(chain, "r2")
     writing.result()
@@ -168,7 +171,8 @@ def test_writes_are_made_once_while_machines_die(chain):
     chain.network.latency_s = 0.02
     write(chain, chain.client("r2"), 1)
     writers = [Writer(chain, "r1", 1000), Writer(chain, "r2", 2000)]
-    counted, goes_on = [], True
+    counted = []
+    goes_on = True
 
     def count_up(name: str) -> None:
         while goes_on:
@@ -211,9 +215,10 @@ def members_cannot_reverse(monkeypatch):
 
 
 def test_a_rejected_entry_is_not_executed(members_cannot_reverse, chain):
-    """The replicas could apply it. `r2` is away, and gets it from a log later."""
+    """The replicas could apply the entry. `r2` is down, and receives it from a log later."""
     chain.stop("r2")
-    client, pins = chain.client("r1"), Pins(bytes(16), "2026-01-01 00:00:00.000")
+    client = chain.client("r1")
+    pins = Pins(bytes(16), "2026-01-01 00:00:00.000")
     body = WriteSet(0, (Statement("INSERT INTO note VALUES (1, REVERSE('ab'))", (), pins),))
     outcome = client.propose(*command(body, client=client), timeout_s=NODE_TIMEOUT_S)
     assert "no node could apply this write" in outcome.apply_result.message
@@ -224,7 +229,9 @@ def test_a_rejected_entry_is_not_executed(members_cannot_reverse, chain):
 
 
 def test_a_restore_reaches_all_replicas(chain, tmp_path):
-    worker, member, backup = chain.client("r2"), chain.client("n1"), tmp_path / "backup"
+    worker = chain.client("r2")
+    member = chain.client("n1")
+    backup = tmp_path / "backup"
     write(chain, worker, 1)
     write_backup(chain.database("r2"), backup, lambda done, total: None)
     write(chain, worker, 2)
@@ -275,11 +282,11 @@ def test_members_show_the_tree_and_forget_a_replica_that_vanishes(chain):
 def test_a_replica_that_is_away_holds_back_no_compaction(chain, monkeypatch):
     applied_index = chain.status("r2")["applied_index"]
     chain["r2"].process.paused = True
-    chain.pass_time(5)  # Until its stream ends, the system would keep entries for it.
+    chain.pass_time(5)  # Until r2's stream closes, entries would still be buffered for it.
     for key in range(4):
         write_long_note(chain, "r1", key)
     compact(chain, monkeypatch, *chain.names, beyond=applied_index + 1)
-    chain.kill("r1")  # It has kept the entries.
+    chain.kill("r1")  # r1 still has the entries.
     chain.start("r1")
     chain["r2"].process.go_on()
     chain.assert_equal()

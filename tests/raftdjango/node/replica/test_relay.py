@@ -147,7 +147,8 @@ async def test_source_loss_disconnects_only_clients_with_pending_requests(replic
 
 @on_loop
 async def test_without_a_source_writes_wait_until_it_is_an_outage(replica: Replica) -> None:
-    replica.state.link, replica.state.outage_threshold_s = None, float("inf")
+    replica.state.link = None
+    replica.state.outage_threshold_s = float("inf")
     replica.ask(propose={"proposal_id": b"id"})
     replica.state.outage_threshold_s = 0
     replica.ask(propose={"proposal_id": b"id"})

@@ -164,7 +164,8 @@ def a_member_is_being_removed(cluster):
     join(cluster, "n4")
     await_voters(cluster, "n1", "n2", "n3", "n4")
     cluster.settle()
-    with not_applying(cluster, "n1"):  # The leader carries a removal out when it has applied it.
+    # The leader removes a member only after applying the removal entry.
+    with not_applying(cluster, "n1"):
         raftctl(cluster, "n2", "remove", node="n4")
         await_member(cluster, "n4", seen_by="n2", wanted="leaving")
         yield "n2", ""

@@ -19,7 +19,9 @@ class Machines:
     """Two nodes with one clock. The test acts as their applications and as the lock's grantor."""
 
     def __init__(self, loop) -> None:
-        self.loop, self.sent, self.lag = loop, 0, 0
+        self.loop = loop
+        self.sent = 0
+        self.lag = 0
         self.is_connected = True
         self.revoked: set[bytes] = set()
         self.states = {name: self._state(name) for name in ("n1", "n2")}
@@ -38,7 +40,9 @@ class Machines:
                 self.nodes[to].receive(name, activity)
 
         state = member_state(name)
-        state.term, state.leader, state.leaderless_since = 1, "n1", None
+        state.term = 1
+        state.leader = "n1"
+        state.leaderless_since = None
         state.transport.send = send
         return state
 
@@ -115,7 +119,7 @@ def test_lock_holder_and_waiters_are_visible_on_other_machines(machines: Machine
     machines.run(0.25)
     seen = machines.seen()
     assert seen.holder == ("n1", "holder", "process 7", "holds", 0.5)
-    assert [each[1::2] for each in seen.waiters] == [
+    assert [waiter[1::2] for waiter in seen.waiters] == [
         ("first", "waits"),
         ("second", "waits_for_rows"),
     ]
@@ -168,23 +172,24 @@ def test_everything_is_forgotten_after_an_hour(machines: Machines) -> None:
     machines.meter.on_commit(machines.time)
     machines.run(1)
     sleep(3000)
-    assert (sum(each.writes for each in machines.seen().points), *machines.seen().callers) == (
+    assert (sum(point.writes for point in machines.seen().points), *machines.seen().callers) == (
         1,
         "a",
     )
     sleep(600)
-    assert (sum(each.writes for each in machines.seen().points), *machines.seen().callers) == (0,)
+    assert (sum(point.writes for point in machines.seen().points), *machines.seen().callers) == (0,)
 
 
 def test_elections_and_outages_outlast_a_reopened_group(machines: Machines) -> None:
-    state, node = machines.states["n2"], machines.nodes["n2"]
+    state = machines.states["n2"]
+    node = machines.nodes["n2"]
     for state.term, state.leader in [(1, "n1"), (2, None), (3, None), (3, "n2"), (3, "n2")]:
         node.on_leader()
     machines.nodes["n2"] = machines.exchange("n2", node)
     machines.nodes["n2"].on_leader()
     machines.run(10)
     assert machines.nodes["n2"].meter.totals.to_json()["elections"] == 1
-    assert [each.is_leaderless for each in machines.seen().points] == [True, False]
+    assert [point.is_leaderless for point in machines.seen().points] == [True, False]
 
 
 def test_a_restarted_node_gets_the_past_from_the_others(machines: Machines) -> None:
@@ -196,7 +201,7 @@ def test_a_restarted_node_gets_the_past_from_the_others(machines: Machines) -> N
     machines.states["n1"].has_caught_up = machines.states["n2"].has_caught_up = True
     machines.run(5)
     assert machines.seen("n1")._replace(source="n2") == machines.seen("n2")
-    assert (sum(each.writes for each in machines.seen().points), *machines.seen().callers) == (
+    assert (sum(point.writes for point in machines.seen().points), *machines.seen().callers) == (
         2,
         "a",
     )

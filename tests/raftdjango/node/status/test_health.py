@@ -76,9 +76,11 @@ def test_all_nodes_report_dead_leader_as_down_even_after_restarts(cluster):
     row = member(statuses[0], leader)
     assert (row["state"], row["uptime_s"], row["versions"]) == ("down", None, seen["versions"])
 
-    # Only a leader records an outage, and the two may have none yet.
+    # Only a leader records an outage, and the two survivors may not have elected a leader yet.
     outage = f"{leader} stopped answering."
-    wait_until(lambda: all(outage in texts(cluster, each) for each in (second, third)), "its entry")
+    wait_until(
+        lambda: all(outage in texts(cluster, survivor) for survivor in (second, third)), "its entry"
+    )
     cluster.kill(second)
     (status,) = all_say(cluster, "Read-only: ")
     assert f"{' and '.join(sorted([leader, second]))} are down" in status["health"]["summary"]
@@ -186,7 +188,7 @@ def test_a_member_without_processor_time_is_not_responding(cluster):
 
 
 def warnings_in(caplog):
-    return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 def test_a_failover_is_routine_until_no_leader_can_be_elected(cluster, caplog):
@@ -197,12 +199,12 @@ def test_a_failover_is_routine_until_no_leader_can_be_elected(cluster, caplog):
     wait_until(lambda: "An election is in progress" in cluster.log_of(second), "the election")
     cluster.network.mend()
     cluster.leader(second, third)
-    assert not [each for each in warnings_in(caplog) if "no leader" in each.lower()]
+    assert not [warning for warning in warnings_in(caplog) if "no leader" in warning.lower()]
     cluster.await_ready(second)
     cluster.kill(third)
     wait_until(
         lambda: any(
-            "a majority of the nodes is unreachable" in each for each in warnings_in(caplog)
+            "a majority of the nodes is unreachable" in warning for warning in warnings_in(caplog)
         ),
         "the warning",
     )
@@ -213,4 +215,4 @@ def test_a_correct_replacement_logs_no_warning_but_the_outage(cluster, caplog):
     wipe(cluster, "n3")
     cluster.start("n3")
     all_say(cluster, "Healthy")
-    assert [each for each in warnings_in(caplog) if "nothing is heard" not in each] == []
+    assert [warning for warning in warnings_in(caplog) if "nothing is heard" not in warning] == []

@@ -1,4 +1,4 @@
-"""What the health sentence says, and which actions are offered, in each state of a cluster."""
+"""Tests of the health summary and the actions offered in each state of a cluster."""
 
 from __future__ import annotations
 
@@ -118,7 +118,8 @@ def test_no_replacement_is_advised_that_could_not_be_committed():
 )
 @pytest.mark.parametrize("writes_a_second", [1, 10_000])
 def test_a_steady_delay_gives_a_steady_state_at_any_load(writes_a_second, delay_s, is_late):
-    lateness, lag = ApplyDelay(), delay_s * writes_a_second
+    lateness = ApplyDelay()
+    lag = delay_s * writes_a_second
     found = [
         lateness.is_late(now, now * writes_a_second, now * writes_a_second - lag)
         for now in range(100, 160)

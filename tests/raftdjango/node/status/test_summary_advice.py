@@ -24,7 +24,7 @@ def await_advice(cluster, machine, command):
 
     def why_not():
         problems[:] = cluster.status(machine).get("health", {}).get("problems", ())
-        shown = " ".join(f"{each['text']} {each['next_step']}" for each in problems)
+        shown = " ".join(f"{problem['text']} {problem['next_step']}" for problem in problems)
         is_advised = not command or re.search(rf"raftctl {command}\b", shown)
         return "" if shown and is_advised else shown or "no problem"
 
@@ -41,17 +41,19 @@ def run_advised(cluster, machine, command):
 def test_the_advice_ends_in_a_healthy_cluster(monkeypatch, name):
     monkeypatch.setattr("raftdjango.ops.subcommands.members.RESULT_TIMEOUT_S", 1.0)
     keep_logs_off_the_loop(monkeypatch)
-    (function, causes), seen = CASES[name], set()
+    function, causes = CASES[name]
+    seen = set()
     with formed(3) as cluster:
         transfer(cluster, "n1")
         cluster.settle()
-        steps, command = function(cluster), None
+        steps = function(cluster)
+        command = None
         with suppress(StopIteration):
             while step := steps.send(command):
-                seen |= {each["code"] for each in await_advice(cluster, *step)}
+                seen |= {problem["code"] for problem in await_advice(cluster, *step)}
                 command = partial(run_advised, cluster, *step)
         assert {cause.name.lower() for cause in causes} <= seen
-        await_health(*(partial(cluster.status, each) for each in cluster.running))
+        await_health(*(partial(cluster.status, member) for member in cluster.running))
         cluster.assert_equal()
 
 

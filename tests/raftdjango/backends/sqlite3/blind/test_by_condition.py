@@ -227,7 +227,8 @@ class Expressions:
 
     def condition(self, depth):
         rng = self.rng
-        left, lookup = self.any(depth), rng.choice([Exact, LessThan, GreaterThan, In, Range])
+        left = self.any(depth)
+        lookup = rng.choice([Exact, LessThan, GreaterThan, In, Range])
         sides = [rng.choice(NUMBERS) if rng.random() < 0.7 else self.any(0) for _ in range(2)]
         if self.mixes and rng.random() < 0.5:
             sides = [Value(rng.choice(TEXTS)) for _ in sides]
@@ -238,7 +239,8 @@ class Expressions:
 @committed
 @pytest.mark.parametrize("seed", range(4))
 def test_random_expression_sent_as_condition_matches_local_execution(proposed, seed):
-    expressions, travelled = Expressions(seed), 0
+    expressions = Expressions(seed)
+    travelled = 0
     rng = expressions.rng
     rows = [
         Everything(
@@ -276,7 +278,7 @@ def test_a_large_delete_by_a_calculated_decimal_leaves_other_rows():
 
 @committed
 def test_delete_with_limit_is_executed_locally(proposed):
-    """Which rows a LIMIT leaves depends on each node's query plan."""
+    """Which rows a LIMIT selects depends on each node's query plan."""
     fill()
     proposed.clear()
     try:
@@ -354,7 +356,7 @@ def test_later_statements_in_the_transaction_see_a_large_delete(proposed: list[l
     many()
     proposed.clear()
     with atomic(savepoint=False):
-        ALL.filter(char="a")._raw_delete("default")  # As a delete() that cascades begins.
+        ALL.filter(char="a")._raw_delete("default")  # A cascading delete() starts this way.
         assert ALL.get().char == "b"
         ALL.create(char="c")
     assert ALL.count() == 2
@@ -461,7 +463,7 @@ def test_a_change_that_the_nodes_have_rejected_is_not_sent_again(model_of, monke
 
 
 def test_a_short_statement_that_is_nested_too_deeply_never_reaches_the_nodes(model_of):
-    """Before 3.46, SQLite's parser has a stack of 100. The nodes' SQL is one level deeper."""
+    """Before 3.46, SQLite's parser stack holds 100 items. The nodes' SQL nests a level deeper."""
     odd = model_of("id integer PRIMARY KEY, other integer", IntegerField(primary_key=True)).objects
     odd.create(id=1, other=1)
     value = F("other")

@@ -35,7 +35,7 @@ from tests.support.backend.blind_support import both_ways, committed, never_blin
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-# -- the same rows ------------------------------------------------------------------------------
+# -- stored rows --------------------------------------------------------------------------------
 
 int64 = st.integers(-(2**63), 2**63 - 1)
 text = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=50)
@@ -117,16 +117,16 @@ def test_storage_classes_are_what_the_driver_binds(values: list[Any]) -> None:
 
 @committed
 def test_numeric_text_for_a_numeric_column_is_sent_as_a_number(sent: list[Any]) -> None:
-    # SQLite 3.40 makes 0.25888100000000003 of "0.258881", and newer versions 0.258881.
+    # SQLite 3.40 converts "0.258881" to 0.25888100000000003, and newer versions to 0.258881.
     one = Everything.objects.create(char="0.25888", amount=Decimal("0.25888"))
     Everything.objects.filter(pk=one.pk).update(amount=Decimal("1.25888"), char="2.5")
-    (inserted,), (updated,) = (each.operations for each in sent)
+    (inserted,), (updated,) = (write_set.operations for write_set in sent)
     assert {value for value in inserted.values if value} >= {"0.25888", 0.25888}
     assert [value for _, value in updated.changes] == [1.25888, "2.5"]
 
 
 def _relatives(value: Any) -> list[Any]:
-    """Return the value as related types: a subclass, as enums and safe strings are, or buffers."""
+    """Convert the value to related types: a subclass (like enums and safe strings) or buffers."""
     kind = type(value)
     if kind in {int, float, str}:
         return [type("Sub", (kind,), {})(value)]
@@ -172,7 +172,7 @@ def test_unbindable_value_raises_and_writes_nothing(value: Any) -> None:
     assert not Everything.objects.exists()
 
 
-# -- what goes blind, and what does not ---------------------------------------------------------
+# -- which statements are blind writes ----------------------------------------------------------
 
 
 @both_ways

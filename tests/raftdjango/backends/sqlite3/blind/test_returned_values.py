@@ -35,7 +35,7 @@ from tests.support.backend.blind_support import both_ways, committed, overtake
 if TYPE_CHECKING:
     pass
 
-# -- keys and values that come back -------------------------------------------------------------
+# -- returned keys and values -------------------------------------------------------------------
 
 
 @committed
@@ -80,7 +80,8 @@ def test_save_updates_a_generated_column(_database: None) -> None:
 @both_ways
 @pytest.mark.parametrize("values", [{}, {"at": Now()}], ids=["db_default", "given"])
 def test_database_time_is_sent_as_a_value(values, proposed, _database):
-    before = timezone.now() - dt.timedelta(milliseconds=1)  # SQLite's clock has no finer steps.
+    # SQLite's clock has a resolution of one millisecond.
+    before = timezone.now() - dt.timedelta(milliseconds=1)
     made = Dated.objects.create(name="a", **values)
     assert proposed == [["BlindInsert"]]
     assert before <= made.at == Dated.objects.get().at <= timezone.now()
@@ -107,7 +108,7 @@ TWICE = "date(%(expressions)s) || ' ' || strftime('%%%%H:%%%%M:%%%%f', %(express
 @pytest.mark.parametrize("inside", ["subquery", "template"])
 def test_now_has_one_value_throughout_a_statement(inside, _database):
     Dated.objects.create()
-    for _ in range(20):  # Two readings of the clock may fall into one millisecond.
+    for _ in range(20):  # Two clock readings may fall within the same millisecond.
         Dated.objects.create(
             name=Subquery(Dated.objects.annotate(now=Now()).values("now")[:1])
             if inside == "subquery"
@@ -229,7 +230,7 @@ def test_bulk_batch_size_leaves_parameters_for_keys() -> None:
     assert Place.objects.count() == 120
 
 
-# -- answers ------------------------------------------------------------------------------------
+# -- statement results --------------------------------------------------------------------------
 
 
 @both_ways

@@ -79,7 +79,7 @@ def test_blind_update_uses_the_current_columns(known: Stamped) -> None:
     elsewhere(lambda: raw("ALTER TABLE backend_stamped DROP COLUMN extra"))
     with entries() as found:
         assert Stamped.objects.filter(pk=known.pk).update(name="c") == 1
-    tables = [operation.table.columns for each in found for operation in each.operations]
+    tables = [operation.table.columns for write_set in found for operation in write_set.operations]
     assert [columns[-1] == "extra" for columns in tables] == [False]
 
 
@@ -117,7 +117,7 @@ def test_schema_change_during_the_proposal_causes_a_retry(known, monkeypatch):
     monkeypatch.setitem(vars(client), "propose", late)
     with entries() as found:
         Stamped.objects.create(name="a")
-    assert [kinds(each) for each in found[-2:]] == [["BlindInsert"], ["Insert"]]
+    assert [kinds(write_set) for write_set in found[-2:]] == [["BlindInsert"], ["Insert"]]
     assert raw("SELECT name, extra > '2' FROM backend_stamped") == [("a", 1)]
 
 

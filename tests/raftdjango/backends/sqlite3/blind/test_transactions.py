@@ -107,7 +107,7 @@ def test_without_a_majority_a_block_that_found_no_row_does_not_commit(
 
 
 def locked(read: Callable[[], Any], monkeypatch: pytest.MonkeyPatch) -> set[tuple[str, Any]]:
-    """The table and key of each row that a block locks."""
+    """Return the table and key of each row that the transaction locks."""
     seen: set[tuple[str, Any]] = set()
     original = WriteLock.acquire_rows
 

@@ -47,11 +47,11 @@ class TestCommitIsRejected(TransactionTestCase):
     def test_release_of_an_outermost_savepoint_is_rejected(self) -> None:
         """The authorizer cannot recognize this RELEASE, so the journal's foreign key must stop it."""
         with transaction.atomic():
-            raw(INSERT)  # so that the triggers are there
+            raw(INSERT)  # Create the capture triggers.
             transaction.set_rollback(True)
         driver = connection.connection
         capture = connection.replication.capture
-        capture.prepare_journal()  # and are kept
+        capture.prepare_journal()  # Make the capture triggers persist.
         try:
             with capture.guard.disabled():
                 driver.execute("SAVEPOINT outermost")
@@ -77,12 +77,12 @@ class TestCommitIsRejected(TransactionTestCase):
                 transaction.set_rollback(True)
             self.assert_rejected(lambda: driver.execute(INSERT))
         with transaction.atomic():
-            pass  # the triggers are kept now
+            pass  # The capture triggers now persist.
         with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
             driver.execute(f"{INSERT} /* compiled now */")
         connection.replication.capture.allow_changes()
         try:
-            # Even so there is the journal's foreign key.
+            # Even with changes allowed, the journal's foreign key rejects the write.
             self.assert_rejected(lambda: driver.execute(INSERT))
         finally:
             connection.replication.capture.forbid_changes()

@@ -65,7 +65,9 @@ def test_connection_created_receiver_can_set_common_pragmas(
 ) -> None:
     def receiver(connection, **_: object) -> None:
         if by == "script":
-            connection.connection.executescript(";".join(f"PRAGMA {each}" for each in CUSTOMARY))
+            connection.connection.executescript(
+                ";".join(f"PRAGMA {pragma}" for pragma in CUSTOMARY)
+            )
             return
         with connection.cursor() as cursor:
             for pragma in CUSTOMARY:

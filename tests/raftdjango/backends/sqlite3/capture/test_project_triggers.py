@@ -35,7 +35,7 @@ class TestAudit(ProjectTriggers):
     def test_audit_trigger_fires_once_per_row(self) -> None:
         with entries() as made:
             Account.objects.create(name="ada")
-        assert [type(each) for each in made[0].operations] == [Insert, Insert]
+        assert [type(operation) for operation in made[0].operations] == [Insert, Insert]
         assert raw("SELECT name FROM audit") == [("ada",)]
         assert rows_elsewhere("SELECT * FROM audit") == raw("SELECT * FROM audit")
 
@@ -142,7 +142,9 @@ class TestCascades(ProjectTriggers):
     def test_a_cascade_fires_triggers(self) -> None:
         class Parent(models.Model):
             class Meta:
-                app_label, db_table, managed = "backend", "parent", False
+                app_label = "backend"
+                db_table = "parent"
+                managed = False
 
         Parent.objects.filter(pk=1)._raw_delete(using="default")
         assert rows_elsewhere("SELECT child FROM gone ORDER BY child") == [(1,), (2,)]
@@ -387,7 +389,7 @@ def change(rng: random.Random) -> str:
 
 
 def failure(work: Callable[[], object]) -> str:
-    """The error's text; empty if there is none."""
+    """Call `work`, and return its error message, or "" if it succeeds."""
     try:
         work()
     except (sqlite3.Error, DatabaseError) as error:
@@ -396,7 +398,7 @@ def failure(work: Callable[[], object]) -> str:
 
 
 def execute_in_savepoint(stock: sqlite3.Connection, sql: str) -> None:
-    """As an inner `atomic()` does."""
+    """Execute the statement in a savepoint, as an inner `atomic()` block does."""
     stock.execute("SAVEPOINT inner")
     try:
         stock.execute(sql)
@@ -408,7 +410,7 @@ def execute_in_savepoint(stock: sqlite3.Connection, sql: str) -> None:
 
 
 class TestAsStockSqlite(ProjectTriggers):
-    """Random triggers and random writes, alone and in blocks."""
+    """Compares random triggers and writes with stock SQLite, inside and outside transactions."""
 
     def test_all_kinds_of_triggers_match_stock_sqlite(self) -> None:
         for seed in range(12):

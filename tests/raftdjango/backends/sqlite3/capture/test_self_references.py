@@ -1,4 +1,4 @@
-"""The capture is right when a foreign key's action changes a row during that row's own change."""
+"""Capture is correct when a foreign key action changes a row that is already being changed."""
 
 from __future__ import annotations
 
@@ -150,7 +150,9 @@ def test_foreign_key_actions_match_stock_sqlite(seed: int, request: pytest.Fixtu
                 sql = change(rng, count)
                 expected = failure(lambda sql=sql: stock.execute(sql))
                 if stock.execute("PRAGMA foreign_key_check").fetchall():
-                    break  # SQLite's own mistake, at times, where an INSERT becomes an UPDATE.
+                    # SQLite itself sometimes violates a foreign key when an INSERT becomes an
+                    # UPDATE.
+                    break
                 assert failure(lambda sql=sql: raw(sql)) == expected, sql
                 for table in range(count):
                     query = f"SELECT * FROM own{table} ORDER BY id"

@@ -104,7 +104,7 @@ class TestRows(TransactionTestCase):
         with entries() as found:
             tag.accounts.set([ada, bob])
             tag.accounts.set([bob])
-        assert [kinds(each) for each in found] == [["Insert", "Insert"], ["Delete"]]
+        assert [kinds(write_set) for write_set in found] == [["Insert", "Insert"], ["Delete"]]
 
     def test_executemany_captures_every_row(self) -> None:
         with entries() as found, connection.cursor() as cursor:

@@ -136,7 +136,7 @@ class TestTimeouts:
         self, begun: bytes, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         def status() -> dict[str, bool]:
-            # The first request is here by now, so only the wait for the second one is short.
+            # The first request has arrived, so the short timeout applies only to the second.
             monkeypatch.setattr(http_server, "IDLE_TIMEOUT_S", 0.05)
             return {"ready": True}
 
@@ -181,7 +181,8 @@ class TestShutdown:
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(http_server, "STOP_TIMEOUT_S", TIMEOUT_S)
-        entered, go_on = threading.Event(), threading.Event()
+        entered = threading.Event()
+        go_on = threading.Event()
         view = http_server.HttpServer._call_view
 
         def slow(self: Any, *arguments: Any) -> Any:
@@ -190,7 +191,8 @@ class TestShutdown:
             return view(self, *arguments)
 
         async def scenario(node: Node) -> None:
-            idle, busy = await Client.to(node), await Client.to(node)
+            idle = await Client.to(node)
+            busy = await Client.to(node)
             assert (await idle.ask(GONE))[0] == 404
             monkeypatch.setattr(http_server.HttpServer, "_call_view", slow)
             busy.writer.write(GONE)
@@ -240,7 +242,7 @@ def test_a_connection_that_is_cancelled_while_it_opens_is_closed_once(run) -> No
         opening.cancel()
         with pytest.raises(asyncio.CancelledError):
             await opening
-        with socket.socket() as successor:  # It gets the lowest free descriptor.
+        with socket.socket() as successor:  # This socket gets the lowest free descriptor.
             connection.close()
             await asyncio.sleep(0)
             assert successor.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM

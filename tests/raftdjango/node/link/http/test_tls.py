@@ -63,7 +63,7 @@ def run(request: pytest.FixtureRequest) -> Callable[[Coroutine[Any, Any, Any]], 
 @pytest.fixture(autouse=True)
 def no_errors_are_logged(caplog: Any) -> Iterator[None]:
     yield
-    assert not [each for each in caplog.get_records("call") if each.levelname == "ERROR"]
+    assert not [record for record in caplog.get_records("call") if record.levelname == "ERROR"]
 
 
 @pytest.fixture
@@ -73,7 +73,8 @@ def files(tmp_path: Path) -> dict[str, str]:
 
 def test_small_and_large_items_travel_both_ways(run: Any, files: dict[str, str]) -> None:
     async def main() -> None:
-        n1, n2 = make_node("n1", ca_file=files["ca_file"]), tls_node("n2", **files)
+        n1 = make_node("n1", ca_file=files["ca_file"])
+        n2 = tls_node("n2", **files)
         async with calling(n1, n2):
             link = n1.transport._link_by_name["n2"]
             await await_until(lambda: link.entries.outgoing and link.control.outgoing, "streams")
@@ -107,7 +108,9 @@ def named_fault(n1: Node, n2: Node, caplog: Any, url: Callable[[Node], str] = ht
             return fault.removeprefix(f"Error connecting to {url(n2)}: ")
 
     fault = uvloop.run(main())
-    assert sum(each.startswith("Peer n2") and fault in each for each in caplog.messages) == 1
+    assert (
+        sum(message.startswith("Peer n2") and fault in message for message in caplog.messages) == 1
+    )
     return fault
 
 
@@ -161,7 +164,8 @@ class TestFaults:
 
     @pytest.mark.parametrize("secret", ["another one", ""])
     def test_secret_mismatch_is_reported(self, secret: str, caplog: Any) -> None:
-        n1, n2 = make_node("n1"), make_node("n2", secret=secret)
+        n1 = make_node("n1")
+        n2 = make_node("n2", secret=secret)
         assert "same RAFTDJANGO['SECRET']" in named_fault(n1, n2, caplog, lambda n2: n2.url)
 
 
@@ -240,7 +244,8 @@ def test_clients_that_do_not_finish_a_handshake_harm_nothing(
         for sent in (b"\x16", b"\x16 is no handshake"):
             with socket.create_connection(node.server.address, timeout=TIMEOUT_S) as client:
                 client.sendall(sent)
-                with suppress(ConnectionResetError):  # The server has closed it, bytes unread.
+                # The server may close the connection with data still unread.
+                with suppress(ConnectionResetError):
                     while client.recv(100):
                         pass
         monkeypatch.setattr(server, "HANDSHAKE_TIMEOUT_S", TIMEOUT_S)

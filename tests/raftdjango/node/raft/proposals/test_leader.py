@@ -41,7 +41,7 @@ def test_repeated_id_returns_its_log_position(core):
 
 
 def test_applied_proposal_is_appended_again_if_repeated(core):
-    """A node that applied the first entry before the request needs a new entry for the outcome."""
+    """A node that applied the entry before the retry needs a new entry to learn the outcome."""
     intake = intake_of(core)
     intake.append(b"a", b"1")
     intake.on_applied(b"a")

@@ -1,4 +1,4 @@
-"""A proposal is retried when needed, settled once, and uncertain only if it may have been made."""
+"""A proposal is retried as needed, settled once, and uncertain only if it may have committed."""
 
 from __future__ import annotations
 
@@ -94,7 +94,8 @@ def test_appended_or_forwarded_proposal_is_uncertain_at_deadline(view, leader):
 
 def submit_patiently(view: FakeGroup) -> tuple[list, list]:
     """Submit a proposal behind one committed entry. Return its results and its notices."""
-    ends, notices = [], []
+    ends = []
+    notices = []
     view.lead("other", 1)
     view.commit_index = 1
     view.proposals.submit(

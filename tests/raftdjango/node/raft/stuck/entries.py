@@ -21,7 +21,7 @@ ENDLESS = (
 
 @pytest.fixture
 def failing(monkeypatch) -> set[str]:
-    """The machines on which SQL's `REVERSE()` fails. On the others it takes a moment."""
+    """The machines on which SQL's `REVERSE()` fails. Elsewhere it succeeds after a short delay."""
     names: set[str] = set()
 
     def reverse(text: str) -> str:
@@ -36,7 +36,8 @@ def failing(monkeypatch) -> set[str]:
 
 def begin_statement(cluster, name: str, sql: str):
     """Propose a statement in the background. The call returns the apply result."""
-    client, pins = cluster.client(name), Pins(bytes(16), "2026-01-01 00:00:00.000")
+    client = cluster.client(name)
+    pins = Pins(bytes(16), "2026-01-01 00:00:00.000")
     body = WriteSet(0, (Statement(sql, (), pins),))
     proposal = command(body, client=client, expires_in_ms=600_000)
     return cluster.begin(lambda: client.propose(*proposal, timeout_s=90).apply_result)

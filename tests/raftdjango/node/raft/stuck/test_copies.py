@@ -61,7 +61,8 @@ def test_a_group_is_reopened_in_the_middle_of_an_endless_entry(cluster):
 
 def test_snapshot_from_before_rejected_entry_catches_up_without_it(node):
     make_table(client := node.client())
-    database, path = node.database, node.directory / "older"
+    database = node.database
+    path = node.directory / "older"
     with closing(sqlite3.connect(database)) as live, closing(sqlite3.connect(path)) as older:
         live.backup(older)
         sql = "SELECT applied_index, applied_term, time_ms FROM raftdjango_state"

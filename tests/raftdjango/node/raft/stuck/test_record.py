@@ -1,4 +1,4 @@
-"""A promise not to apply an entry lasts over a restart, and only the log can end it."""
+"""A promise not to apply an entry survives a restart, and only the log can revoke it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PROMISE = Promise(1, until_ms=100, reason="stuck")
 
 
 def log_of(*entries):
-    """Return a log whose first entry is the stuck one. The others are (time, expiry, body)."""
+    """Return a log with the stuck entry first, followed by (time, expiry, body) `entries`."""
     log = MemoryLog()
     log.append(
         None,

@@ -1,4 +1,4 @@
-"""An entry that no node can apply is rejected by all of them alike, and the cluster goes on."""
+"""All nodes reject an entry that none of them can apply, and the cluster keeps working."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_an_operator_rejects_an_endless_entry(cluster):
 
     cluster.assert_equal()
     cluster.kill("n1")
-    cluster.lose_database("n1")  # The node meets the entry again.
+    cluster.lose_database("n1")  # The node reaches the entry again when it replays the log.
     cluster.start("n1").assert_equal()
     assert cluster.rows("n1") == [(1, "note 1"), (2, "note 2")]
 

@@ -33,7 +33,7 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture
 def cluster():
-    """Three members, of which `left` and `right` do not lead."""
+    """Three members, of which `left` and `right` are the followers."""
     with Cluster(3) as cluster:
         cluster.version = make_table(cluster.form().client("n1"))
         cluster.settle()
@@ -47,7 +47,7 @@ def fleet(cluster) -> Fleet:
 
 
 def keep_writing(cluster) -> None:
-    """Have an entry committed each second, so that a replica can fall behind."""
+    """Commit an entry every second, so that a replica can fall behind."""
 
     def work(client) -> None:
         for key in itertools.count():
@@ -222,7 +222,7 @@ def test_replica_prefers_source_that_needs_no_snapshot(cluster, monkeypatch):
     for key in range(4):
         write_long_note(cluster, cluster.left, key)
     cluster.settle()
-    cluster.kill(cluster.right)  # So it keeps its log.
+    cluster.kill(cluster.right)  # A member that is down does not compact its log.
     compact(cluster, monkeypatch, cluster.left, beyond=applied_index + 1)
     cluster.start(cluster.right).settle()
     cluster.start("r1").await_ready("r1")
@@ -233,9 +233,10 @@ def test_replica_prefers_source_that_needs_no_snapshot(cluster, monkeypatch):
 
 
 def branches_lose_their_members(cluster, fleet) -> list[Replica]:
-    """Kill all members under pairs of branches whose tops may follow each other's leaves.
+    """Build pairs of branches whose roots may follow each other's leaves, and kill all members.
 
-    The leaves report at different moments, so in some pair they do not know of the loss yet.
+    The leaves report at different times, so in at least one pair they are still unaware of the
+    loss.
     """
     pairs = range(5)
     tops = [fleet.add(f"a{n}", cluster.left, f"d{n}") for n in pairs]

@@ -14,7 +14,8 @@ import pytest
 from raftdjango import __version__
 from tests import ROOT
 
-WHEEL, SDIST = f"raftdjango-{__version__}-py3-none-any.whl", f"raftdjango-{__version__}.tar.gz"
+WHEEL = f"raftdjango-{__version__}-py3-none-any.whl"
+SDIST = f"raftdjango-{__version__}.tar.gz"
 BUILD = "import sys; from setuptools import build_meta as b; print(getattr(b, sys.argv[1])(sys.argv[2]))"
 SETTINGS = """
 INSTALLED_APPS += ["raftdjango"]
@@ -112,7 +113,8 @@ def test_twine_accepts_both_files(dist: Path) -> None:
 def test_a_new_project_writes_a_row_with_what_pip_installs(
     file: str, dist: Path, tmp_path: Path
 ) -> None:
-    target, project = tmp_path / "installed", tmp_path / "project"
+    target = tmp_path / "installed"
+    project = tmp_path / "project"
     offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-compile")
     python("-m", "pip", "install", *offline, "--target", target, dist / file, cwd=tmp_path)
     env = os.environ | {"PYTHONPATH": str(target)}

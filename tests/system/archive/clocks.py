@@ -17,6 +17,6 @@ def set_clock(cluster, name, ahead_s):
 
 def check_times(cluster, name, directory, began_ms):
     timeline = archived(cluster, name, directory)
-    times = [each.time_ms for each in timeline.entries(1, timeline.end.last)]
+    times = [entry.time_ms for entry in timeline.entries(1, timeline.end.last)]
     assert times == sorted(times)
     assert began_ms - 60_000 < times[0] <= times[-1] < time.time_ns() // 10**6 + 60_000

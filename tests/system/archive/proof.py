@@ -1,8 +1,8 @@
-"""`python -m tests.system.archive.proof` compares files from the archive with the database as it was.
+"""`python -m tests.system.archive.proof` compares restored files with earlier database states.
 
 The workloads run with their faults, and the nodes archive to a real S3 server. Meanwhile a witness
-reads the nodes' files with plain SQLite. In the end all machines lose their disks, and
-`raftctl backup --as-of` must give what the witness saw.
+reads the nodes' files with plain SQLite. Finally all machines lose their disks, and `raftctl backup
+--as-of` must reproduce the states that the witness saw.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from tests.system.workloads.cluster import WorkloadCluster
 
 LOOK_S = 0.2
 LATENESS_MS = 1500
-"""How much later than the witness the archive may date an entry, on a machine that is overloaded."""
+"""How far an entry's archived timestamp may lag the witness's time on an overloaded machine."""
 
 
 class Sighting(NamedTuple):
-    """What one node's file held at one time."""
+    """The contents of a node's database file at a point in time."""
 
     cluster_id: bytes
     index: int
@@ -64,7 +64,7 @@ class ArchivingCluster(WorkloadCluster):
 
 
 def kill_writer(cluster: ArchivingCluster, rng: random.Random) -> str:
-    """The node that writes the archive is killed, and stays away until another has stepped in."""
+    """Kill the archiving node, and keep it down until another node has taken over."""
 
     def writer(name: str) -> str | None:
         return (cluster.status(name).get("archive") or {}).get("writer")
@@ -78,7 +78,7 @@ def kill_writer(cluster: ArchivingCluster, rng: random.Random) -> str:
 
 
 def lose_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
-    """The storage is away while writes go on and a node is killed."""
+    """Take the storage offline while writes continue and a node is killed."""
     directory = cluster.directory / "archive"
     if cluster.server:
         cluster.server.kill()
@@ -97,7 +97,7 @@ def lose_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
 
 
 def pause_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
-    """The server takes requests and answers none, while writes go on and a node is stopped."""
+    """Make the storage unresponsive while writes continue and a node is stopped."""
     if cluster.server is None:
         return "a folder cannot be paused"
     cluster.server.signal(signal.SIGSTOP)
@@ -118,7 +118,7 @@ OWN_FAULTS = {
 
 
 def digests(tables: dict[str, list[tuple[object, ...]]]) -> dict[str, str]:
-    """Return a digest of the schema and of each table, except of what a backup leaves out."""
+    """Return digests of the schema and of each table, ignoring the data that backups omit."""
     own = ("raftdjango_", "sqlite_sequence")
     tables["sqlite_master"] = [
         row for row in tables["sqlite_master"] if not f"{row[2]}".startswith(own)
@@ -132,7 +132,7 @@ def digests(tables: dict[str, list[tuple[object, ...]]]) -> dict[str, str]:
 
 @contextmanager
 def witnessed(cluster: WorkloadCluster, rng: random.Random) -> Iterator[list[Sighting]]:
-    """Look at a random node's file again and again."""
+    """Repeatedly sample the database file of a random node."""
     seen: list[Sighting] = []
     stop = threading.Event()
 
@@ -141,7 +141,7 @@ def witnessed(cluster: WorkloadCluster, rng: random.Random) -> Iterator[list[Sig
             with suppress(sqlite3.Error, LookupError):  # Some faults corrupt or delete the file.
                 tables = dump(cluster.database(rng.choice(cluster.names)))
                 if tables.get("auth_group"):
-                    continue  # The fault `resync` has written this to one file, past the cluster.
+                    continue  # The `resync` fault wrote this directly to one node's file.
                 _, _, index, _, _, _, cluster_id, _ = tables["raftdjango_state"][0]
                 seen.append(Sighting(cluster_id, index, time.time_ns() // 10**6, digests(tables)))
 
@@ -164,7 +164,7 @@ def prove(
     seed: int,
     has_s3: bool = True,
 ) -> list[str]:
-    """Run the proof, and return lines that tell of it. Raise if anything is wrong."""
+    """Run the proof, and return the lines of its report. Raise if a check fails."""
     rng = random.Random(seed)
     with ExitStack() as stack:
         server = stack.enter_context(closing(S3Server(directory / "s3"))) if has_s3 else None
@@ -194,20 +194,23 @@ def prove(
         cluster.kill()
         for name in cluster.names:
             cluster.lose_disk(name)
-        timelines = {each.cluster_id: each for each in archive.timelines()}
+        timelines = {timeline.cluster_id: timeline for timeline in archive.timelines()}
         assert len(timelines) == len(archive.timeline_names()), (
             f"a history has forked: {archive.timeline_names()}"
         )
         kept = _kept(seen, list(timelines.values()))
         chosen = rng.sample(kept, min(moments, len(kept)))
         worker = cluster.worker("n1", ARCHIVE_SCRIPTS="tests.system.archive.scripts")
-        for each in chosen:
-            timeline, file = timelines[each.cluster_id], directory / "as-of.sqlite3"
-            options = "--as-of", str(each.index), "--timeline", timeline.name
+        for sighting in chosen:
+            timeline = timelines[sighting.cluster_id]
+            file = directory / "as-of.sqlite3"
+            options = "--as-of", str(sighting.index), "--timeline", timeline.name
             worker.call("raftctl", "backup", str(file), *options)
-            wrong = {name for name, _ in digests(dump(file)).items() ^ each.digests.items()}
-            assert not wrong, f"entry {each.index} of {timeline.name} differs in {sorted(wrong)}"
-            _check_time(timeline, each)
+            wrong = {name for name, _ in digests(dump(file)).items() ^ sighting.digests.items()}
+            assert not wrong, (
+                f"entry {sighting.index} of {timeline.name} differs in {sorted(wrong)}"
+            )
+            _check_time(timeline, sighting)
         cluster.assert_quiet_logs()
         return [
             *(f"{name}: {proof}" for name, _, _, proof in faulting.happened),
@@ -222,24 +225,25 @@ def _wait_for(archive: Archive, condition: Callable[[Timeline], object]) -> None
 
 
 def _kept(seen: list[Sighting], timelines: list[Timeline]) -> list[Sighting]:
-    """Return one sighting of each moment that the archive must have, and assert that it has no gap.
+    """Return one sighting per expected restore point, and assert that the archive has no gap.
 
-    It lacks only the seconds around a recovery: the end of one cluster, and the start of the next.
+    Only the seconds around a recovery may be missing: the end of one cluster, and the start of the
+    next.
     """
     kept: dict[tuple[bytes, int], Sighting] = {}
     for timeline in timelines:
         spans = timeline.spans()
         assert len(spans) == 1 or (not spans and timeline is not timelines[-1]), spans
-        for each in seen:
-            if each.cluster_id == timeline.cluster_id and timeline.bases_for(each.index):
-                kept.setdefault((each.cluster_id, each.index), each)
+        for sighting in seen:
+            if sighting.cluster_id == timeline.cluster_id and timeline.bases_for(sighting.index):
+                kept.setdefault((sighting.cluster_id, sighting.index), sighting)
     if len(timelines) == 1:
-        assert len(kept) == len({each.index for each in seen if each.cluster_id})
+        assert len(kept) == len({sighting.index for sighting in seen if sighting.cluster_id})
     return list(kept.values())
 
 
 def _check_time(timeline: Timeline, seen: Sighting) -> None:
-    """An entry is dated after its worker began it, and before the witness saw it."""
+    """Check that an entry's timestamp is after its proposal and before the witness saw it."""
     entry = next(timeline.entries(seen.index, seen.index))
     assert TimelineSelector([timeline]).at_time(seen.time_ms + LATENESS_MS).index >= seen.index, (
         seen[:3],
@@ -253,7 +257,7 @@ def _check_time(timeline: Timeline, seen: Sighting) -> None:
 
 
 def _described(timeline: Timeline) -> str:
-    writers = ", ".join(sorted({each.machine for each in timeline.segments}))
+    writers = ", ".join(sorted({segment.machine for segment in timeline.segments}))
     reach = " and ".join(f"{span.first} to {span.last}" for span in timeline.spans())
     return (
         f"{timeline.name}: entries {reach}, in {len(timeline.bases)} bases and "

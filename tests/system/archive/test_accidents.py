@@ -23,12 +23,12 @@ pytestmark = pytest.mark.cluster
 
 
 def problem(cluster, words):
-    texts = [each["text"] for each in cluster.await_status("n1")["health"]["problems"]]
+    texts = [problem["text"] for problem in cluster.await_status("n1")["health"]["problems"]]
     return next((text for text in texts if words in text), "")
 
 
 def restart(cluster):
-    """A node looks at the other timelines when it starts, and then only twice a minute."""
+    """A node checks the other timelines at startup, and then only twice a minute."""
     cluster.dismiss_workers()
     assert cluster.stop("n1") == 0
     cluster.start()
@@ -65,10 +65,12 @@ def test_advice_resolves_empty_cluster_and_shared_archive_problems(tmp_path):
         shutil.move(directory / re.search(r"under (default/\S+)\. ", advice)[1], elsewhere)
         new.start()
         restart(site)
-        for each in (site, new):
-            wait_until(lambda e=each: e.status("n1").get("archive", {}).get("oldest_time"), "it")
-            await_health(lambda e=each: e.status("n1"))
-            each.assert_quiet_logs()
+        for running_site in (site, new):
+            wait_until(
+                lambda e=running_site: e.status("n1").get("archive", {}).get("oldest_time"), "it"
+            )
+            await_health(lambda e=running_site: e.status("n1"))
+            running_site.assert_quiet_logs()
 
 
 @pytest.mark.slow
@@ -89,13 +91,12 @@ def test_idle_site_starts_new_timeline_when_a_clone_extends_its_timeline(tmp_pat
 
 def test_briefly_wrong_clock_on_single_node_does_not_shift_archive_times(tmp_path):
     (directory := tmp_path / "archive").mkdir()
-    began_ms, settings = (
-        time.time_ns() // 10**6,
-        {"COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(directory)},
-    )
+    began_ms = time.time_ns() // 10**6
+    settings = {"COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(directory)}
     with Cluster(tmp_path, 1, django_settings=WRONG_CLOCK, **settings) as cluster:
         cluster.start_and_migrate()
-        worker, moments = cluster.worker("n1"), []
+        worker = cluster.worker("n1")
+        moments = []
         archived(cluster, "n1", directory)
         for ahead_s in (-HOURS_S, HOURS_S):
             set_clock(cluster, "n1", ahead_s)

@@ -52,8 +52,8 @@ def test_missing_directory_loses_no_entry_and_diverged_node_writes_no_base_backu
             path.symlink_to(directory)
         right = cluster.leader()
         timeline = archived(cluster, right, directory)
-        for each in timeline.bases:
-            assert items_in_base(timeline, each.last, tmp_path / "base") == {"without a folder"}
+        for base in timeline.bases:
+            assert items_in_base(timeline, base.last, tmp_path / "base") == {"without a folder"}
         last = timeline.segments[-1].last
         assert len(list(timeline.entries(1, last))) == last
         assert timeline.segments[0].machine == wrong
@@ -75,7 +75,7 @@ def test_single_node_archives_restore_and_last_write_and_forks_after_disk_rollba
         cluster.raftctl("n1", "restore", str(backup), "--yes")
         worker.call("create_item", "after the restore")
         timeline = archived(cluster, "n1", directory, first)
-        (restore,) = [each.last for each in timeline.segments if each.kind == "restore"]
+        (restore,) = [segment.last for segment in timeline.segments if segment.kind == "restore"]
         assert items_in_base(timeline, restore, tmp_path / "base") == {"kept"}
         wait_until(lambda: not [*cluster.data_dir("n1").glob("default/archive/*")], "no file")
 
@@ -167,11 +167,12 @@ def test_machines_with_separate_directories_each_keep_and_prune_a_complete_archi
             directory.mkdir()
             cluster.own_settings[name] = {"ARCHIVE": str(directory)}
         cluster.start_and_migrate()
-        worker, names = cluster.worker("n1"), map(str, itertools.count())
+        worker = cluster.worker("n1")
+        names = map(str, itertools.count())
         for name, directory in directories.items():
             first = archived(cluster, name, directory).bases[0].last
             while (timeline := archived(cluster, name, directory)).bases[0].last == first:
                 worker.call("create_item", next(names))
             assert len(timeline.spans()) == 1
-            assert {each.machine for each in timeline.segments} == {name}
+            assert {segment.machine for segment in timeline.segments} == {name}
         cluster.assert_quiet_logs()

@@ -37,8 +37,8 @@ def await_new_timeline(cluster, name, directory):
     def is_whole():
         index = cluster.await_status(name)["applied_index"]
         return any(
-            each.number > 1 and each.bases_for(index)
-            for each in open_archive("default", directory).timelines()
+            timeline.number > 1 and timeline.bases_for(index)
+            for timeline in open_archive("default", directory).timelines()
         )
 
     wait_until(is_whole, "a new timeline")

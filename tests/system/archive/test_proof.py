@@ -1,4 +1,4 @@
-"""A short form of `make archive`: files from a real S3 server equal the database as it was."""
+"""A short form of `make archive`: files restored from real S3 match earlier database states."""
 
 from __future__ import annotations
 

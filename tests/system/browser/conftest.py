@@ -95,7 +95,7 @@ def note_errors(page: Any, complaints: list[str]) -> None:
 
 @pytest.fixture
 def new_page(chromium: Any) -> Iterator[Callable[..., Any]]:
-    """A function that opens a page for a new visitor. No page may meet a script or console error."""
+    """A function that opens a page for a new visitor. Script or console errors fail the test."""
     with ExitStack() as stack:
         complaints: list[str] = []
 

@@ -46,11 +46,12 @@ def sites(running: Sites) -> Sites:
 
 @pytest.fixture(scope="module")
 def tabs(running: Sites, chromium: Any) -> Iterator[tuple[list[Any], list[str]]]:
-    """Two tabs of an operator who is logged in, and their errors. New ones would be slow."""
+    """Two logged-in tabs and their errors. Tests share the tabs, which are slow to open."""
     with closing(chromium.new_context(viewport=DESK)) as context:
         context.set_default_timeout(TIMEOUT_S * 1000)
         context.add_init_script(IMPATIENT)
-        pages, complaints = [context.new_page(), context.new_page()], []
+        pages = [context.new_page(), context.new_page()]
+        complaints = []
         for page in pages:
             note_errors(page, complaints)
         running.log_in(pages[0])
@@ -61,7 +62,8 @@ def tabs(running: Sites, chromium: Any) -> Iterator[tuple[list[Any], list[str]]]
 def open_page(sites: Sites, tabs: tuple[list[Any], list[str]]) -> Iterator[Open]:
     """A function that opens the page of one machine in the next tab."""
     pages, complaints = tabs
-    unused, cookies = iter(pages), pages[0].context.cookies()
+    unused = iter(pages)
+    cookies = pages[0].context.cookies()
     complaints.clear()
 
     def opened(name: str) -> Any:
@@ -105,7 +107,7 @@ def member(page: Any, name: str, state: str = "") -> Any:
 
 
 def await_summary(page: Any, state: str, words: str) -> None:
-    """Wait, without a reload, for this health with these words in its alarms."""
+    """Wait, without a reload, until the page shows this health state and alarm text."""
     sentence = page.locator(f".raft-health.raft-{state}")
     wait_until(lambda: words in sentence.text_content(), f"{words!r} in the summary")
 
@@ -157,7 +159,8 @@ def test_live_updates_write_nothing_and_preserve_focus_and_selection(
     sites: Sites, open_page: Open
 ) -> None:
     query = "SELECT expire_date FROM django_session"
-    sessions, page = rows(sites, "n1", query), open_page("n1")
+    sessions = rows(sites, "n1", query)
+    page = open_page("n1")
     await_healthy(page)
     page.focus(".raft-indexes summary")
     page.keyboard.press("Enter")
@@ -278,7 +281,8 @@ def test_node_with_full_disk_is_shown_as_not_ready(
     sites: Sites, open_page: Open, look: Look
 ) -> None:
     full, here = sites.followers()
-    page, marker = open_page(here), sites.directory / full / MARKER
+    page = open_page(here)
+    marker = sites.directory / full / MARKER
     marker.touch()
     try:
         sites.worker(here).call("create_item", "what does not fit")

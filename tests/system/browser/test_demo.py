@@ -31,7 +31,7 @@ def log_in(page: Any, demo: Demo, node_id: str = "n1") -> None:
 
 
 def until_shown(page: Any, url: str, selector: str) -> None:
-    """Load a page until it has something: another node may be a moment behind."""
+    """Reload a page until `selector` matches, because its node may be lagging."""
     wait_until(lambda: page.goto(url) and page.locator(selector).count(), f"{selector} at {url}")
 
 
@@ -45,9 +45,9 @@ def test_list_and_machines_on_every_node(demo: Demo, new_page: NewPage, picture:
         page.wait_for_selector("text=Every machine is up and has a copy of all 5 databases.")
 
     def leaders() -> set[str]:
-        return {page.goto(demo.url(each)) and page.inner_text("[data-leader]") for each in NODES}
+        return {page.goto(demo.url(node)) and page.inner_text("[data-leader]") for node in NODES}
 
-    wait_until(lambda: leaders() in [{each} for each in NODES], "one leader on all pages")
+    wait_until(lambda: leaders() in [{node} for node in NODES], "one leader on all pages")
     picture(page, "events")
 
 
@@ -95,7 +95,9 @@ def test_book_on_one_node_and_see_it_on_the_others(
 
 
 def test_the_seat_plan_follows_bookings_on_other_nodes(demo: Demo, new_page: NewPage) -> None:
-    buyer, picker, visitor = new_page(), new_page(), new_page()
+    buyer = new_page()
+    picker = new_page()
+    visitor = new_page()
     log_in(buyer, demo)
     picker.context.add_cookies(buyer.context.cookies())
     buyer.goto(demo.url("n1", "?q=cello"))

@@ -107,7 +107,7 @@ def visit(pages):
 
 
 def wait_patiently(path):
-    """Lift the timeouts of readers, and create a file as soon as a reader waits for a position."""
+    """Lift the read timeouts, and create a file as soon as a reader waits for a position."""
     from raftdjango.cache import refills
     from raftdjango.channels import endpoint
 

@@ -1,4 +1,4 @@
-"""Redis and RabbitMQ on free ports of the loopback, which a test can kill and start again."""
+"""Redis and RabbitMQ on free loopback ports, which a test can kill and restart."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Itself:
 
 
 class Redis(Broker):
-    """A Redis that has every message on disk before it acknowledges it."""
+    """A Redis server that writes each message to disk before acknowledging it."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
@@ -55,7 +55,10 @@ class Redis(Broker):
 
 
 class RabbitMQ(Broker):
-    """A RabbitMQ with its own Erlang name server; one that it started itself would outlive it."""
+    """RabbitMQ with a separately started Erlang name server.
+
+    If RabbitMQ started the name server itself, the name server would outlive the broker.
+    """
 
     def __init__(self, directory: Path) -> None:
         program = find("rabbitmq-server")

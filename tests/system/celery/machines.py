@@ -21,7 +21,7 @@ class Machines(Cluster):
         """The broker of the processes that start from now on."""
         super().__init__(directory, django_settings="tests.support.shop.settings", **options)
         self.fast: dict[str, Any] = {}
-        """The beginning and the speed of the clock in `tests.support.shop.fast`."""
+        """The start time and speed of the clock in `tests.support.shop.fast`."""
         self.processes: dict[tuple[str, str], Process] = {}
         self._lasting_workers: dict[str, Worker] = {}
 
@@ -33,7 +33,7 @@ class Machines(Cluster):
         }
 
     def run(self, kind: str, *names: str, options: tuple[str, ...] = ()) -> None:
-        """Start `beat` or `worker` on machines, on all if none is named."""
+        """Start `beat` or `worker` on the named machines, or by default on all machines."""
         for name in names or self.names:
             own = ["--pidfile="] if kind == "beat" else ["-n", name, "--concurrency=1"]
             command = [
@@ -49,13 +49,13 @@ class Machines(Cluster):
             self.processes[kind, name] = self.spawn(name, command, log=f"{kind}.log")
 
     def stop_process(self, kind: str, name: str) -> None:
-        """Send SIGTERM to a machine's `beat` or `worker`, and wait until it has ended."""
+        """Send SIGTERM to a machine's `beat` or `worker`, and wait until it has exited."""
         process = self.processes.pop((kind, name))
         process.terminate()
         process.wait(TIMEOUT_S)
 
     def kill_process(self, kind: str, name: str) -> None:
-        """Send SIGKILL to a machine's `beat` or `worker`, and wait until it has ended."""
+        """Send SIGKILL to a machine's `beat` or `worker`, and wait until it has exited."""
         process = self.processes.pop((kind, name))
         process.kill()
         process.wait()
@@ -64,7 +64,7 @@ class Machines(Cluster):
         """Return the records of this kind that tasks have written."""
         if not self.notes_file.exists():
             return []
-        # Linux shows a reader the first part of a write that spans two pages before the rest.
+        # On Linux, a reader may see only the first part of a write that spans two pages.
         *whole, _ = self.notes_file.read_text().split("\n")
         return [note for note in map(json.loads, whole) if note["kind"] == kind]
 
@@ -79,7 +79,7 @@ class Machines(Cluster):
         return self._lasting_workers[name].call(script, *arguments)
 
     def active(self) -> str:
-        """Wait until the active scheduler is a living process, and return the name of its machine."""
+        """Wait until the active scheduler is a running process, and return its machine's name."""
 
         def living() -> str:
             said = self.call(self.names[0], "active_scheduler")

@@ -33,7 +33,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     with Machines(directory, Itself(), COMMIT_TIMEOUT_S=30, **STEADY) as site:
         site.start()
         site.leader()
-        for name in POOLS:  # They wait for their tables.
+        for name in POOLS:  # The workers wait for the broker's tables.
             start_worker(site, name)
         log = directory / "n1" / "worker.log"
         wait_until(lambda: "cannot write to its broker" in log.read_text(), "a worker that waits")
@@ -61,7 +61,7 @@ def test_chords_countdowns_and_revoking(site: Machines) -> None:
     site.call("n1", "delay", "tick", ["later"], {"countdown": 1})
     site.call("n2", "chords", 2, 4)
     await_empty_queues(site)
-    assert [each["sum"] for each in site.notes("callback")] == [10, 10]
+    assert [note["sum"] for note in site.notes("callback")] == [10, 10]
     assert (len(site.runs("later")), site.runs("revoked")) == (1, [])
 
 
@@ -165,6 +165,7 @@ def test_celery_commands_work_with_the_broker(
     only = ["--destination=celery@n3"] if "ping" in command else []
     log = f"{command[0]}.log"
     process = site.spawn("n2", ["celery", "-A", "tests.support.shop", *command, *only], log=log)
-    code, output = process.wait(120), (site.directory / "n2" / log).read_text()
+    code = process.wait(120)
+    output = (site.directory / "n2" / log).read_text()
     assert code == 0, output
     assert says in output

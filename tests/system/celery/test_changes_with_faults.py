@@ -23,7 +23,7 @@ Fault = Callable[[Machines], None]
 
 
 def go_on(machines: Machines, *names: str) -> None:
-    """Wait until the clients have written some more on one of these nodes."""
+    """Wait until the clients have made more writes on one of these nodes."""
 
     def index() -> int:
         return max(applied_index(machines.database(name)) for name in names or machines.names)
@@ -33,7 +33,7 @@ def go_on(machines: Machines, *names: str) -> None:
 
 
 def others(machines: Machines, name: str) -> list[str]:
-    return [each for each in machines.names if each != name]
+    return [other for other in machines.names if other != name]
 
 
 def kill_leader(machines: Machines) -> None:
@@ -59,7 +59,7 @@ def kill_scheduler(machines: Machines) -> None:
 
 
 def copy_while_the_broker_is_down(machines: Machines) -> None:
-    """The entries of unsent changes leave the log, and n3 gets those changes with a snapshot."""
+    """Compact unsent changes out of the log, so that n3 receives them in a snapshot."""
     machines.broker.kill()
     go_on(machines)
     machines.call("n1", "ballast", LOG_COMPACT_BYTES * 5 // 4)
@@ -79,7 +79,8 @@ def copy_while_the_broker_is_down(machines: Machines) -> None:
 
 
 def count_changes(directory: Path, broker: Broker, faults: Iterable[Fault]) -> None:
-    stop, last = directory / "stop", directory / "last"
+    stop = directory / "stop"
+    last = directory / "last"
     with closing(broker), Machines(directory, broker, COMMIT_TIMEOUT_S=30) as machines:
         broker.start()
         machines.start_and_migrate()
@@ -94,23 +95,23 @@ def count_changes(directory: Path, broker: Broker, faults: Iterable[Fault]) -> N
                 machines.await_ready(name)
         stop.touch()
         changed = Counter(tuple(change) for client in clients for change in client.result())
-        # Redis may lose the task that it hands over as it is killed, so workers begin only now.
+        # Redis may lose a task if it is killed while delivering it, so the workers start only now.
         machines.run("worker", "n3")
         wait_until(
-            lambda: len({each["id"] for each in machines.notes("change")}) >= changed.total(),
+            lambda: len({note["id"] for note in machines.notes("change")}) >= changed.total(),
             "a task for each change",
             timeout_s=180 + changed.total() / 2,
         )
-        tasks = {each["id"]: each for each in machines.notes("change")}.values()
-        assert Counter((each["model"], each["action"], each["pk"]) for each in tasks) == changed
+        tasks = {note["id"]: note for note in machines.notes("change")}.values()
+        assert Counter((task["model"], task["action"], task["pk"]) for task in tasks) == changed
         sent = machines.notes("change sent")
-        indexes = list({each["id"]: each["index"] for each in sent}.values())
+        indexes = list({task["id"]: task["index"] for task in sent}.values())
         assert indexes == sorted(indexes)
 
         last.write_text(str(indexes[-1]))
-        of_notes = [each for each in tasks if each["model"].endswith("Note")]
+        of_notes = [task for task in tasks if task["model"].endswith("Note")]
         expected = sorted(
-            ([each["action"], each["pk"], each["index"]] for each in of_notes),
+            ([task["action"], task["pk"], task["index"]] for task in of_notes),
             key=lambda each: (each[2], each[1]),
         )
         assert watcher.result() == expected

@@ -1,4 +1,4 @@
-"""A real worker and scheduler tell systemd what a deploy needs to know."""
+"""A real worker and scheduler report to systemd the status that a deploy relies on."""
 
 import socket
 from contextlib import closing

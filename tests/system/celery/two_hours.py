@@ -1,4 +1,4 @@
-"""Let two hours of due times pass in two minutes, while processes and machines are killed.
+"""Simulate two hours of scheduled tasks in two minutes, while processes and machines are killed.
 
     python -m tests.system.celery.two_hours --minutes 120 --speed 60 --seed 1
 
@@ -24,11 +24,11 @@ from tests.system.celery.brokers import Itself
 from tests.system.celery.machines import Machines
 
 EVERY_S = {"each minute": 60, "each five minutes": 300, "each 45 seconds": 45}
-"""The first two as crontabs."""
+"""The interval of each task. The first two tasks are scheduled as crontabs."""
 PAUSE_S = 2.0
-"""What was killed is away for so long, in real time."""
+"""How long a killed process or machine stays down, in real time."""
 BETWEEN_S = 6.0
-"""From one kill to the next, about."""
+"""The approximate interval between kills."""
 OPTIONS = {
     "beat": ("--scheduler", "tests.support.shop.fast.FastScheduler"),
     "worker": ("--include", "tests.support.shop.lingering"),
@@ -37,7 +37,7 @@ OPTIONS = {
 
 @dataclass
 class Count:
-    """What became of the due times."""
+    """The outcomes of the scheduled runs."""
 
     due: int
     sent: int
@@ -58,12 +58,15 @@ class Count:
 def accelerated(
     machines: Machines, *, minutes: int, speed: int, seed: int, between_s: float = BETWEEN_S
 ) -> Count:
-    """Simulate the given minutes with kills, and count. Start workers, but no schedulers, first."""
+    """Simulate `minutes` with kills, and count the runs.
+
+    The caller must have started the workers, but no schedulers.
+    """
     rng = random.Random(seed)
     begin = datetime.now(UTC).replace(microsecond=0)
     end = begin + timedelta(minutes=minutes)
     machines.call(machines.names[0], "schedule", EVERY_S, begin.isoformat())
-    # Now, not when the tasks were written: all of them are still to come.
+    # Start the clock only after creating the tasks, so that all due times are in the future.
     machines.fast = {"begin": begin.isoformat(), "speed": speed}
     machines.run("beat", options=OPTIONS["beat"])
     killed: Counter[str] = Counter()
@@ -92,7 +95,7 @@ def accelerated(
 
     def published() -> Counter[tuple[str, datetime]]:
         notes = ((n["name"], datetime.fromisoformat(n["due"])) for n in machines.notes("sent"))
-        return Counter(each for each in notes if each in expected)
+        return Counter(note for note in notes if note in expected)
 
     try:
         wait_until(lambda: len(published()) == len(expected), "the last due times")
@@ -104,8 +107,9 @@ def accelerated(
         for run in machines.notes("run")
         if run["name"] in EVERY_S
     }
-    assert len(ids) == len({each[:2] for each in ids}), "one due time has two ids"
-    runs, sent = ran(), published()
+    assert len(ids) == len({run[:2] for run in ids}), "one due time has two ids"
+    runs = ran()
+    sent = published()
     return Count(
         due=len(expected),
         sent=len(sent),
@@ -118,7 +122,7 @@ def accelerated(
 
 
 def first(name: str, begin: datetime) -> datetime:
-    """The first due time after the beginning; crontabs keep to the clock."""
+    """Return the first due time after `begin`. Crontabs are aligned to the hour."""
     every = timedelta(seconds=EVERY_S[name])
     if "seconds" in name:
         return begin + every
@@ -127,7 +131,7 @@ def first(name: str, begin: datetime) -> datetime:
 
 
 def kill(machines: Machines, what: str, rng: random.Random) -> None:
-    """`kill -9`, and start it again after a while."""
+    """Kill a process or machine with SIGKILL, and restart it after a pause."""
     choose = {"scheduler": machines.active, "leader": machines.leader}
     name = choose[what]() if what in choose else rng.choice(machines.names)
     kinds = {"scheduler": ["beat"], "worker": ["worker"], "machine": [*OPTIONS], "leader": []}[what]

@@ -2,7 +2,7 @@
 
     python -m tests.system.celery_suite [brief | test_canvas.py::test_chord ...]
 
-pip fetches the tests with the sources of the installed Celery. All runs go side by side, and
+pip fetches the tests with the sources of the installed Celery. The runs are concurrent, and
 each has a Redis of its own for the results. Their output is in `artifacts/logs`. No test is run
 again after a failure, although Celery marks most of them as flaky.
 """
@@ -55,7 +55,7 @@ def main(arguments: list[str]) -> int:
             redis.start()
             results = redis.settings["CELERY_BROKER_URL"]
             own = "raftdjango://" + (alias if part else "")
-            # A follower's writes have the longer way.
+            # Use a follower, because its writes take the longer path.
             environment = cluster.environment(cluster.followers()[0]) | {
                 "TEST_BROKER": results if broker == REDIS else own,
                 "TEST_BACKEND": results,
@@ -104,7 +104,7 @@ def start(labels: Sequence[str], environment: dict[str, str], log: Path) -> subp
 
 
 def report(redis: Outcomes, cluster: Outcomes) -> int:
-    """Print the counts and the differences. Return 1 if one of these has no known reason."""
+    """Print the counts and the differences. Return 1 if any difference is unexplained."""
     for broker, outcomes in {REDIS: redis, CLUSTER: cluster}.items():
         counts = sorted(Counter(outcomes.tests.values()).items())
         print(f"With {broker}:", ", ".join(f"{count} {outcome}" for outcome, count in counts))
@@ -124,9 +124,9 @@ def report(redis: Outcomes, cluster: Outcomes) -> int:
 
 
 def differences(redis: Outcomes, cluster: Outcomes) -> Iterator[tuple[str, str]]:
-    """Yield the name of each test that has two outcomes, and a line that gives them."""
+    """Yield the name of each test whose outcomes differ, and a line that shows both."""
     for name in sorted(redis.tests.keys() | cluster.tests.keys()):
-        before, after = (each.tests.get(name, "not run") for each in (redis, cluster))
+        before, after = (outcomes.tests.get(name, "not run") for outcomes in (redis, cluster))
         if before != after:
             yield name, f"{name}: {before} with {REDIS}, {after} with {CLUSTER}."
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 DATABASES = ("default", "second", "third")
-"""The tests mostly wait, so they run in parts side by side. Each part has its queues in one of these."""
+"""The tests mostly wait, so they run in parallel groups, each with a database for its queues."""
 PART_VARIABLE = "CELERY_SUITE_PART"
 
 ALL = ("test_canvas.py", "test_tasks.py", "test_group_chains.py")
@@ -25,7 +25,7 @@ BRIEF = (
     "test_tasks.py::test_tasks::test_task_retried_headers",
     "test_tasks.py::test_tasks::test_task_retried_priority",
 )
-"""The part for CI. These wait for results, and assert nothing about what happens how soon."""
+"""The subset for CI. These tests wait for results, and make no assertions about timing."""
 
 _LOG = "It gives the worker's log 10 ms to arrive, and so fails at random with either broker."
 DIFFERENCES = {

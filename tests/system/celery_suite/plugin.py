@@ -1,4 +1,4 @@
-"""A pytest plugin that sets Django up, and writes down the outcome of each of Celery's tests."""
+"""A pytest plugin that sets Django up, and records the outcome of each of Celery's tests."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ for app in ("booking", "discovery"):
 for app in ("raftdjango_shards", "measurements"):
     call_command("migrate", app)
 """
-"""A plain `migrate` would take twice as long, to record the other apps' migrations in each shard."""
+"""A plain `migrate` takes twice as long, as it records the other apps' migrations in each shard."""
 CATCH_UP = """
 from django.db import connections
 from raftdjango.consistency import linearizable
@@ -48,7 +48,8 @@ print({get_status(alias, timeout_s=30)["leader"] for alias in settings.DATABASES
 
 class Site:
     def __init__(self, directory: Path) -> None:
-        self.directory, self.layout = directory, free_layout()
+        self.directory = directory
+        self.layout = free_layout()
         self._running: dict[tuple[str, str], Process] = {}
 
     def _launch(self, node: str, command: str, *arguments: str) -> Process:
@@ -68,7 +69,7 @@ class Site:
         return self.directory / node / f"{command}.log"
 
     def start(self) -> None:
-        """Start the nodes that do not run, and wait for all."""
+        """Start any nodes that are not running, and wait for all nodes."""
         for node, command in set(product(NODES, SERVERS)) - set(self._running):
             self._launch(node, command)
         for node in NODES:
@@ -77,7 +78,9 @@ class Site:
 
     def _await(self, url: str) -> None:
         def answers() -> bool:
-            assert [name for name, each in self._running.items() if each.poll() is not None] == []
+            assert [
+                name for name, process in self._running.items() if process.poll() is not None
+            ] == []
             with suppress(requests.ConnectionError):
                 return _request("GET", url).ok
             return False
@@ -111,13 +114,13 @@ class Site:
         wait_until(leads, f"{node} to lead")
 
     def ask(self, node: str, method: str, path: str, **options: Any) -> requests.Response:
-        """Send a request. No answer may be a 500."""
+        """Send a request, and assert that the status is not 500."""
         response = _request(method, self.layout.site_url(node) + path, **options)
         assert response.status_code != 500, f"{method} {path}"
         return response
 
     def insist(self, node: str, method: str, path: str, **options: Any) -> requests.Response:
-        """Send a request again for as long as the answer is 503."""
+        """Send a request, and retry while the status is 503."""
 
         def answer() -> list[requests.Response]:
             response = self.ask(node, method, path, **options)
@@ -131,8 +134,9 @@ class Site:
             self.insist(node, "GET", "kv/anything?consistent=true")
 
     def resolve(self, node: str, name: str, kind: str) -> dns.message.Message:
-        """Ask over TCP, where an answer has room for all additional records."""
-        query, port = dns.message.make_query(name, kind), self.layout.dns_port(node)
+        """Query over TCP, so that the response has room for all additional records."""
+        query = dns.message.make_query(name, kind)
+        port = self.layout.dns_port(node)
         return dns.query.tcp(query, "127.0.0.1", TIMEOUT_S, port)
 
 

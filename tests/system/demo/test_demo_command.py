@@ -70,7 +70,7 @@ ByHand = Callable[..., "subprocess.Popen[str]"]
 
 @pytest.fixture
 def by_hand(directory: Path) -> Iterator[ByHand]:
-    """Starts what stands for a raftnode or a site that a user has started."""
+    """A function that starts a stand-in for a manually started raftnode or site."""
     with ExitStack() as stack:
 
         def start(node_id: str, kind: str, where: Path = directory) -> subprocess.Popen[str]:
@@ -170,7 +170,8 @@ def test_logs_go_to_files_and_a_failure_shows_its_cause(
 
     monkeypatch.setattr(Supervisor, "start", failing)
     monkeypatch.setattr(Supervisor, "handle_signals", lambda self: None)
-    out, log = io.StringIO(), directory / "n1/node.log"
+    out = io.StringIO()
+    log = directory / "n1/node.log"
     with pytest.raises(
         CommandError, match=rf"(?s)status 1\. The last lines of {log} are:.*the cause"
     ):
@@ -189,7 +190,7 @@ class TestMake:
         done = subprocess.run(
             ["make", "--dry-run", "demo", *arguments],
             cwd=BASE_DIR,
-            # Not as the child of a `make test`.
+            # Don't inherit the variables of an enclosing `make test`.
             env={k: v for k, v in os.environ.items() if not k.startswith("MAKE")} | environment,
             capture_output=True,
             text=True,

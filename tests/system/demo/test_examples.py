@@ -48,10 +48,10 @@ def test_the_commands_of_the_manual_print_what_it_shows(site: Site, tmp_path: Pa
     page = (ROOT / "docs/guides/examples.md").read_text()
     blocks = re.findall(r"^```sh\n(.*?)^```\n\n```text\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert len(blocks) == page.count("```sh") > 0
-    (tmp_path / ".digrc").write_text("+timeout=60\n")  # After five seconds it would complain.
+    (tmp_path / ".digrc").write_text("+timeout=60\n")  # The default is only five seconds.
     shift = site.layout.base_port - Layout().base_port
     for commands, shown in blocks:
-        site.catch_up()  # A reader is slower than the nodes.
+        site.catch_up()  # A human reader is slow enough for the nodes to catch up.
         typed = re.sub(r"(?:(?<=0\.1:)|(?<=-p ))\d+", lambda n: str(int(n[0]) + shift), commands)
         done = subprocess.run(
             ["bash", "-e", "-c", typed],
@@ -68,7 +68,7 @@ def test_all_examples_match_their_oracles_when_the_leader_is_killed(site: Site) 
     keys = Keys(site)
     users = [keys, Services(site), Measurements(site), Files(site)]
     clients = [(user, node) for user in [keys, *users] for node in ("n2", "n3")]
-    steps = Counter(dict.fromkeys(range(len(clients)), 0))  # No thread may add a key to it.
+    steps = Counter(dict.fromkeys(range(len(clients)), 0))  # Threads must not add keys.
     stop = threading.Event()
 
     def use(number: int) -> None:
@@ -79,7 +79,9 @@ def test_all_examples_match_their_oracles_when_the_leader_is_killed(site: Site) 
 
     def all_go_on() -> None:
         wanted = steps + Counter(dict.fromkeys(range(len(clients)), 3))
-        wait_until(lambda: steps >= wanted or any(each.done() for each in running), "more steps")
+        wait_until(
+            lambda: steps >= wanted or any(future.done() for future in running), "more steps"
+        )
 
     site.lead("n1")
     index = site.insist("n1", "GET", "watch/after/").json()["index"]
@@ -94,8 +96,8 @@ def test_all_examples_match_their_oracles_when_the_leader_is_killed(site: Site) 
             stop.set()
             site.insist("n2", "PUT", "kv/after/the-kill", data="seen")
             site.start()
-    for each in running:
-        each.result()
+    for future in running:
+        future.result()
     assert watching.result() == {"after/the-kill": "seen"}
     site.catch_up()
     for user in users:
@@ -135,7 +137,7 @@ def test_instance_that_does_not_renew_is_removed_from_dns_answers(site: Site) ->
     site.catch_up()
     wait_until(lambda: site.resolve("n2", "b.brief.demo.test", "A").rcode(), "b to expire")
     (records,) = site.resolve("n2", "BRIEF.Demo.test", "A").answer
-    assert (records.ttl, [each.address for each in records]) == (5, ["10.0.0.1"])
+    assert (records.ttl, [record.address for record in records]) == (5, ["10.0.0.1"])
 
 
 @pytest.mark.parametrize(
@@ -181,7 +183,8 @@ def test_expired_points_are_excluded_and_deleted_in_every_shard(site: Site) -> N
     def keep(name: str, days: int | None) -> str:
         return site.insist("n1", "PUT", f"series/{name}", json={"keep_days": days}).json()["shard"]
 
-    now, names = datetime.now(UTC), {}
+    now = datetime.now(UTC)
+    names = {}
     points = [{"time": (now - timedelta(days)).isoformat(), "value": days} for days in (1, 3, 5)]
     while len(names) < 2:
         name = f"old-{os.urandom(4).hex()}"
@@ -279,7 +282,7 @@ BAD_INPUT: list[tuple[int, str, str, dict[str, Any]]] = [
     ),
     (404, "GET", "series/bad", {}),
     (404, "PUT", "series/bad/bad", body([])),
-    # What is mistyped or misplaced would otherwise be dropped in silence.
+    # Mistyped or misplaced input would otherwise be silently ignored.
     (400, "PUT", "series/good/bad", body([{"timestamp": "2026-06-01T09:10Z", "val": 1}])),
     (400, "PUT", "series/good/bad", body([{"value": True}])),
     (400, "PUT", "series/good/bad", body('[{"value": 1, "value": 2}]')),

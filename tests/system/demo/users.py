@@ -30,7 +30,8 @@ class Keys:
             site.insist("n1", "PUT", f"kv/{key}", data="")
 
     def step(self, node: str) -> None:
-        key, word = random.choice(self.KEYS), uuid4().hex[:12]
+        key = random.choice(self.KEYS)
+        word = uuid4().hex[:12]
         old = self.site.insist(node, "GET", f"kv/{key}?consistent=true")
         headers = {"If-Match": old.headers["ETag"]}
         new = self.site.ask(node, "PUT", f"kv/{key}", data=f"{old.text} {word}", headers=headers)
@@ -64,7 +65,8 @@ class Services:
     def step(self, node: str) -> None:
         name = uuid4().hex[:12]
         for _ in range(2):
-            address, port = f"10.1.{random.randrange(256)}.1", random.randint(1, 65535)
+            address = f"10.1.{random.randrange(256)}.1"
+            port = random.randint(1, 65535)
             lease = {"address": address, "port": port, "ttl": 3600}
             assert self.site.insist(node, "PUT", f"services/busy/{name}", json=lease).ok
         if random.random() < 0.3 or len(self.done) > 200:
@@ -74,7 +76,7 @@ class Services:
 
     def check(self, node: str) -> None:
         response = self.site.resolve(node, "_busy._tcp.demo.test", "SRV")
-        hosts = {each.name: each[0].address for each in response.additional}
+        hosts = {rrset.name: rrset[0].address for rrset in response.additional}
         found = {str(srv.target): (hosts[srv.target], srv.port) for srv in response.answer[0]}
         assert found == self.done
         addresses = {a.address for a in self.site.resolve(node, "busy.demo.test", "A").answer[0]}
@@ -99,7 +101,8 @@ class Measurements:
 
     def step(self, node: str) -> None:
         for name, sent in self.done.items():
-            path, points = f"series/{name}/{uuid4().hex}", [self._point() for _ in range(20)]
+            path = f"series/{name}/{uuid4().hex}"
+            points = [self._point() for _ in range(20)]
             for _ in range(2):
                 assert self.site.insist(node, "PUT", path, json=points).ok
             sent.extend(points)
@@ -117,7 +120,7 @@ class Measurements:
         question = {"by": "city", "every": "hour", "since": since, "until": until}
         for name, sent in self.done.items():
             groups = defaultdict(list)
-            for point in (each for each in sent if since <= each["time"] < until):
+            for point in (point for point in sent if since <= point["time"] < until):
                 hour = point["time"][:13] + ":00:00Z"
                 groups[hour, point["properties"].get("city")].append(point["value"])
             rows = self.site.insist(node, "GET", f"series/{name}", params=question).json()

@@ -86,7 +86,7 @@ def fetch() -> Path:
 
 @dataclass(frozen=True)
 class Run:
-    """What became of one label."""
+    """The result of running one label."""
 
     label: str
     code: int
@@ -95,33 +95,31 @@ class Run:
 
     @property
     def tests(self) -> int:
-        """How many there were."""
+        """The number of tests that ran."""
         return sum(map(int, re.findall(r"^Ran (\d+) tests?", self.output, re.MULTILINE)))
 
     @property
     def skipped(self) -> int:
-        """How many of them Django, or `skips.py`, left out."""
+        """The number of tests that Django or `skips.py` skipped."""
         return sum(
             map(int, re.findall(r"^(?:OK|FAILED) .*skipped=(\d+)", self.output, re.MULTILINE))
         )
 
 
 def command(labels: list[str], options: list[str]) -> list[str]:
-    """How `runtests.py` is called."""
+    """Return the command line for `runtests.py`."""
     own = [sys.executable, "runtests.py", "--settings=tests.system.django_suite.settings"]
     return [*own, *options, *labels]
 
 
 def environment() -> dict[str, str]:
-    """The repository must be importable from Django's test directory."""
+    """Return an environment in which Django's tests can import this repository."""
     path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
     return {**os.environ, "PYTHONPATH": path}
 
 
 def run_label(directory: Path, label: str, options: list[str]) -> Run:
-    """Run one label by itself: with the tables of all of them every flush would take many times as
-    long.
-    """
+    """Run one label separately, because flushing the tables of all labels is much slower."""
     options = [f"--parallel={PROCESSES.get(label, 1)}", *options]
     began = time.monotonic()
     done = subprocess.run(
@@ -137,13 +135,13 @@ def run_label(directory: Path, label: str, options: list[str]) -> Run:
 
 
 def run_labels(directory: Path, labels: list[str], options: list[str]) -> int:
-    """Run the labels side by side, the long ones first; the exit code."""
+    """Run the labels in parallel, slowest first, and return the exit code."""
     ordered = sorted(labels, key=lambda label: LONGEST.index(label) if label in LONGEST else 99)
-    # One more than there are processors: some tests wait rather than work.
+    # Use one more thread than there are processors, because some tests mostly wait.
     with ThreadPoolExecutor((os.cpu_count() or 1) + 1) as pool:
         runs = []
         for future in as_completed(
-            pool.submit(run_label, directory, each, options) for each in ordered
+            pool.submit(run_label, directory, label, options) for label in ordered
         ):
             run = future.result()
             runs.append(run)
@@ -153,14 +151,15 @@ def run_labels(directory: Path, labels: list[str], options: list[str]) -> int:
             if run.code:
                 print(run.output, flush=True)
     failed = [run.label for run in runs if run.code or not run.tests]
-    tests, skipped = sum(run.tests for run in runs), sum(run.skipped for run in runs)
+    tests = sum(run.tests for run in runs)
+    skipped = sum(run.skipped for run in runs)
     print(f"Django's own suite: {len(runs)} labels, {tests} tests, {skipped} skipped.")
     print(f"Failed: {', '.join(failed)}." if failed else "All passed.")
     return 1 if failed else 0
 
 
 def main(arguments: list[str]) -> int:
-    """Run the suite; the exit code."""
+    """Run the suite, and return the exit code."""
     labels = [argument for argument in arguments if not argument.startswith("-")]
     options = [argument for argument in arguments if argument.startswith("-")]
     if "--unverified" in options:
@@ -173,7 +172,7 @@ def main(arguments: list[str]) -> int:
         options.remove("--live")
         return run("Django's own suite", suite(fetch(), options), asked(labels))
     if labels != ["all"]:
-        chosen = [each for label in labels for each in GROUPS.get(label, [label])]
+        chosen = [member for label in labels for member in GROUPS.get(label, [label])]
         return run_labels(fetch(), chosen or LABELS, options)
     if not any(option.startswith("--parallel") for option in options):
         options.append(f"--parallel={os.cpu_count() or 1}")

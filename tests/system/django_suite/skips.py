@@ -49,7 +49,7 @@ if django.VERSION >= (6, 1):
 SKIPS = {
     "FOR UPDATE is not in the SQL, since SQLite does not know it": {
         "select_for_update.tests.SelectForUpdateTests.test_for_update_after_from",
-        # They lock rows by it in raw SQL.
+        # These tests lock rows with FOR UPDATE in raw SQL.
         "select_for_update.tests.SelectForUpdateTests.test_block",
         "select_for_update.tests.SelectForUpdateTests.test_nowait_raises_error_on_block",
         "select_for_update.tests.SelectForUpdateTests.test_raw_lock_not_available",

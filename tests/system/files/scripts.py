@@ -19,11 +19,16 @@ MIB = 1 << 20
 
 
 class Stream(File):
-    """Random mebibytes. With `gate`, it creates that file halfway, and waits until it is gone."""
+    """A stream of random data that can pause halfway.
+
+    If `gate` is given, the stream creates that file and waits until the file is deleted.
+    """
 
     def __init__(self, mebibytes, gate=""):
         super().__init__(object(), "stream")
-        self.mebibytes, self.gate, self.digest = mebibytes, gate, hashlib.sha256()
+        self.mebibytes = mebibytes
+        self.gate = gate
+        self.digest = hashlib.sha256()
 
     def chunks(self):
         for number in range(self.mebibytes):
@@ -52,7 +57,7 @@ def exists(name):
 
 
 def clear_an_hour_later():
-    """Return the mebibytes that the database keeps afterwards."""
+    """Return the mebibytes that remain in the database after the cleanup."""
     later = tables.now() + tables.UNUSED_RETENTION_S + 1
     tables.now = lambda: later
     while bucket_of(default_storage).tables.purge_batch():
@@ -66,8 +71,9 @@ def peak_mebibytes():
 
 
 def time_both(size, directory):
-    """Return the seconds to save a file in a directory and in the cluster, and to read it there."""
-    saves, reads = [], []
+    """Return the seconds taken to save and read a file, in a directory and in the cluster."""
+    saves = []
+    reads = []
     with tempfile.TemporaryFile() as source:
         for start in range(0, size, MIB):
             source.write(random.randbytes(min(MIB, size - start)))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from tests.support.project.settings import *  # noqa: F403
 
-DEBUG = True  # Django then remembers every query.
+DEBUG = True  # Django then records every query.
 DATABASES["files"] = {  # noqa: F405
     "ENGINE": "raftdjango.backends.sqlite3",
     "NAME": Path(DATABASES["default"]["NAME"]).with_name("files.sqlite3"),  # noqa: F405

@@ -1,4 +1,4 @@
-"""Files on three real nodes: they survive machines, and killed uploads leave nothing."""
+"""Files on three real nodes survive the loss of a machine, and killed uploads leave no data."""
 
 import hashlib
 import signal
@@ -31,14 +31,14 @@ def test_files_survive_kills_a_new_machine_and_a_backup(cluster, tmp_path):
     first, second = (name for name in cluster.names if name != leader)
     uploader, reader, doomed = (cluster.worker(name) for name in (first, second, second))
 
-    # A machine that has not applied a file yet does not deny it.
+    # A lagging machine must not report a new file as missing.
     cluster.signal(signal.SIGSTOP, second)
     name, digest = uploader.call("upload", "a/small", 1)
     reader.begin("download", name)
     cluster.signal(signal.SIGCONT, second)
     assert reader.result() == digest
 
-    # One upload loses its worker halfway, and another the leader's whole machine.
+    # Halfway through, kill one upload's process, and the leader's machine during another upload.
     gates = tmp_path / "gate1", tmp_path / "gate2"
     doomed.begin("upload", "killed", 10, str(gates[0]))
     uploader.begin("upload", "a/large", 18, str(gates[1]))

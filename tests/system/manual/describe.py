@@ -31,7 +31,10 @@ class Source(str):
 def signature(function: Any, *, is_method: bool = False) -> str:
     """Return the parameters as the manual writes them: with defaults, without annotations."""
     parameters = list(inspect.signature(function).parameters.values())[is_method:]
-    plain = [each.replace(annotation=each.empty, default=default(each)) for each in parameters]
+    plain = [
+        parameter.replace(annotation=parameter.empty, default=default(parameter))
+        for parameter in parameters
+    ]
     return str(inspect.Signature(plain))
 
 
@@ -61,7 +64,7 @@ def assigned_attributes(constructor: Any) -> list[str]:
 def members(cls: type) -> dict[str, str]:
     """Return the signature of each method, and "" for each attribute.
 
-    This leaves out names with an underscore, and what a base class from another package has too.
+    Private names are omitted, as are members that a base class from another package also has.
     """
     names: list[str] = []
     for base in filter(is_ours, cls.__mro__):
@@ -94,7 +97,7 @@ def describe(thing: Any) -> dict[str, Any]:
 
 def describe_module(name: str) -> dict[str, Any]:
     module = importlib.import_module(name)
-    return {each: describe(getattr(module, each)) for each in module.__all__}
+    return {export: describe(getattr(module, export)) for export in module.__all__}
 
 
 if __name__ == "__main__":

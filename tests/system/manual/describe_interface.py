@@ -30,7 +30,7 @@ def setting_lines() -> Iterator[str]:
 
 def parser_lines(name: str, parser: argparse.ArgumentParser, djangos: set[str]) -> Iterator[str]:
     yield f"command {name}"
-    positions = (each for each in parser._actions if not each.option_strings)
+    positions = (action for action in parser._actions if not action.option_strings)
     arguments = {action: f"ARGUMENT{number}" for number, action in enumerate(positions, 1)}
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
@@ -60,7 +60,9 @@ def route_lines() -> Iterator[str]:
 
     for route in urlpatterns:
         path = re.sub(r"<.*?>", "*", str(route.pattern))
-        methods = [each for each in ("get", "post") if hasattr(route.callback.view_class, each)]
+        methods = [
+            method for method in ("get", "post") if hasattr(route.callback.view_class, method)
+        ]
         yield from (f"route {method.upper()} /{path}" for method in methods)
 
 

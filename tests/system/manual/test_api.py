@@ -24,7 +24,7 @@ PARTLY_PUBLIC = {
     *("ChannelLayer", "HeldLock", "Injection", "QueuedTask", "Retry", "Serializable"),
     *("ReplicatedRouter", "ResultBackend", "Scheduler", "ShardRouter"),
 }
-"""Classes that also have internal members without an underscore. The page lists the others."""
+"""Classes that have internal members without an underscore. The page lists the public members."""
 FOR_DJANGO = {
     *("Meta", "async_capable", "sync_capable"),
     *("process_exception", "process_template_response", "process_view"),
@@ -37,7 +37,8 @@ Names = dict[str, str]
 
 def parse(spellings: list[str]) -> Names:
     """Read names such as `Class(a, b=1)`, each followed by its `.attribute` and `.method(c)`."""
-    names, owner = {}, ""
+    names = {}
+    owner = ""
     for spelling in spellings:
         match = SIGNATURE.fullmatch(spelling)
         assert match, spelling
@@ -63,7 +64,9 @@ def read_page() -> dict[str, Names]:
         spellings: list[str] = []
         for first, second in re.findall(r"^\|(.*?)\| (.+) \|$", text, re.MULTILINE):
             spellings += re.findall(r"`([^`]+)`", first)
-            spellings += [each for each in re.findall(r"`([^`]+)`", second) if each[0] == "."]
+            spellings += [
+                spelling for spelling in re.findall(r"`([^`]+)`", second) if spelling[0] == "."
+            ]
             if protocol := re.match(r"(?:Implements|Extends) `(\w+)`", second):
                 inherited = members_of(protocol[1], parse(spellings))
                 spellings += [f".{name}{signature}" for name, signature in inherited.items()]
@@ -101,7 +104,7 @@ def output_of(program: str, *arguments: str) -> str:
 
 @pytest.fixture(scope="module")
 def code() -> dict[str, dict[str, Any]]:
-    """What describe.py says about each name in the `__all__` of each public module."""
+    """The output of describe.py for each name in the `__all__` of each public module."""
     return json.loads(output_of("describe.py", *PAGE))
 
 
@@ -109,7 +112,7 @@ def flattened(module: dict[str, Any]) -> Names:
     names = {}
     for name, thing in module.items():
         names[name] = thing["signature"]
-        names |= {f"{name}.{member}": each for member, each in thing["members"].items()}
+        names |= {f"{name}.{member}": signature for member, signature in thing["members"].items()}
     return names
 
 
@@ -118,7 +121,7 @@ def parameters(signature: str) -> list[inspect.Parameter]:
     function = ast.parse(f"lambda {signature[1:-1]}: None", mode="eval")
     arguments = function.body.args
     for defaults in (arguments.defaults, arguments.kw_defaults):
-        defaults[:] = [each and ast.Constant(ast.unparse(each)) for each in defaults]
+        defaults[:] = [default and ast.Constant(ast.unparse(default)) for default in defaults]
     return list(inspect.signature(eval(ast.unparse(function))).parameters.values())
 
 
@@ -141,7 +144,8 @@ def test_the_page_has_the_signatures_of_the_code(module: str, code: dict[str, An
 def test_the_page_lists_the_members_of_each_class(module: str, code: dict[str, Any]) -> None:
     page = PAGE[module]
     for name in code[module].keys() - PARTLY_PUBLIC:
-        thing, listed = code[module][name], set(FOR_DJANGO)
+        thing = code[module][name]
+        listed = set(FOR_DJANGO)
         for owner in (name, *thing["bases"]):
             listed |= members_of(owner, page).keys()
             listed |= {argument.name for argument in parameters(page.get(owner, ""))}
@@ -149,9 +153,9 @@ def test_the_page_lists_the_members_of_each_class(module: str, code: dict[str, A
 
 
 def incompatibilities(old: str, new: str) -> Iterator[str]:
-    """Name the arguments for which a call that fits `old` fails, or means something else, with `new`."""
+    """Yield the arguments for which a call that matches `old` fails or changes meaning in `new`."""
     before, now = parameters(old), parameters(new)
-    by_name = {each.name: each for each in now}
+    by_name = {parameter.name: parameter for parameter in now}
     for position, was in enumerate(before):
         current = by_name.pop(was.name, None)
         if (

@@ -88,7 +88,7 @@ def follow(heading: str, cluster: Cluster) -> None:
 
 
 def await_archive(cluster: Cluster, s3: S3Server) -> None:
-    """Wait until each database's timeline has all entries, and knows its site."""
+    """Wait until each database's timeline has all entries, and identifies its site."""
     cluster.settle()
     place = StorageLocation("archive", s3.storage())
     statuses = {alias: cluster.await_status("n1", alias) for alias in cluster.databases}
@@ -97,9 +97,9 @@ def await_archive(cluster: Cluster, s3: S3Server) -> None:
     def has_all(alias: str) -> bool:
         status = statuses[alias]
         return any(
-            each.bases and each.bases_for(max(status["applied_index"], each.end.last))
-            for each in Archive(place, alias).timelines(status["cluster_id"])
-            if alias == "default" or each.marks() == {main}
+            timeline.bases and timeline.bases_for(max(status["applied_index"], timeline.end.last))
+            for timeline in Archive(place, alias).timelines(status["cluster_id"])
+            if alias == "default" or timeline.marks() == {main}
         )
 
     for alias in statuses:
@@ -111,7 +111,9 @@ def voters(cluster: Cluster, alias: str) -> int:
 
 
 def assert_is_back(cluster: Cluster) -> None:
-    wait_until(lambda: all(voters(cluster, each) == 3 for each in cluster.databases), "all voters")
+    wait_until(
+        lambda: all(voters(cluster, alias) == 3 for alias in cluster.databases), "all voters"
+    )
     cluster.settle()
     follow("After the restore", cluster)
     manage(cluster, "n3", "shell", "-c", READ)

@@ -28,7 +28,7 @@ LINKING += sorted((ROOT / "tests").rglob("README.md"))
 
 
 def sections(page: str, level: str = "###") -> dict[str, str]:
-    """Text below each heading that is one name in backticks, by the name."""
+    """Map each heading that is a single name in backticks to the text below it."""
     parts = re.split(rf"^{level} `([^`]+)`$", (DOCS / page).read_text(), flags=re.MULTILINE)
     names, texts = parts[1::2], parts[2::2]
     assert len(names) == len(set(names))
@@ -122,7 +122,7 @@ def test_documented_scope_of_each_subcommand_matches_the_code(name: str) -> None
 
 
 def test_every_url_is_documented() -> None:
-    served = {"/" + str(each.pattern).replace("<str:", "<") for each in urlpatterns}
+    served = {"/" + str(route.pattern).replace("<str:", "<") for route in urlpatterns}
     text = (DOCS / "ref/urls.md").read_text()
     assert set(re.findall(r"^\| `(?:GET|POST) ([^`]+)` \|", text, re.MULTILINE)) == served
 
@@ -143,7 +143,7 @@ def test_the_pages_that_the_code_names_exist() -> None:
 
 
 def prose(page: Path) -> str:
-    """A page without its code, which may hold comments and brackets."""
+    """Return a page without its code, which may contain comments and brackets."""
     return re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
 
 
@@ -170,7 +170,9 @@ def test_examples_are_python_and_import_what_exists(page: Path) -> None:
         for node in ast.walk(ast.parse(code)):
             if isinstance(node, ast.ImportFrom) and str(node.module).startswith("raft"):
                 module = importlib.import_module(str(node.module))
-                assert [each.name for each in node.names if not hasattr(module, each.name)] == []
+                assert [
+                    imported.name for imported in node.names if not hasattr(module, imported.name)
+                ] == []
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

@@ -41,7 +41,7 @@ class Site:
         (self.directory / "settings.py").write_text(project.COMMON + "".join(parts))
 
     def run(self, commands, *, stdin="", fails=False):
-        """Return the output of shell commands, or their error output if they are to fail."""
+        """Return the output of shell commands, or their error output if `fails` is set."""
         done = subprocess.run(
             ["bash", "-eo", "pipefail", "-c", commands],
             cwd=self.directory,

@@ -1,7 +1,7 @@
-"""The recipes for a staging site work as written, beside a production that keeps writing.
+"""The staging recipes work as written while the production site keeps writing.
 
-Only the paths are replaced, and `--yes` answers the question. Against the page's advice, all sites
-have one `SECRET`, and the copied disks also keep production's `ARCHIVE`.
+Only the paths are replaced, and `--yes` skips the confirmation. Against the page's advice, all
+sites share a `SECRET`, and the cloned disks also keep production's `ARCHIVE`.
 """
 
 from __future__ import annotations
@@ -47,15 +47,13 @@ def production(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def await_archive(cluster: Cluster, alias: str) -> None:
-    """Wait until a timeline of this cluster leads to all that its first machine has applied."""
-    status, archive = (
-        cluster.await_status("n1", alias),
-        open_archive(alias, cluster.settings["ARCHIVE"]),
-    )
+    """Wait until a timeline of this cluster covers every entry its first machine has applied."""
+    status = cluster.await_status("n1", alias)
+    archive = open_archive(alias, cluster.settings["ARCHIVE"])
 
     def has_all() -> bool:
         timelines = archive.timelines(status["cluster_id"])
-        return any(each.bases_for(status["applied_index"]) for each in timelines)
+        return any(timeline.bases_for(status["applied_index"]) for timeline in timelines)
 
     wait_until(has_all, f"the archive of {alias}")
 
@@ -100,7 +98,7 @@ def follow(heading: str, production: Cluster, staging: Cluster) -> None:
 
 
 def copy_disks(production: Cluster, staging: Cluster, writers: Writers) -> None:
-    """Take a snapshot of one running machine after the other."""
+    """Take a disk snapshot of each running machine in turn."""
     for name in staging.names:
         writers.progress(3)
         production.signal(signal.SIGSTOP, name)
@@ -152,8 +150,8 @@ def test_staging_recipes_work_as_written(production: Cluster, tmp_path: Path) ->
             assert names(staging.directory, "db.sqlite3", "project_item") == {*copied[mark], mark}
             assert names(staging.directory, "ledger.sqlite3", "several_entry") == {"before", mark}
             staging.assert_quiet_logs()
-            for one, other in ((staging, production), (production, staging)):
-                logs = "".join(map(one.log_of, one.names))
+            for cluster, other in ((staging, production), (production, staging)):
+                logs = "".join(map(cluster.log_of, cluster.names))
                 assert not any(url in logs for url in other.urls.values())
         await_archive(production, "default")
         saved = tmp_path / "n1" / "db.sqlite3"

@@ -32,7 +32,7 @@ def manage(cluster: Cluster, *arguments: str) -> str:
 
 def back_up(production: Cluster, staging: Cluster) -> None:
     production.raftctl("n1", "backup", "site", "--all", "--storage", "backups")
-    shutil.copytree(*(each.directory / "n1" / "raft.backups" for each in (production, staging)))
+    shutil.copytree(*(site.directory / "n1" / "raft.backups" for site in (production, staging)))
 
 
 def test_clone_includes_shards_and_files_and_rejects_too_few_shards(tmp_path: Path) -> None:

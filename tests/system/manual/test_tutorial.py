@@ -29,7 +29,7 @@ VARYING = re.compile(r"\b([0-9a-f]{32}|\d+( m?s\b)?)")
 
 
 class Terminal:
-    """A bash that ends at the first failing command, and what it and its jobs have printed."""
+    """A bash shell that exits at the first failure. Its output, including jobs, is recorded."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

@@ -44,7 +44,8 @@ def main() -> int:
         if (not options.modes or (mode or "unset") in options.modes)
         and (not options.faults or faults in options.faults)
     ]
-    directory, until = Path(tempfile.mkdtemp(prefix="oracle-")), time.monotonic() + options.seconds
+    directory = Path(tempfile.mkdtemp(prefix="oracle-"))
+    until = time.monotonic() + options.seconds
     tell(f"seed {options.seed}, in {directory}")
     with closing(
         Run(

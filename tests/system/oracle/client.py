@@ -38,7 +38,7 @@ from tests.system.oracle.yields import HAS_YIELD_LOCK, before_each_query, yield_
 HINTED = {f"oracle_{name}": "id" for name in ("author", "book", "booking", "note", "sample")}
 HINTED["oracle_novel"] = "book_ptr_id"
 SETTINGS = {
-    # A busy machine is neither to cost a holder its lock, nor to have a worker begin without it.
+    # A busy machine must not make a transaction lose the lock or begin without it.
     "none": {"LOCK_YIELD_MS": 5000, "ELECTION_TIMEOUT_MS": 5000},
     "yields": {"LOCK_YIELD_MS": 5000, "ELECTION_TIMEOUT_MS": 5000},
     "lock": {},
@@ -62,7 +62,7 @@ def catch_up() -> None:
 
 
 def decide(proposal: str, expires_at_ms: int) -> int | None:
-    """Answer the log index of a proposal, or None if it will never be applied."""
+    """Return the log index of a proposal, or None if it will never be applied."""
     catch_up()
     uncertain = CommitToken("default", bytes.fromhex(proposal), expires_at_ms)
     made = transaction.resolve(str(uncertain), TIMEOUT_S)
@@ -71,7 +71,7 @@ def decide(proposal: str, expires_at_ms: int) -> int | None:
 
 
 def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> None:
-    """Run programs until that time of the machine's monotonic clock."""
+    """Run programs until the machine's monotonic clock reaches `until`."""
     round_ = Round(**conditions)
     if round_.mistake:
         MISTAKES[round_.mistake]()
@@ -116,10 +116,11 @@ def _run(
     propose = SocketClient.propose
 
     def noting(client: SocketClient, proposal_id: bytes, command: bytes, **options: Any) -> Any:
-        """Write down all that the judge needs, since this process may not live to see the outcome."""
+        """Record everything the judge needs, as this process may be killed before the outcome."""
         decoded = decode_command(command)
         if isinstance(decoded.body, WriteSet):
-            record.answers, record.keys = program.answers, program.keys
+            record.answers = program.answers
+            record.keys = program.keys
             record.live_keys = program.live_keys
             record.proposal = proposal_id.hex(), decoded.expires_at_ms
             note(record)
@@ -135,7 +136,9 @@ def _run(
     ):
         program.run()
     record.live_keys = program.live_keys
-    record.answers, record.keys, record.refusal = program.answers, program.keys, program.refusal
+    record.answers = program.answers
+    record.keys = program.keys
+    record.refusal = program.refusal
     record.index = _commit_index(local, record) if written.committed else None
     record.last = _applied(local)
     if not record.refusal.startswith("CommitUncertain"):

@@ -12,7 +12,7 @@ Contents = dict[str, Counter[str]]
 IGNORING = ("oracle_event", "oracle_book_tags")
 """Ignored inserts use up keys of these tables, and the cluster need not leave the same gaps."""
 UNTOLD = (*IGNORING, "oracle_audit")
-"""Programs are not told all keys of these tables, so the judge cannot give them."""
+"""Programs don't receive every key of these tables, so the judge cannot supply the keys."""
 
 
 def copy_for_judge(database: Path, to: Path) -> None:
@@ -33,7 +33,8 @@ def copy_for_judge(database: Path, to: Path) -> None:
 
 def contents(database: sqlite3.Connection, *, all_keys: bool) -> Contents:
     keyless = IGNORING if all_keys else UNTOLD
-    # The backend adds a condition to the SQL of triggers. Shadow tables only show a layout.
+    # The backend adds a condition to the SQL of triggers. Shadow tables only reflect storage
+    # layout.
     queries = {
         "schema": "SELECT type, name, iif(type = 'trigger', '', sql) FROM sqlite_master "
         "WHERE tbl_name GLOB 'oracle_*'",
@@ -48,7 +49,7 @@ def contents(database: sqlite3.Connection, *, all_keys: bool) -> Contents:
     for (table,) in database.execute(
         "SELECT name FROM pragma_table_list WHERE type = 'table' AND name GLOB 'oracle_*'"
     ).fetchall():
-        # A unary plus keeps Django's converters away, and so shows what is stored.
+        # A unary plus bypasses Django's converters, so the query returns the stored values.
         names = database.execute("SELECT name FROM pragma_table_xinfo(?)", [table]).fetchall()
         shown = [f'+"{name}"' for (name,) in names if name != "id" or table not in keyless]
         queries.setdefault(table, f"SELECT {', '.join(shown)} FROM {table}")

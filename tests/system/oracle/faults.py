@@ -22,14 +22,16 @@ import raftdjango
 PRODUCT = str(Path(raftdjango.__file__).parent)
 WEIGHTS = {"yield": 50, "unlock": 40, "stall": 1, "die": 1}
 STALL_S = 0.25
-"""This is longer than a holder may be idle, so that the watchdog itself takes the lock."""
+"""Longer than a lock holder may be idle, so that the watchdog itself revokes the lock."""
 
 
 class Faults:
-    """Up to three faults happen to one program, so that some meet its replay."""
+    """Injects up to three faults into a program, so that some occur during its replay."""
 
     def __init__(self, random: Random, happened: list[str], *, may_die: bool) -> None:
-        self._random, self._happened, self._may_die = random, happened, may_die
+        self._random = random
+        self._happened = happened
+        self._may_die = may_die
         self._replication = connection.replication
         kinds = [kind for kind in WEIGHTS if may_die or kind != "die"]
         self._left = random.choices(
@@ -57,7 +59,7 @@ class Faults:
             raise self._errors[0]
 
     def before_proposal(self) -> None:
-        """Few lines lie between a proposal and its outcome, so faults get a chance of their own here."""
+        """Inject extra faults here, because few lines run between a proposal and its outcome."""
         if self._is_on and self._random.random() < 0.2:
             self._take("unlock", "before the proposal", 0)
             time.sleep(0.1)  # Another transaction can commit meanwhile.
@@ -89,7 +91,7 @@ class Faults:
             thread = threading.Thread(target=self._take, args=(kind, where, delay_s))
             self._threads.append(thread)
             thread.start()
-            # The other thread may have to wait for a mutex that this one holds.
+            # The other thread may have to wait for a mutex that this thread holds.
             thread.join(0 if delay_s else 0.01)
             if not delay_s and self._random.random() < 0.5:
                 time.sleep(0.02)  # Another transaction can commit meanwhile.

@@ -7,15 +7,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 BEFORE, AFTER = "stock-before.sqlite3", "cluster-after.sqlite3"
-"""These files lie beside the journals of a round."""
+"""These files are stored next to the journals of a round."""
 
 
 @dataclass(frozen=True)
 class Round:
-    """For some seconds, all clients run programs under the same conditions."""
+    """A period of a few seconds in which all clients run programs under the same conditions."""
 
     name: str
-    """The seeds of its programs begin with this."""
+    """The prefix of the seeds of this round's programs."""
     mode: str | None
     """`OPTIONS["transaction_mode"]`, "KEEP_LOCK", or "mixed" if each program chooses its mode."""
     faults: str
@@ -29,26 +29,26 @@ class Round:
 
 @dataclass
 class Record:
-    """One program, which is one transaction, has run on the cluster."""
+    """The record of one program, which is a single transaction, that ran on the cluster."""
 
     seed: str
     hints: dict[str, list[int]]
-    """These keys existed a moment before it began."""
+    """Keys that existed shortly before the program began."""
     first: int
-    """Its node had applied this log index before it began."""
+    """The node's applied index before the program began."""
     last: int | None = None
-    """Its node had applied this log index after it ended; None if it was killed."""
+    """The node's applied index after the program ended, or None if the program was killed."""
     index: int | None = None
-    """It committed at this log index."""
+    """The log index at which the program committed."""
     answers: list[str] = field(default_factory=list)
     keys: list[int | None] = field(default_factory=list)
-    """Its new objects were told these keys."""
+    """The keys that were assigned to the program's new objects."""
     live_keys: list[str] = field(default_factory=list)
     """The value of `Program.live_keys` when the program ended or proposed its commit."""
     reserved_keys: dict[str, int] = field(default_factory=dict)
     """The keys that `yield_lock()` has reserved, with the node's applied index at that time."""
     refusal: str = ""
-    """The cluster raised this, as stock SQLite would not; the answers are those before it."""
+    """An error that stock SQLite would not raise. `answers` has the results before the error."""
     proposal: tuple[str, int] | None = None
     """The id and the expiry of a write-set with an unknown outcome."""
     conditions: str = ""
@@ -60,10 +60,10 @@ class Record:
 
 
 def load(directory: Path) -> list[Record]:
-    """Read the journals of a round, in which the last line about a program counts."""
+    """Read the journals of a round. The last line about a program supersedes earlier lines."""
     records = {}
     for path in sorted(directory.glob("*.jsonl")):
-        for line in path.read_text().split("\n")[:-1]:  # A kill may have cut the last one short.
+        for line in path.read_text().split("\n")[:-1]:  # A kill may truncate the last line.
             record = Record(**json.loads(line))
             records[record.seed] = record
     return list(records.values())

@@ -26,10 +26,12 @@ def create(file: str) -> None:
 
 
 def judge(directory: str, conditions: dict[str, Any], own_keys: bool, next_file: str) -> list[str]:
-    """Answer how a round differs from stock SQLite, and write the file that the next begins with."""
-    path, records = Path(directory), load(Path(directory))
+    """Return a round's differences from stock SQLite, and write the next round's initial file."""
+    path = Path(directory)
+    records = load(Path(directory))
     stock = Stock(Round(**conditions), own_keys)
-    indexes, states = [0], [(path / BEFORE).read_bytes()]
+    indexes = [0]
+    states = [(path / BEFORE).read_bytes()]
     stock.restore(states[0])
     for record in sorted((r for r in records if r.index), key=lambda r: r.index):
         answers = stock.run(record)
@@ -48,7 +50,7 @@ def judge(directory: str, conditions: dict[str, Any], own_keys: bool, next_file:
             wrong += stock.find_state(record, states[first - 1 : last])
     stock.restore(states[-1])
     with closing(sqlite3.connect(path / AFTER, isolation_level=None)) as cluster:
-        final = [contents(each, all_keys=own_keys) for each in (cluster, stock.database)]
+        final = [contents(database, all_keys=own_keys) for database in (cluster, stock.database)]
         wrong = [*wrong[:SHOWN_MAX], *differences(*final)]
         if not wrong:
             stock.take_keys(cluster)
@@ -71,10 +73,11 @@ def explain(record: Record, what: str, answers: list[str]) -> str:
 
 
 class Stock:
-    """This is Django's own backend, on a database in memory that can go back to any state."""
+    """Django's own backend, on an in-memory database that can be reset to any saved state."""
 
     def __init__(self, round_: Round, own_keys: bool) -> None:
-        self._round, self._own_keys = round_, own_keys
+        self._round = round_
+        self._own_keys = own_keys
 
     def restore(self, state: bytes) -> None:
         """Reconnect, because prepared statements and full-text tables do not survive the change."""
@@ -98,8 +101,13 @@ class Stock:
         return program.answers
 
     def find_state(self, record: Record, states: list[bytes]) -> list[str]:
-        """A program that committed nothing must have its answers, and change nothing, in some state."""
-        what, best, best_count = "matches no state", [], -1
+        """Check a program that committed nothing against the states that it may have seen.
+
+        In at least one state, the program must get the same results and change nothing.
+        """
+        what = "matches no state"
+        best = []
+        best_count = -1
         for state in reversed(states):
             self.restore(state)
             answers = self.run(record)
@@ -120,7 +128,7 @@ class Stock:
         return "; ".join(differences(contents(self.database, all_keys=False), after))
 
     def take_keys(self, cluster: sqlite3.Connection) -> None:
-        """Take over the keys that could not be given, so that the next round can demand all."""
+        """Copy the keys that could not be supplied, so the next round can compare all keys."""
         for table in UNTOLD:
             rows = cluster.execute(f"SELECT * FROM {table}").fetchall()
             triggers = self.database.execute(

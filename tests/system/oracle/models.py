@@ -13,14 +13,14 @@ class Key(models.BigAutoField):
     """An auto-increment key that can be supplied, as the judge does after a lost lock."""
 
     give: Callable[[models.Model], int | None]
-    """The running program is asked for each new object; None leaves the choice to SQLite."""
+    """Asks the running program for each new object's key. None lets SQLite choose."""
 
     def get_pk_value_on_save(self, instance: models.Model) -> int | None:
         return Key.give(instance)
 
 
 class Keyed(models.Model):
-    """Programs are told each key of these tables, and refer to rows by it."""
+    """Base class for tables whose keys programs always receive, and use to refer to rows."""
 
     id = Key(primary_key=True)
 
@@ -79,7 +79,7 @@ class Cell(models.Model):
 
 
 class Booking(Keyed):
-    """No constraint guards this table: only taking turns keeps its rows right."""
+    """A table without constraints, whose rows are valid only if transactions are serialized."""
 
     hour = models.IntegerField()
     number = models.IntegerField(default=0)
@@ -126,7 +126,7 @@ class Note(Keyed):
 
 
 class Part(Keyed):
-    """Raw SQL makes this table, without AUTOINCREMENT: SQLite reuses its deleted keys."""
+    """Raw SQL creates this table, without AUTOINCREMENT: SQLite reuses its deleted keys."""
 
     pair = models.TextField(null=True)
 
@@ -139,14 +139,14 @@ class Audit(models.Model):
 
 
 class Event(models.Model):
-    """Statements insert here that tell no keys, so no program may depend on these keys."""
+    """Inserts into this table may not return their keys, so no program may depend on the keys."""
 
     kind = models.IntegerField()
     code = models.IntegerField(null=True, unique=True)
 
 
 class Stamp(models.Model):
-    """The times in this table are compared with what the program was told, and with nothing else."""
+    """The times in this table are compared only with the values that the program received."""
 
     id = models.UUIDField(primary_key=True)
     at = models.DateTimeField(db_default=Now())

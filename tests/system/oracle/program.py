@@ -24,7 +24,7 @@ SHOWN_MAX = 600
 
 
 class Abandon(Exception):
-    """The program changes its mind, which rolls a block or a savepoint back."""
+    """Raised by a program to roll back an atomic block or a savepoint."""
 
 
 class Program:
@@ -39,7 +39,7 @@ class Program:
         self._hints = record.hints
         self._given = iter(record.keys if keys_given else ())
         self._new: list[Model] = []
-        # A statement outside of blocks tells its key after the commit: a kill would lose it.
+        # Outside a block, a statement returns its key after the commit, so a kill would lose it.
         self._alone = [*SINGLE] if round_.faults == "kill" else [*SINGLE, *2 * [*CREATING]]
 
     def n(self, below: int) -> int:
@@ -52,14 +52,14 @@ class Program:
         return self.one(*WORDS)
 
     def name(self) -> str:
-        """Choose among enough names that a unique column takes about every second one."""
+        """Choose from enough names that a unique column accepts about half of the choices."""
         return self.word() + self.one("", "", "1", "2", "3")
 
     def words(self) -> str:
         return f"{self.word()} {self.word()}"
 
     def key(self, model: type[Model]) -> int:
-        """Choose a key that has most likely a row."""
+        """Choose a key whose row probably exists."""
         return self.one(*self._hints[model._meta.db_table] or [1])
 
     def give(self, new: Model) -> int | None:
@@ -143,7 +143,7 @@ class Program:
         self.after_step()
 
     def _catching(self, name: str, action: Callable[[], None]) -> None:
-        """Go on after an error, even after a conflict: that block must not seem to commit."""
+        """Continue after any error. After a conflict, the block must not appear to commit."""
         try:
             action()
         except ClusterUnavailable:

@@ -54,7 +54,8 @@ class Run:
         with_previous_release: bool = False,
     ) -> None:
         self._on_replicas = on_replicas
-        self.directory, self.seed = directory, seed
+        self.directory = directory
+        self.seed = seed
         self.counts: Counter[str] = Counter()
         self.cluster = Cluster(
             directory,
@@ -109,13 +110,14 @@ class Run:
         self.cluster.close()
 
     def play(self, mode: str | None, faults: str, seconds: float, mistake: str = "") -> list[str]:
-        """Run one round, and answer what was wrong in it."""
+        """Run one round, and return the violations that were found."""
         round_ = Round(f"{self.seed}-{next(self._numbers)}", mode, faults, seconds, mistake)
         directory = self.directory / round_.name
         directory.mkdir()
         if self._previous:
             self.elect(next(self._leaders))
-        stalls, until = self._stalls(), time.monotonic() + seconds
+        stalls = self._stalls()
+        until = time.monotonic() + seconds
         with ThreadPoolExecutor(len(self._clients)) as threads:
             working = [
                 threads.submit(self._work, number, round_, directory, until)
@@ -123,8 +125,8 @@ class Run:
             ]
             if faults == "kill":
                 self._strike(seconds)
-            for each in working:
-                each.result()
+            for future in working:
+                future.result()
         is_steady = faults in {"none", "yields"} and self._stalls() == stalls
         is_calm = is_steady and faults == "none"
         records = self._settle(directory)
@@ -141,9 +143,9 @@ class Run:
         return wrong
 
     def _stalls(self) -> tuple[int, int]:
-        """Return what changes when a node has stalled, so that a transaction may lose its lock.
+        """Return values that change when a node stalls, which may cost a transaction its lock.
 
-        That shows as an election, as a lock that has timed out, or as a replica's new source.
+        A stall shows up as an election, a lock timeout, or a replica switching to a new source.
         """
         cluster = self.cluster
         status = cluster.await_status(cluster.leader())
@@ -154,9 +156,10 @@ class Run:
         return term, status["turns"]["timed_out"]
 
     def _work(self, number: int, round_: Round, directory: Path, until: float) -> None:
-        """Keep one client at work; one that was killed is followed by a new process."""
+        """Keep one client running, and start a new process whenever the client is killed."""
         for life in count():
-            name, client = f"{number}.{life}", self._clients[number]
+            name = f"{number}.{life}"
+            client = self._clients[number]
             try:
                 client.call("work", vars(round_), name, str(directory / f"{name}.jsonl"), until)
             except AssertionError as error:
@@ -169,10 +172,12 @@ class Run:
             self._clients[number] = self._start_client(number)
 
     def _strike(self, seconds: float) -> None:
-        cluster, fault = self.cluster, next(self._node_faults)
+        cluster = self.cluster
+        fault = next(self._node_faults)
         time.sleep(self._random.uniform(0.1, 0.4) * seconds)
         action, whom = fault.split()
-        leader, follower = cluster.leader(), self._random.choice(cluster.followers())
+        leader = cluster.leader()
+        follower = self._random.choice(cluster.followers())
         if whom == "replica":
             names = [self._random.choice([*cluster.replicas])]
         else:
@@ -188,7 +193,7 @@ class Run:
         self.counts[fault] += 1
 
     def _settle(self, directory: Path) -> list[Record]:
-        """Decide the unknown outcomes, and keep a copy of the database that all nodes agree on."""
+        """Resolve the unknown outcomes, and keep a copy of the database that all nodes agree on."""
         self.cluster.leader()
         with (directory / "decided.jsonl").open("w") as decided:
             for record in load(directory):

@@ -1,4 +1,4 @@
-"""The schema at the beginning, and the migrations that run between the programs."""
+"""The initial schema, and the migrations that run between the programs."""
 
 from __future__ import annotations
 
@@ -44,9 +44,10 @@ def create() -> None:
 
 
 def migrate(editor: BaseDatabaseSchemaEditor, random: Random) -> str:
-    """Make one change that the models can live with, and say which."""
+    """Make one schema change that is compatible with the models, and return its description."""
     model = random.choice([Author, Book, Booking, Cell, Event, Sample])
-    table, kind = model._meta.db_table, random.choice(["column", "index", "rebuild", "trigger"])
+    table = model._meta.db_table
+    kind = random.choice(["column", "index", "rebuild", "trigger"])
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT name FROM sqlite_master WHERE tbl_name = %s "
@@ -66,7 +67,7 @@ def migrate(editor: BaseDatabaseSchemaEditor, random: Random) -> str:
         index = models.Index(fields=[model._meta.concrete_fields[1].name], name=name)
         (editor.remove_index if is_there else editor.add_index)(model, index)
     elif kind == "rebuild":
-        editor._remake_table(model)  # This is what most `AlterField` come to.
+        editor._remake_table(model)  # Most `AlterField` operations do this.
     elif is_there:
         editor.execute(f"DROP TRIGGER {name}")
     else:

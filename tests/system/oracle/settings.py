@@ -1,4 +1,4 @@
-"""The settings of a node, or without `CLUSTER_NODE` those of the judge on stock SQLite."""
+"""The settings of a node or, if `CLUSTER_NODE` is unset, of the judge on stock SQLite."""
 
 from __future__ import annotations
 

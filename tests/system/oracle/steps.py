@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 Step = Callable[["Program"], Any]
 SLOW = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20000) SELECT max(i) FROM n"
-"""This takes some milliseconds, so that faults meet a statement that is running."""
+"""A query that takes a few milliseconds, so that faults can occur during a statement."""
 
 
 def sql(text: str, *params: Any) -> Any:
@@ -109,7 +109,7 @@ def execute_many(p: Program) -> Any:
 
 
 def strain_sqlite(p: Program) -> Any:
-    """Write by a condition that is near one of SQLite's limits."""
+    """Write with a condition that is close to one of SQLite's limits."""
     if p.n(2):
         condition = Q(*(Q(credit=n) for n in range(p.one(40, 995, 1005))), _connector=Q.OR)
     else:
@@ -191,7 +191,7 @@ SINGLE: dict[str, Step] = {
     "compare loose": compare_loose,
     "read slowly": lambda p: sql(f"SELECT count(*), ({SLOW}) FROM oracle_booking"),
 }  # fmt: skip
-"""Each of these is one transaction, also outside of a block."""
+"""Steps that run as a single transaction even outside an atomic block."""
 
 
 def book_if_free(p: Program) -> Any:
@@ -216,14 +216,16 @@ def add_one(p: Program) -> Any:
 
 def save_novel(p: Program) -> Any:
     novel = Novel.objects.select_related("author").select_for_update().earliest("pages", "pk")
-    novel.pages, novel.hero = novel.pages + novel.author.credit, p.name()
+    novel.pages = novel.pages + novel.author.credit
+    novel.hero = p.name()
     novel.save()
     return novel.pk, novel.pages
 
 
 def copy_sample(p: Program) -> Any:
     sample = Sample.objects.get(pk=p.key(Sample))
-    sample.pk, sample._state.adding = None, True
+    sample.pk = None
+    sample._state.adding = True
     sample.save()
     return rows(Sample.objects.filter(pk=sample.pk))
 
@@ -277,12 +279,12 @@ def cascade(p: Program) -> Any:
 
 
 def upsert_events(p: Program) -> Any:
-    """The keys that it is told must name its rows, also after a replay."""
+    """Upsert events. The returned keys must identify the rows, even after a replay."""
     events = [Event(kind=p.n(6), code=code) for code in p.random.sample(range(20), 3)]
     Event.objects.bulk_create(
         events, update_conflicts=True, update_fields=["kind"], unique_fields=["code"]
     )
-    return [Event.objects.values_list("kind", "code").get(pk=each.pk) for each in events]
+    return [Event.objects.values_list("kind", "code").get(pk=event.pk) for event in events]
 
 
 def ask_driver(p: Program) -> Any:
@@ -290,7 +292,7 @@ def ask_driver(p: Program) -> Any:
 
 
 def cast_blob(p: Program) -> Any:
-    """The text that is no UTF-8 is gone again before any query could meet it."""
+    """Store text that is not valid UTF-8, and remove it before any query can read it."""
     with transaction.atomic():
         samples = Sample.objects.filter(pk=p.key(Sample))
         samples.update(blob=b"\xff")
@@ -314,4 +316,4 @@ COMPOUND: dict[str, Step] = {
         ask_driver, cast_blob, stamp, hook,
     )
 }  # fmt: skip
-"""These have several statements, so only a block makes them one transaction."""
+"""Steps with several statements, which are a single transaction only in an atomic block."""

@@ -1,4 +1,4 @@
-"""Values at the edges of what each field of `Sample` holds."""
+"""Boundary values for each field of `Sample`."""
 
 from __future__ import annotations
 
@@ -23,4 +23,4 @@ EDGES: dict[str, list[Any]] = {
     "address": ["127.0.0.1", "::ffff:127.0.0.1", "::1"],
 }
 LOOSE = [None, 1, 1.0, "1", b"1", -0.0, 0, "", b"", 2**63 - 1]
-"""A column without a type must keep these apart, though many are equal in Python or in SQL."""
+"""Values that an untyped column must distinguish, though many are equal in Python or SQL."""

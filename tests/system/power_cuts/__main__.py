@@ -24,7 +24,7 @@ LOSSES = ("all unsynced data lost", "some unsynced data lost")
 
 
 class Run:
-    """A series of power cuts on one site, and its figures."""
+    """A series of power cuts on one site, and its statistics."""
 
     def __init__(self, site: Site, seed: int) -> None:
         self._site = site

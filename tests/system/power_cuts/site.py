@@ -1,4 +1,4 @@
-"""A cluster with a load of writes, and the checks that must pass after every power cut."""
+"""A cluster under write load, and the checks that must pass after every power cut."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a machine shows if it boots after a power cut, and no other machine does."""
+"""Tests of the data that a machine serves if it is the only one to boot after a power cut."""
 
 import json
 import sqlite3

@@ -86,7 +86,7 @@ def test_control_without_syncs_loses_acknowledged_writes(new_site):
             site.disks[name].sync()
         site.write("n1", count=1)
         site.cut()
-        # If the kernel has written the data on its own, the experiment was not without syncs.
+        # The experiment is invalid if the kernel wrote the data back on its own.
         return None if any(disk.was_written_back for disk in site.disks.values()) else site
 
     site = wait_until(cut_without_syncs, "a power cut that comes before the kernel's writeback")

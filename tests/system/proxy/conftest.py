@@ -18,7 +18,7 @@ _numbers = count()
 
 
 def new_address():
-    """Return a loopback address of this process's own, on which the tests can use fixed ports."""
+    """Return a loopback address unique to this process, so that tests can use fixed ports."""
     high, low = divmod(os.getpid(), 256)
     return f"127.{1 + high % 250}.{low}.{1 + next(_numbers) % 250}"
 

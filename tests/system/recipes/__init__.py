@@ -1,5 +1,6 @@
-"""Runs the configuration of docs/guides/manual-deployment.md and docs/guides/containers.md, word for word.
+"""Runs the configuration in docs/guides/manual-deployment.md and containers.md verbatim.
 
-No service manager or container engine takes part. `machines.py` makes three machines of Linux
-namespaces, with the manual's own addresses and paths, and the tests start there what the recipes say.
+No service manager or container engine is involved. `machines.py` builds three machines from Linux
+namespaces, with the manual's own addresses and paths, and the tests run the recipes' commands
+there.
 """

@@ -33,7 +33,7 @@ OUTSIDE = "10.0.0.9"
 
 
 def why_impossible() -> str:
-    """Return why this computer cannot make such machines, or an empty string."""
+    """Return the reason this computer cannot simulate machines, or an empty string."""
     if missing := [name for name in PROGRAMS if not shutil.which(name, path=PATH)]:
         return f"needs {', '.join(missing)}"
     tried = subprocess.run(["unshare", "-Urnm", "true"], capture_output=True, text=True)
@@ -42,7 +42,7 @@ def why_impossible() -> str:
 
 @dataclass
 class Sandbox:
-    """What a process gets, as a unit or a container describes it."""
+    """The environment of a process, as defined by a systemd unit or a container."""
 
     environment: Mapping[str, str] = field(default_factory=dict)
     writable: Sequence[str] = ()
@@ -62,7 +62,7 @@ class Service:
             )
 
     def wait_for(self, condition: Callable[[], object], what: str) -> None:
-        """Wait for a condition, and fail at once if the process has ended."""
+        """Wait for a condition, and fail at once if the process has exited."""
 
         def is_met() -> object:
             assert self.process.poll() is None, self.log.read_text()[-3000:]
@@ -71,7 +71,7 @@ class Service:
         wait_until(is_met, f"{what}; see {self.log}")
 
     def finish(self) -> str:
-        """Wait until the process has ended, assert that it succeeded, and return its output."""
+        """Wait until the process has exited, assert that it succeeded, and return its output."""
         assert self.process.wait(TIMEOUT_S) == 0, self.log.read_text()[-3000:]
         return self.log.read_text()
 
@@ -93,7 +93,8 @@ class Machine:
     """A network namespace with one address, and a directory that serves as its disk."""
 
     def __init__(self, network: Network, address: str, enter: list[str]) -> None:
-        self.address, self.enter = address, enter
+        self.address = address
+        self.enter = enter
         self.disk = network.directory / address
         self._network = network
         for name in (
@@ -112,7 +113,7 @@ class Machine:
         self.path("/etc/hosts").write_text("127.0.0.1 localhost\n")
 
     def path(self, inside: str) -> Path:
-        """Return where a file that the machine sees at `inside` really is."""
+        """Return the real path of the file that the machine sees at `inside`."""
         return self.disk / inside.lstrip("/")
 
     def start(self, command: Sequence[str], sandbox: Sandbox) -> Service:
@@ -147,14 +148,15 @@ class Network:
     """Three machines at 10.0.0.1 to 10.0.0.3, and `outside`, which has their switch."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.project = directory, directory / "project"
+        self.directory = directory
+        self.project = directory / "project"
         (self.project / "data").mkdir(parents=True)
         self.services: list[Service] = []
         self.machines: list[Machine] = []
         self._holders: list[subprocess.Popen[bytes]] = []
 
     def connect(self) -> None:
-        """Make the machines."""
+        """Create the machines."""
         self.outside = Machine(self, OUTSIDE, self._hold(["unshare", "-Urn"]))
         self._ip(self.outside, "link add eth0 type bridge")
         for number in (1, 2, 3):

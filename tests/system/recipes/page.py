@@ -11,7 +11,7 @@ FENCED = re.compile(r"^ *```\w*\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 
 
 class Page:
-    """A page that knows which of its fenced blocks no test has taken yet."""
+    """A page that tracks which of its fenced blocks have not been used by a test yet."""
 
     def __init__(self, name: str) -> None:
         self.text = (ROOT / "docs" / name).read_text()
@@ -20,8 +20,8 @@ class Page:
 
     def take(self, mark: str) -> str:
         """Return the one block that contains `mark`."""
-        (block,) = [each for each in self._blocks if mark in each]
-        self.untaken = [each for each in self.untaken if each != block]
+        (block,) = [candidate for candidate in self._blocks if mark in candidate]
+        self.untaken = [other for other in self.untaken if other != block]
         return block
 
     def command(self, start: str) -> str:
@@ -30,6 +30,6 @@ class Page:
         return command
 
     def commands(self, start: str) -> list[str]:
-        """Return all such commands, in the order of the page."""
+        """Return all indented or quoted commands that begin with `start`, in page order."""
         found = re.findall(rf"(?:^    |`)({re.escape(start)}[^`\n]*)", self.text, re.M)
         return list(dict.fromkeys(found))

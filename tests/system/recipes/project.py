@@ -93,7 +93,7 @@ class Migration(migrations.Migration):
 
 
 def await_archived(order: str, machine: Machine, run: Callable[[str], object]) -> None:
-    """Wait until `/archive` gives this order back. `run` runs a line on the machine."""
+    """Wait until this order can be restored from `/archive`. `run` runs a shell command."""
 
     def has_it() -> bool:
         run("python manage.py raftctl backup /backup/latest --as-of latest --timeout 60")

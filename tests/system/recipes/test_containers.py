@@ -1,4 +1,4 @@
-"""The files of docs/guides/containers.md fit their schemas, and what they tell the containers works."""
+"""The files in docs/guides/containers.md match their schemas, and their commands work."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ SECRET = "what-the-nodes-of-the-tests-sign-with"
 def manifests(page: Page) -> dict[tuple[str, str], Any]:
     """Return the `spec` of each Kubernetes object, by its kind and name."""
     found = yaml.safe_load_all(page.take("# mysite.yaml"))
-    return {(each["kind"], each["metadata"]["name"]): each["spec"] for each in found}
+    return {
+        (manifest["kind"], manifest["metadata"]["name"]): manifest["spec"] for manifest in found
+    }
 
 
 @pytest.mark.parametrize(
@@ -51,13 +53,15 @@ def test_manifests_have_the_settings_that_kubernetes_requires() -> None:
     peers = found["Service", nodes["serviceName"]]
     assert (peers["clusterIP"], peers["publishNotReadyAddresses"]) == ("None", True)
     pod = nodes["template"]["spec"]
-    (claim,) = filter(None, (each.get("persistentVolumeClaim") for each in pod["volumes"]))
+    (claim,) = filter(None, (volume.get("persistentVolumeClaim") for volume in pod["volumes"]))
     assert found.pop(("PersistentVolumeClaim", claim["claimName"]))["accessModes"] == [
         "ReadWriteMany"
     ]
-    volumes = [*pod["volumes"], *(each["metadata"] for each in nodes["volumeClaimTemplates"])]
+    volumes = [*pod["volumes"], *(claim["metadata"] for claim in nodes["volumeClaimTemplates"])]
     (web,) = pod["containers"]
-    assert {each["name"] for each in web["volumeMounts"]} == {each["name"] for each in volumes}
+    assert {mount["name"] for mount in web["volumeMounts"]} == {
+        volume["name"] for volume in volumes
+    }
     program, pause_s = web["lifecycle"]["preStop"]["exec"]["command"]
     # Then gunicorn and the raftnode may each take 30 seconds to stop.
     assert program == "sleep"
@@ -93,7 +97,7 @@ def share_folders(network: Network) -> None:
 
 
 def back_up_and_restore(network: Network, sandbox: Sandbox) -> None:
-    """Leave the order `kept` on all machines. `sandbox` is that of a container on the first."""
+    """Restore a backup with the order `kept`. `sandbox` is a container on the first machine."""
     first, second, _ = network.machines
     assert network.request(f"http://{first.address}:8000/", VIA_HTTPS, name="kept")[0] == 200
     first.run(Page("guides/containers.md").command("python manage.py raftctl backup /"), sandbox)
@@ -105,7 +109,7 @@ def back_up_and_restore(network: Network, sandbox: Sandbox) -> None:
 
 
 class Compose:
-    """Does on one machine what Docker Compose does with the file."""
+    """Simulates Docker Compose running the Compose file on one machine."""
 
     def __init__(self, page: Page, machine: Machine, node: str) -> None:
         self.machine = machine
@@ -136,7 +140,7 @@ def test_compose_recipe_works(network: Network) -> None:
     page = Page("guides/containers.md")
     write_project(network.project, page.take("configure_production"))
     share_folders(network)
-    hosts = [Compose(page, each, f"n{n}") for n, each in enumerate(network.machines, 1)]
+    hosts = [Compose(page, machine, f"n{n}") for n, machine in enumerate(network.machines, 1)]
     first = hosts[0]
     raftnodes = [host.up("raftnode") for host in hosts]
     for host, raftnode in zip(hosts, raftnodes, strict=True):
@@ -151,7 +155,8 @@ def test_compose_recipe_works(network: Network) -> None:
     # Only one machine comes back after all were stopped.
     for service in (*webs, *raftnodes):
         assert not re.search("Traceback|ERROR", service.stop()), service.log.read_text()
-    raftnode, web = first.up("raftnode"), first.up("web")
+    raftnode = first.up("raftnode")
+    web = first.up("web")
     reads = f"http://{first.machine.address}:7001/raft/v1/health/reads"
     raftnode.wait_for(lambda: network.request(reads)[0] == 200, "the raftnode")
     web.wait_for(lambda: orders(network, first.machine) == ["kept"], "the site")
@@ -159,10 +164,12 @@ def test_compose_recipe_works(network: Network) -> None:
 
 
 class Pod:
-    """Does on one machine what a kubelet does with the pod's template."""
+    """Simulates a kubelet running the pod's template on one machine."""
 
     def __init__(self, network: Network, spec: dict[str, Any], number: int) -> None:
-        self.network, self.spec, self.name = network, spec, f"mysite-{number}"
+        self.network = network
+        self.spec = spec
+        self.name = f"mysite-{number}"
         self.machine = network.machines[number]
         self.raftnode, self.migrate = spec["initContainers"]
         (self.web,) = spec["containers"]
@@ -176,8 +183,9 @@ class Pod:
             ({"secretKeyRef": {"name": "mysite", "key": "SECRET_KEY"}}, "the key of Django"),
         ]
         variables = {
-            each["name"]: each.get("value") or next(v for s, v in sources if s == each["valueFrom"])
-            for each in container["env"]
+            variable["name"]: variable.get("value")
+            or next(v for s, v in sources if s == variable["valueFrom"])
+            for variable in container["env"]
         }
         mounts = [mount["mountPath"] for mount in container["volumeMounts"]]
         return Sandbox(variables, mounts, self.spec["securityContext"]["runAsUser"])
@@ -186,8 +194,8 @@ class Pod:
         return self.machine.start(container["command"], self.sandbox(container))
 
     def passes(self, probe: str) -> bool:
-        containers = [each for each in (self.raftnode, self.web) if probe in each]
-        return all(self._responds(each[probe]["httpGet"]) for each in containers)
+        containers = [container for container in (self.raftnode, self.web) if probe in container]
+        return all(self._responds(container[probe]["httpGet"]) for container in containers)
 
     def _responds(self, get: dict[str, Any]) -> bool:
         url = f"http://{self.machine.address}:{get['port']}{get['path']}"

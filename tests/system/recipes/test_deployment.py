@@ -1,4 +1,4 @@
-"""A project is deployed by the checklist of docs/guides/manual-deployment.md, and restored as docs/guides/backups.md says."""
+"""Deploy and restore a project by following docs/guides/manual-deployment.md and backups.md."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def shell(page: Page, machine: Machine, *lines: str) -> str:
 
 
 def install_units(page: Page, network: Network) -> None:
-    """Run `raftctl systemd` on one machine, and on each what it prints, except `systemctl`."""
+    """Run `raftctl systemd` once, then its printed commands (except `systemctl`) everywhere."""
     (network.project / ".venv/bin").mkdir(parents=True)
     (network.project / ".venv/bin/activate").write_text(f"PATH={PATH}\n")
     printed = network.machines[0].run(page.take("raftctl systemd"), Sandbox(writable=ANYWHERE))
@@ -121,7 +121,7 @@ def has_writable_machine(haproxy: Service) -> bool:
 
 
 def await_site(network: Network, nodes: set[str], orders: list[str]) -> None:
-    """Wait until six requests in a row show these orders, and just these nodes have served them."""
+    """Wait until six requests in a row show these orders, and only these nodes have served them."""
 
     def is_so() -> bool:
         served = set()
@@ -178,7 +178,8 @@ def check_partitioned_machine_is_avoided(network: Network, orders: list[str]) ->
 
 @pytest.mark.needs("caddy", "haproxy")
 def test_deployment_checklist_works_as_written(network: Network) -> None:
-    page, (first, second, _) = Page("guides/manual-deployment.md"), network.machines
+    page = Page("guides/manual-deployment.md")
+    first, second, _ = network.machines
     write_project(network.project, page.take("configure_production") + STEADY_SETTINGS)
     install_units(page, network)
     raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]
@@ -231,7 +232,7 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
 
     orders = check_partitioned_machine_is_avoided(network, ["kept"])
 
-    # The load balancer leaves out a machine without a raftnode, and keeps the last one.
+    # The load balancer excludes a machine without a raftnode, but keeps the last machine.
     assert "Traceback" not in raftnodes[2].stop()
     wait_until(lambda: health(network, network.machines[2]) == NOT_READY, "n3 to defer")
     await_site(network, {"n1", "n2"}, orders)
@@ -245,7 +246,8 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
 @pytest.mark.slow
 @pytest.mark.needs("caddy", "haproxy", "redis-server")
 def test_deployment_works_with_celery_and_alerts(network: Network) -> None:
-    page, first = Page("guides/manual-deployment.md"), network.machines[0]
+    page = Page("guides/manual-deployment.md")
+    first = network.machines[0]
     settings = page.take("configure_production") + STEADY_SETTINGS + PROMPT_ALERTS
     write_project(network.project, settings, celery=True)
     install_units(page, network)
@@ -260,7 +262,7 @@ def test_deployment_works_with_celery_and_alerts(network: Network) -> None:
     alerts.wait_for(lambda: "not responding on n1" in alerts.log.read_text(), "the alert")
     start_unit(first, "proxy")
     alerts.wait_for(lambda: "has recovered on n1" in alerts.log.read_text(), "the recovery")
-    # The load balancer leaves out the machines without a web server.
+    # The load balancer excludes the machines without a web server.
     await_site(network, {"n1"}, ["by a periodic task"])
 
     # Generating the files again keeps the secrets, on which the proxy's token depends too.

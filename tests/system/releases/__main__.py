@@ -1,7 +1,7 @@
-"""Makes the stored files with the releases' own code: `python -m tests.system.releases 0.5`.
+"""Generate the stored files with each release's own code: `python -m tests.system.releases 0.5`.
 
-It needs the repository's history. The nodes are killed in the end, and `n3` has then applied
-only the first part of its log.
+This requires the repository's history. The nodes are killed at the end, when `n3` has applied only
+the first part of its log.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ NOT_STORED = ("raftnode.log", "worker.log")
 
 
 def sources(release: str, directory: Path, limits: dict[str, str]) -> Path:
-    """Unpack a release and add the project. Lower limits let little data reach them."""
+    """Unpack a release and add the project. Lower its limits so that small writes reach them."""
     directory.mkdir()
     releases.unpack(release, directory)
     project = "tests/system/releases/shop"
@@ -67,7 +67,7 @@ def sources(release: str, directory: Path, limits: dict[str, str]) -> Path:
 
 
 def start(cluster: Cluster, release: str) -> None:
-    """Start the nodes and make the tables. Today's client cannot ask them for their status."""
+    """Start the nodes and create the tables. The current client cannot query their status."""
 
     def level() -> int:
         rows = dump(cluster.database("n1"))["raftdjango_lock"]
@@ -83,12 +83,13 @@ def start(cluster: Cluster, release: str) -> None:
 def back_up(cluster: Cluster) -> None:
     """Take a backup through standard output, so that the audit trail names no path."""
     with (cluster.directory / "backup.sqlite3").open("wb") as file:
-        command, root = ["django", "raftctl", "backup", "-"], cluster.roots["n1"]
+        command = ["django", "raftctl", "backup", "-"]
+        root = cluster.roots["n1"]
         assert run_module(command, root, env=cluster.environment("n1"), stdout=file).wait() == 0
 
 
 def work(cluster: Cluster, release: str) -> None:
-    """Write in all ways, kill the nodes, and store their files."""
+    """Perform every kind of write, kill the nodes, and store their files."""
     facts: dict[str, Any] = {}
     first, second = cluster.worker("n1"), cluster.worker("n2")
     if has(release, "0.3"):
@@ -175,6 +176,6 @@ def make(release: str, directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    for each in sys.argv[1:]:
+    for release_name in sys.argv[1:]:
         with tempfile.TemporaryDirectory() as temporary:
-            make(each, Path(temporary))
+            make(release_name, Path(temporary))

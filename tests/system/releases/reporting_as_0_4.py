@@ -1,4 +1,4 @@
-"""The settings of a node that reports the version that release 0.4 does."""
+"""The settings of a node that reports the same version as release 0.4."""
 
 from raftdjango.node.members import versions
 from tests.support.project.settings import *  # noqa: F403

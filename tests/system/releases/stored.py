@@ -14,13 +14,13 @@ BROKER_SETTINGS = "tests.system.releases.shop.broker_settings"
 STORED_JOB = ("--name", "report", "--every", "999999d")
 """The `raftonce` options of a job whose interval is so long that it is never due again."""
 FACTS = "facts.json"
-"""What the release itself has read from its database, and at which log indexes."""
+"""The data that the release itself read from its database, with the log indexes."""
 FILES_WITH_PATHS = ("database-path", ".lock")
-"""The endings of the files that name the nodes' directory."""
+"""The suffixes of the files that contain the path of the nodes' directory."""
 ANY_FOLDER = b"/srv"
-"""The directory that these files name while they are stored."""
+"""The placeholder that replaces the nodes' directory in the stored files."""
 WHOLE_SIZE = "RAFTDJANGO.size"
-"""The header with the size that a file has with the zeros at its end."""
+"""The header that records a file's size including its trailing zeros."""
 
 
 def has(release: str, since: str) -> bool:
@@ -39,8 +39,10 @@ def pack(release: str, files: dict[str, bytes], facts: dict[str, Any]) -> None:
         # The nodes' copies of one file compress best side by side.
         for name in sorted(files, key=lambda name: name.split("/")[::-1]):
             # Most of a log is reserved space, which would take seconds to unpack.
-            member, content = tarfile.TarInfo(name), files[name].rstrip(b"\0")
-            member.size, member.pax_headers = len(content), {WHOLE_SIZE: str(len(files[name]))}
+            member = tarfile.TarInfo(name)
+            content = files[name].rstrip(b"\0")
+            member.size = len(content)
+            member.pax_headers = {WHOLE_SIZE: str(len(files[name]))}
             archive.addfile(member, io.BytesIO(content))
 
 

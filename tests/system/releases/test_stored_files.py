@@ -33,7 +33,7 @@ CONFLICTS = {
     "0.4": set(),
     "0.5": set(),
 }
-"""The reasons for which each release rejected entries. No worker of today causes most of them."""
+"""The reasons for which each release rejected entries. Current code triggers few of them."""
 
 
 def read_log(node):
@@ -83,7 +83,7 @@ def cluster(tmp_path):
 
 
 def assert_takes_writes(cluster, rows):
-    """Insert on each machine. Every old row stays, and no key is given a second time."""
+    """Insert on each machine, and assert that old rows remain and no key is reused."""
     before = dump(cluster.database("n1"))
     highest = dict(before["sqlite_sequence"])
     workers = {name: cluster.worker(name) for name in cluster.machines}
@@ -129,13 +129,14 @@ def test_subscription_and_archive_continue_after_upgrade(release, cluster):
     cluster.start()
     cluster.settle()
     worker = cluster.worker("n3")
-    keys = [each["shop_account"] for each in worker.call("insert", "new")]
+    keys = [keys["shop_account"] for keys in worker.call("insert", "new")]
 
     index, seen = worker.call("changes", facts["watched_from"])
     assert seen[:-2] == facts["changes"] != []
     assert [change[1:] for change in seen[-2:]] == [["insert", key] for key in keys]
 
-    rows, archive = worker.call("read_all"), cluster.directory / "archive"
+    rows = worker.call("read_all")
+    archive = cluster.directory / "archive"
     wait_until(lambda: archived_index(archive) >= index, "the new entries in the archive")
     for moment, then in [(facts["earlier_index"], facts["earlier_rows"]), (index, rows)]:
         cluster.raftctl("n3", "restore", "--as-of", str(moment), "--yes")
@@ -158,7 +159,8 @@ def test_subscription_and_archive_continue_after_upgrade(release, cluster):
 def test_new_cluster_restores_data_of_an_earlier_release(release, source, tmp_path):
     facts = unpack(release, tmp_path / "old")
     if source == "backup":
-        rows, arguments = facts["earlier_rows"], [tmp_path / "old/backup.sqlite3"]
+        rows = facts["earlier_rows"]
+        arguments = [tmp_path / "old/backup.sqlite3"]
     else:
         rows = facts["rows"]
         arguments = ["--archive", tmp_path / "old/archive", "--as-of", facts["index"]]

@@ -42,7 +42,7 @@ def test_equal_or_unknown_versions_give_no_warning():
 
 def status_with(*reported):
     rows = zip(LEADER_STATUS["members"], reported, strict=True)
-    members = [row | {"versions": each} for row, each in rows]
+    members = [row | {"versions": reported} for row, reported in rows]
     with raftnode_says(LEADER_STATUS | {"members": members}):
         call_command("raftctl", "status", stdout=(printed := io.StringIO()))
     return printed.getvalue()

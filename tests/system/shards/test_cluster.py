@@ -104,7 +104,7 @@ def test_a_replica_serves_all_shards(cluster: Cluster) -> None:
     )
     cluster.start("r1")
     cluster.settle()
-    assert all(each["ready"] for each in statuses(cluster, "r1").values())
+    assert all(status["ready"] for status in statuses(cluster, "r1").values())
     replica = cluster.worker("r1")
     homes = replica.call("order", *keys)
     assert homes[:1] == known
@@ -123,7 +123,7 @@ def test_a_user_sees_their_writes_to_all_shards(cluster: Cluster) -> None:
 def test_status_and_backup_cover_all_databases(cluster: Cluster, tmp_path: Path) -> None:
     (alias,) = cluster.worker("n1").call("order", "saved")
     rows = [line.split()[0] for line in cluster.raftctl("n1", "status").splitlines() if line]
-    assert sorted(each for each in rows if each in ALIASES) == sorted(ALIASES)
+    assert sorted(alias for alias in rows if alias in ALIASES) == sorted(ALIASES)
     written = json.loads(cluster.raftctl("n1", "backup", str(tmp_path / "all"), "--all", "--json"))
     assert set(written) >= set(ALIASES)
     assert list(written)[-1] == "shard_keys"
@@ -191,7 +191,7 @@ def test_restore_all_validates_the_files_and_restores_every_database(
     record(home)
     done = restore()
     assert done.returncode == 0, done.stderr
-    indexes = {alias: each["index"] for alias, each in json.loads(done.stdout).items()}
+    indexes = {alias: result["index"] for alias, result in json.loads(done.stdout).items()}
     assert [alias for alias in ALIASES if not indexes[alias]] == ["shard_keys"]
     assert [worker.call("orders", key) for key in ("kept", "later")] == [{home: 1}, {}]
     assert worker.call("find", "later") == later

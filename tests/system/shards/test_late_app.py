@@ -1,4 +1,4 @@
-"""An app with rows is sharded on a real node, by the manual's own code."""
+"""Shard an app that already has rows on a real node, using the code from the manual."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_the_manual_moves_the_rows_of_an_app(tmp_path: Path) -> None:
 
     with Cluster(tmp_path, 1, django_settings="tests.raftdjango.shards.store.settings") as cluster:
         cluster.files += [
-            f"{each}.sqlite3" for each in ("shard_keys", "shard_0", "shard_1", "files")
+            f"{stem}.sqlite3" for stem in ("shard_keys", "shard_0", "shard_1", "files")
         ]
         (unsharded := tmp_path / "n1" / "unsharded").touch()
         cluster.start()

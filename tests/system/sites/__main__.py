@@ -26,7 +26,7 @@ from tests.system.sites.trees import Trees
 from tests.system.sites.user import USERS
 
 SITES = {"wagtail": Pages, "mptt": Trees, "oscar": Shop}
-# Rounds with the same settings follow each other, since other settings need new web servers.
+# Rounds are grouped by their settings, because changing settings restarts the web servers.
 ALL = [
     Round(site, atomic_requests, mode, killed)
     for atomic_requests in (True, False)
@@ -56,7 +56,7 @@ def main() -> int:
     arguments = parser.parse_args()
     rounds, settings = (BRIEF, BRIEF_SETTINGS) if arguments.form == "brief" else (ALL, {})
     if arguments.site:
-        rounds = [each for each in rounds if each.site is SITES.get(arguments.site)]
+        rounds = [round_ for round_ in rounds if round_.site is SITES.get(arguments.site)]
     if arguments.form == "brief" and arguments.site == "pretix":
         parser.error("pretix has no brief form. Leave out 'brief' to run it.")
     with_pretix = arguments.form == "all" and arguments.site in (None, "pretix")
@@ -80,11 +80,12 @@ def main() -> int:
 
 
 def run(rounds: list[Round], visits: int, directory: Path, settings: dict[str, int]) -> bool:
-    """Print a line for each round, and say whether all were right."""
+    """Print a line for each round, and return whether all rounds passed."""
     # Raftnodes are forked and get this process's path; web servers get the variable.
     sys.path.append(packages := str(installed()))
     os.environ["PYTHONPATH"] = os.pathsep.join([packages, str(ROOT)])
-    right, references = True, {}
+    right = True
+    references = {}
     with (
         closing(OneFile(directory / "stock")) as file,
         closing(ThreeNodes(directory / "cluster", **settings)) as nodes,
@@ -104,7 +105,8 @@ def run(rounds: list[Round], visits: int, directory: Path, settings: dict[str, i
             if reference not in references:
                 references[reference] = play(reference, number, visits, file)
             began = time.monotonic()
-            stock, cluster = references[reference], play(round_, number, visits, nodes)
+            stock = references[reference]
+            cluster = play(round_, number, visits, nodes)
             how = (
                 "yes" if round_.atomic_requests else "no",
                 round_.mode or "not set",

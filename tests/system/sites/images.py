@@ -13,7 +13,7 @@ from tests.system.sites.user import Record, User
 
 def image_outlasts_its_machine(nodes: ThreeNodes) -> None:
     """Upload an image on n1, destroy n1, and look at the image on n2. The web servers must run."""
-    from PIL import Image  # It is among the sites' packages.
+    from PIL import Image  # Pillow is installed with the sites' packages.
 
     picture = io.BytesIO()
     Image.effect_noise((900, 600), 80).save(picture, "PNG")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support.sources import CACHE, _pip, _publish
 
-# Django and what else the tests have already are not named, and neither is what the sites never import.
+# This omits packages that the tests already have, such as Django, or that the sites never import.
 PACKAGES = """
     gunicorn==27.0.1
 

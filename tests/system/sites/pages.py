@@ -15,7 +15,7 @@ PUBLISH = {"action-publish": "1", "comments-TOTAL_FORMS": 0, "comments-INITIAL_F
 class Pages(Site):
     name = "Wagtail"
     requests_per_visit = 5
-    # It chooses a page's place and checks its slug before the transaction that checks both again.
+    # Wagtail chooses a page's path and checks its slug before the transaction that rechecks both.
     own_races = ("Page with this Path already exists", "is already in use within the parent page")
 
     @cached_property
@@ -70,7 +70,7 @@ class Pages(Site):
             f"""SELECT c.title FROM {children}
                 WHERE c.depth != p.depth + 1 OR c.url_path != p.url_path || c.slug || '/'""",
         )
-        if not raced:  # A page that loses the race for a place has been counted already.
+        if not raced:  # A page that loses the race for a path has already been counted.
             yield from self.none(
                 "the parent miscounts its children",
                 f"SELECT p.numchild, count(*) FROM {children} GROUP BY p.id HAVING p.numchild != count(*)",

@@ -1,4 +1,4 @@
-"""A round lets six users use one site at once, and then judges the rows that they left."""
+"""In each round, six users use one site concurrently, and the resulting rows are checked."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.system.sites.site import Site
 from tests.system.sites.user import USERS, Failed, Record, User
 
 LOGGED = re.compile(r"^(?:ERROR|CRITICAL) (?!django\.request).*", re.MULTILINE)
-"""Errors that an application catches and logs; those of `django.request` are answers too."""
+"""Errors that an application catches and logs. `django.request` errors show up as responses."""
 
 
 @dataclass(frozen=True)
@@ -22,9 +22,9 @@ class Round:
     site: type[Site]
     atomic_requests: bool
     mode: str
-    """`transaction_mode`; it is empty where that is not set."""
+    """The `transaction_mode` option, or an empty string if it is not set."""
     killed: str = ""
-    """What of the leader is killed in the middle: "raftnode", "machine" or nothing."""
+    """The part of the leader to kill during the round: "raftnode", "machine", or "" for none."""
 
 
 @dataclass
@@ -32,15 +32,16 @@ class Outcome:
     requests: int
     errors: list[str]
     races: list[str]
-    """The errors that are the application's own races; they are not among `errors`."""
+    """Errors caused by the application's own race conditions. They are excluded from `errors`."""
     broken: list[str]
 
 
 def play(round_: Round, number: int, visits: int, servers: OneFile) -> Outcome:
-    """Let the users use the site, and look at its database afterwards."""
+    """Run the users against the site, and then check its database."""
     atomic = "1" if round_.atomic_requests else ""
     urls = servers.serve({"SITES_TRANSACTION_MODE": round_.mode, "SITES_ATOMIC_REQUESTS": atomic})
-    record, logged = Record(), len(servers.log.read_text())
+    record = Record()
+    logged = len(servers.log.read_text())
     users = [User(n, urls, record) for n in range(USERS)]
     file = f"file:{servers.database}?mode=ro"
     with closing(sqlite3.connect(file, uri=True, check_same_thread=False)) as database:
@@ -64,7 +65,7 @@ def play(round_: Round, number: int, visits: int, servers: OneFile) -> Outcome:
         own = () if round_.atomic_requests else site.own_races
         races = [error for error in errors if any(race in error for race in own)]
         failed = bool(errors or round_.killed)
-        # A request that a kill breaks off between two transactions leaves what a lost race leaves.
+        # A request that is killed between two transactions leaves the same state as a lost race.
         raced = failed and not round_.atomic_requests
         broken = [*_lost(site, record), *site.broken(raced=raced, undisturbed=not failed)]
     others = [error for error in errors if error not in races]
@@ -72,7 +73,7 @@ def play(round_: Round, number: int, visits: int, servers: OneFile) -> Outcome:
 
 
 def faults(round_: Round, stock: Outcome, cluster: Outcome) -> list[str]:
-    """Say what is wrong with a round. A kill may cost each user one request."""
+    """Return the problems in a round. A kill may cause one failed request per user."""
     found = [*(f"on one file, {broken}" for broken in stock.broken), *cluster.broken]
     allowed = len(stock.errors) + (USERS if round_.killed else 0)
     if len(cluster.errors) > allowed:
@@ -89,7 +90,7 @@ def _act(user: User, actions: list[Callable[[User], None]]) -> None:
 
 
 def _lost(site: Site, record: Record) -> Iterator[str]:
-    """Name what is not as the users were told, what exists twice, and rows without their parents."""
+    """Describe duplicates, orphaned rows, and objects that contradict the site's responses."""
     things = site.things()
     found = dict(things)
     if len(found) != len(things):

@@ -57,10 +57,11 @@ class OneFile:
         return {"stock": os.environ | own}
 
     def serve(self, variables: dict[str, str]) -> list[str]:
-        """Restart the web servers if they have other settings than these, and return their URLs."""
+        """Restart the web servers if their settings have changed, and return their URLs."""
         if variables != self._serving:
             self.stop_serving()
-            self._serving, machines = variables, self.environments()
+            self._serving = variables
+            machines = self.environments()
             for name, environment in machines.items():
                 self.web[name] = Gunicorn(environment | variables, USERS // len(machines), self.log)
             for server in self.web.values():
@@ -95,7 +96,7 @@ class ThreeNodes(OneFile):
         return {name: self.cluster.environment(name) for name in self.cluster.names}
 
     def kill_leader(self, *, machine: bool) -> None:
-        """Kill the leader's raftnode, or its whole machine, and start it again once another leads."""
+        """Kill the leader's raftnode or whole machine, and restart it after the failover."""
         leader = self.cluster.leader()
         if machine:
             self.web[leader].kill()

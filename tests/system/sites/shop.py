@@ -43,7 +43,7 @@ class Shop(Site):
         return f"r{self.round}u{user.number}v{visit}@example.com"
 
     def check_out(self, user: User, title: str, visit: object) -> None:
-        """Go as a new guest from the product's page to the last step before the order."""
+        """As a new guest, go from the product page to the last step before placing the order."""
         user.browser.cookies.clear()
         ((product,),) = self.rows("SELECT id FROM catalogue_product WHERE title = ?", title)
         user.get(f"/shop/catalogue/{title}_{product}/")

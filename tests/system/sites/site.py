@@ -15,7 +15,7 @@ class Site:
     name: str
     requests_per_visit: int
     own_races: tuple[str, ...] = ()
-    """The errors that it has on any database, by chance, unless `ATOMIC_REQUESTS` is set."""
+    """Errors that its races can cause on any database unless `ATOMIC_REQUESTS` is set."""
 
     def __init__(self, number: int, visits: int, database: sqlite3.Connection) -> None:
         self.round = number
@@ -30,13 +30,13 @@ class Site:
         raise NotImplementedError
 
     def things(self) -> list[tuple[str, Any]]:
-        """Read what the users made in this round, in the form in which they remember it."""
+        """Return the objects created in this round, in the format in which users record them."""
         raise NotImplementedError
 
     def broken(self, *, raced: bool, undisturbed: bool) -> Iterator[str]:
-        """Name the broken invariants.
+        """Yield the violated invariants.
 
-        `raced` says that one of `own_races` happened, and `undisturbed` that nothing failed at all.
+        `raced` means that one of `own_races` occurred, and `undisturbed` means that nothing failed.
         """
         raise NotImplementedError
 
@@ -44,6 +44,6 @@ class Site:
         return self.database.execute(sql, parameters).fetchall()
 
     def none(self, what: str, sql: str, *parameters: Any) -> Iterator[str]:
-        """Name an invariant as broken if its query finds rows."""
+        """Report an invariant as violated if its query returns rows."""
         if rows := self.rows(sql, *parameters):
             yield f"{what}: {rows[:5]}"

@@ -21,7 +21,7 @@ class Trees(Site):
     def __init__(self, number: int, visits: int, database: sqlite3.Connection) -> None:
         super().__init__(number, visits, database)
         self.known: list[int] = []
-        """The nodes of all users. Only the one who made a node moves it."""
+        """The tree nodes of all users. Each node is moved only by the user who created it."""
 
     def visit(self, user: User, number: int) -> None:
         user.log_in()
@@ -31,7 +31,7 @@ class Trees(Site):
         child = self.add(user, f"{name}b", choose(self.known))
         self.add(user, f"{name}c", self.known[0])
         self.move(user, f"{name}b", child, choose(self.known))
-        # A root that gets a parent takes its tree along, and other trees get new numbers.
+        # Giving a root a parent moves its whole tree, and renumbers other trees.
         self.move(user, f"{name}a", root, choose(self.known))
 
     def add(self, user: User, name: str, parent: int | None) -> int:
@@ -60,7 +60,9 @@ class Trees(Site):
             "SELECT tree_id FROM project_genre WHERE parent_id IS NULL GROUP BY 1 HAVING count(*) > 1",
         )
         sql = "SELECT id, parent_id, tree_id, level, lft, rght FROM project_genre ORDER BY lft"
-        stored, children, right = {}, defaultdict(list), {}
+        stored = {}
+        children = defaultdict(list)
+        right = {}
         for node, parent, *place in self.rows(sql):
             stored[node] = place
             children[parent].append(node)

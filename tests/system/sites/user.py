@@ -15,21 +15,21 @@ USERS = 6
 
 
 class Failed(Exception):
-    """A request did not get the answer that it should have; the user gives up that visit."""
+    """A request got an unexpected response, so the user abandons the visit."""
 
 
 @dataclass
 class Record:
-    """What all users of one site saw in one round."""
+    """The observations of all users of one site in one round."""
 
     requests: list[str] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
     possible: dict[str, set[Any]] = field(default_factory=dict)
-    """What each thing may be by the answers that were given; None means that it does not exist."""
+    """The values that each object may have, given the responses. None means it does not exist."""
 
 
 class User:
-    """One of the six. It stays with its web server until that does not answer."""
+    """One of the six users. Each uses the same web server until the server stops responding."""
 
     csrf_cookie = "csrftoken"
 
@@ -55,16 +55,16 @@ class User:
         return self._request("POST", path, {**form, "csrfmiddlewaretoken": token}, expect)
 
     def log_in(self) -> None:
-        """Log in, unless that is done."""
+        """Log in, unless the user is already logged in."""
         if "sessionid" not in self.browser.cookies:
             self.get("/admin/login/")
             self.post("/admin/login/", {"username": f"user{self.number}", "password": "secret"})
 
     @contextmanager
     def changing(self, thing: str, to: Any) -> Iterator[set[Any]]:
-        """Note a change: it is certain if the block ends, and possible if it fails.
+        """Record a change as certain if the block succeeds, or as possible if the block fails.
 
-        The block removes the value from the set that it is given if the site refuses the change.
+        If the site rejects the change, the block must remove the value from the yielded set.
         """
         before = self.record.possible.get(thing, {None})
         self.record.possible[thing] = before | {to}

@@ -1,8 +1,8 @@
 """Finds isolation anomalies as dependency cycles in a history of list-append transactions.
 
-Names are those of Adya (1999): G0 a cycle of ww; G1c of ww and wr; G-single with one rw; G2 with
-several. G-nonadjacent: several rw, of which no two follow each other. A cycle that needs the order
-of a session or of time has that in its name: `G-single-session`, `G2-realtime`.
+The names follow Adya (1999). G0 is a cycle of ww edges, and G1c a cycle of ww and wr edges.
+G-single has one rw edge, G2 has several, and G-nonadjacent has several that are never consecutive.
+A cycle that needs session or real-time order gets a suffix: `G-single-session`, `G2-realtime`.
 
 Snapshot isolation is judged by its definition. Each transaction has a start, where it reads, and a
 commit, where it writes, and every dependency orders two of these instants:
@@ -12,8 +12,8 @@ commit, where it writes, and every dependency orders two of these instants:
     start(a)  < commit(b)    a rw b
     commit(a) < commit(b)    a realtime b
 
-Instants in an order that satisfies all of it are an execution under snapshot isolation, and if there
-is none, there is a cycle. For serializability start and commit are one instant.
+Any order of the instants that satisfies these constraints is an execution under snapshot isolation.
+If none exists, there is a cycle. For serializability, start and commit are one instant.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from tests.system.workloads.dependencies import (
 from tests.system.workloads.graph import Graph
 
 Instant = tuple[int, bool]
-"""A transaction, and whether its commit is meant."""
+"""A transaction's number, and True for its commit or False for its start."""
 
 
 def find_anomalies(
@@ -48,8 +48,8 @@ def find_anomalies(
 ) -> list[Anomaly]:
     """Find serializability anomalies, reporting the most severe in each connected component.
 
-    `timed`: sessions and time count, which is strong session snapshot isolation and more; without,
-    a history may be from any moments.
+    With `timed`, session order and real-time order also apply, which is stricter than strong
+    session snapshot isolation. Otherwise, the times of the transactions are ignored.
     """
     inference = infer(history, final)
     edges = list(inference.edges)
@@ -58,7 +58,7 @@ def find_anomalies(
 
 
 def violations(anomalies: Iterable[Anomaly], *, serializable: bool) -> list[Anomaly]:
-    """Those that an isolation level excludes: serializability, or snapshot isolation."""
+    """Return the anomalies that serializability, or else snapshot isolation, forbids."""
     return [a for a in anomalies if serializable or not a.with_snapshots]
 
 
@@ -80,7 +80,7 @@ def _time_edges(inference: Inference) -> Iterator[Edge]:
 def _cycles(
     transactions: Sequence[Transaction], edges: list[Edge], later: list[Edge]
 ) -> Iterator[Anomaly]:
-    """Simple causes first: what contains a cycle that was told is not told again."""
+    """Yield cycles, simplest first, skipping components that contain a reported cycle."""
     told: list[set[int]] = []
     kinds = [{WW}, {WW, WR}, {WW, WR, RW}]
     if later:
@@ -127,7 +127,7 @@ def _name(kinds: list[str]) -> str:
         name = "G1c" if WR in kinds else "G0"
     elif count == 1:
         name = "G-single"
-    elif any(one == RW == other for one, other in zip(kinds, kinds[1:] + kinds[:1], strict=True)):
+    elif any(kind == RW == other for kind, other in zip(kinds, kinds[1:] + kinds[:1], strict=True)):
         name = "G2"
     else:
         name = "G-nonadjacent"

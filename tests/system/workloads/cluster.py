@@ -14,8 +14,9 @@ from tests.system.workloads.history import Operation, read
 from tests.system.workloads.links import Links
 
 COMMIT_TIMEOUT_S = 5
-"""The timeout is short, so that some outcomes are unknown. But it is longer than the restart of a
-killed node, so that its clients propose again what the node may already have in its log.
+"""Short enough that some outcomes are unknown, but longer than the restart of a killed node.
+
+The node's clients therefore resend proposals that may already be in its log.
 """
 
 
@@ -41,7 +42,7 @@ class WorkloadCluster(Cluster):
         self._workloads: Sequence[str] = ()
 
     def begin(self, workloads: Sequence[str], clients: int, seed: int, seconds: float) -> None:
-        """Start the cluster, make the tables and rows, and start the clients."""
+        """Start the cluster, create the tables and rows, and start the clients."""
         self.start_and_migrate()
         if self._with_replicas:
             self.add_three_replicas()
@@ -68,7 +69,7 @@ class WorkloadCluster(Cluster):
         self._run_clients(name)
 
     def replace_machine(self, name: str) -> None:
-        """Lose a machine with its disk and its clients, and let a new one join under its name."""
+        """Destroy a machine with its disk and clients, and add a new machine with its name."""
         self.kill(name)
         self.processes[name].kill()
         self.lose_disk(name)
@@ -104,8 +105,8 @@ class WorkloadCluster(Cluster):
                     time.sleep(after_s)
                     self.kill(killed)
                     self.start(killed)
-        for each in self.machines:
-            self.replace_clients(each)
+        for machine in self.machines:
+            self.replace_clients(machine)
         return tries
 
     def recover(self) -> str:
@@ -143,7 +144,7 @@ class WorkloadCluster(Cluster):
             self.dismiss_workers(process)
 
     def finish(self) -> list[Operation]:
-        """Let the clients end the operations that they have begun, and return the whole history."""
+        """Let the clients finish their current operations, and return the whole history."""
         self._stop.touch()
         for process in self.processes.values():
             process.result()

@@ -36,7 +36,7 @@ def damage_page(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def delete_database(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """The file is deleted under a running node and its clients."""
+    """Delete the database file while its node and clients are running."""
     return _healed(cluster, rng.choice(cluster.names), lambda n: cluster.database(n).unlink())
 
 

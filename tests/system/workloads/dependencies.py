@@ -1,17 +1,17 @@
 """Derives the ordering dependencies between transactions that append to and read lists.
 
-The idea is that of Elle (Kingsbury and Alvaro, 2020): a list that was read tells in which order its
-elements were appended, so the order of versions need not be guessed. Elements are unique. From
-the lists follow
+The idea comes from Elle (Kingsbury and Alvaro, 2020): reading a list reveals the order in which its
+elements were appended, so the order of versions need not be guessed. Elements are unique. The
+lists imply these dependencies:
 
-    ww  one transaction's element is behind another's in a list
+    ww  one transaction's element follows another's in a list
     wr  a transaction read a list whose last element is another's
-    rw  a transaction read a list that does not hold yet the next element, which is another's
+    rw  a transaction read a list that does not yet have the next element, which is another's
 
-and from what clients knew of time
+The clients' timestamps imply two more:
 
-    session   one ended on a node before the other began on the same node
-    realtime  one that wrote ended before another that wrote began, on any node
+    session   one transaction ended on a node before the other began on the same node
+    realtime  one write transaction ended before another began, on any node
 """
 
 from __future__ import annotations
@@ -26,13 +26,17 @@ from tests.system.workloads.history import Outcome
 
 Elements = tuple[Hashable, ...]
 SHOWN_MAX = 8
-"""How many elements of a list are told in an explanation."""
-WW, WR, RW, SESSION, REALTIME = "ww", "wr", "rw", "session", "realtime"
+"""The maximum number of list elements to show in an explanation."""
+WW = "ww"
+WR = "wr"
+RW = "rw"
+SESSION = "session"
+REALTIME = "realtime"
 
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """Put an element behind all others of a list."""
+    """A step that appends an element to a list."""
 
     key: Hashable
     element: Hashable
@@ -43,7 +47,7 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """All elements of a list; None where it is unknown what was read."""
+    """A step that reads a whole list. `elements` is None if the result is unknown."""
 
     key: Hashable
     elements: Elements | None
@@ -57,7 +61,7 @@ Step = Append | Read
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """Steps that were made together, or not."""
+    """A sequence of steps that take effect atomically or not at all."""
 
     name: str
     steps: tuple[Step, ...]
@@ -71,7 +75,7 @@ class Transaction:
         return any(isinstance(step, Append) for step in self.steps)
 
     def appended(self, key: Hashable) -> Elements:
-        """What it put into a list, in order."""
+        """Return the elements that this transaction appended to a list, in order."""
         return tuple(s.element for s in self.steps if isinstance(s, Append) and s.key == key)
 
     def __str__(self) -> str:
@@ -81,7 +85,7 @@ class Transaction:
 
 @dataclass(frozen=True, slots=True)
 class Anomaly:
-    """Something that must not be: its name in the field, an explanation, and the transactions involved."""
+    """An isolation anomaly: its standard name, an explanation, and the transactions involved."""
 
     name: str
     explanation: str
@@ -96,7 +100,7 @@ class Anomaly:
 
 @dataclass(frozen=True, slots=True)
 class Edge:
-    """One transaction had to come before another."""
+    """A dependency that orders one transaction before another."""
 
     source: int
     target: int
@@ -106,10 +110,10 @@ class Edge:
 
 @dataclass
 class Inference:
-    """What follows from a history: what is wrong without any cycle, and the dependencies."""
+    """The dependencies in a history, and the anomalies that involve no cycle."""
 
     transactions: list[Transaction]
-    """Those that happened, as far as can be known."""
+    """The transactions that are known to have taken effect."""
     anomalies: list[Anomaly] = field(default_factory=list)
     edges: list[Edge] = field(default_factory=list)
 
@@ -117,7 +121,7 @@ class Inference:
 def infer(
     history: Sequence[Transaction], final: Mapping[Hashable, Elements] | None = None
 ) -> Inference:
-    """Dependencies of a history. `final`: all lists as they are when everything has ended."""
+    """Infer the dependencies in a history. `final` has the lists at the end of the run."""
     return _Inference(history, final).run()
 
 
@@ -158,7 +162,7 @@ class _Inference:
         self.anomalies.append(Anomaly(name, explanation, transactions))
 
     def _external_reads(self, transaction: Transaction) -> Iterator[Read]:
-        """What it read of others: the first read of each list, without what it had appended."""
+        """Yield a transaction's first read of each list, excluding its own appends."""
         known: dict[Hashable, Elements] = {}
         own: dict[Hashable, Elements] = defaultdict(tuple)
         for step in transaction.steps:
@@ -196,7 +200,7 @@ class _Inference:
             self._tell("G1b", f"{read}: the same one appended {last}, too", writer, reader)
 
     def _orders(self, reads: list[tuple[Transaction, Read]]) -> dict[Hashable, Elements]:
-        """Each list at its longest; every read of it must be a beginning of that."""
+        """Return the longest version of each list. Every read must be a prefix of it."""
         longest: dict[Hashable, tuple[Elements, Transaction | None]] = {}
         for reader, read in reads:
             assert read.elements is not None
@@ -238,17 +242,19 @@ class _Inference:
             return None if writer is None else place.get(id(writer))
 
         for key, order in orders.items():
-            for one, following in pairwise(order):
-                a, b = number(key, one), number(key, following)
+            for element, following in pairwise(order):
+                a, b = number(key, element), number(key, following)
                 if a is not None and a == b:
-                    self._judge_own(key, one, following)
+                    self._judge_own(key, element, following)
                 elif a is not None and b is not None:
-                    yield Edge(a, b, WW, f"in {key}, {following} is behind {one}")
+                    yield Edge(a, b, WW, f"in {key}, {following} is behind {element}")
         for reader, read in reads:
             assert read.elements is not None
-            order, count, b = orders.get(read.key, ()), len(read.elements), place[id(reader)]
+            order = orders.get(read.key, ())
+            count = len(read.elements)
+            b = place[id(reader)]
             if order[:count] != read.elements:
-                continue  # An anomaly already; nothing follows from it.
+                continue  # This is already an anomaly, and implies no dependency.
             if count and (a := number(read.key, order[count - 1])) is not None and a != b:
                 yield Edge(a, b, WR, f"of {read.key}, {order[count - 1]} was seen")
             if len(order) > count and (c := number(read.key, order[count])) is not None and c != b:
@@ -262,7 +268,10 @@ class _Inference:
 
 
 def after_in_time(transactions: Iterable[tuple[int, Transaction]]) -> Iterator[tuple[int, int]]:
-    """Pairs of which the first was acknowledged before the second began; no pair that others imply."""
+    """Yield pairs in which the first transaction was acknowledged before the second began.
+
+    Pairs that follow from other pairs by transitivity are omitted.
+    """
     some = list(transactions)
     ended = sorted(
         (t.returned, t.called, number)
@@ -280,7 +289,7 @@ def after_in_time(transactions: Iterable[tuple[int, Transaction]]) -> Iterator[t
 
 
 def _text(elements: Elements | None) -> str:
-    """The end of a list tells most."""
+    """Format the end of a list, which is its most informative part."""
     if elements is None:
         return "?"
     left_out = f"{len(elements) - SHOWN_MAX} more, " if len(elements) > SHOWN_MAX else ""

@@ -1,4 +1,4 @@
-"""Find the strongly connected parts (knots) of a directed graph, and the shortest cycle in each."""
+"""Find a directed graph's strongly connected components (knots), and their shortest cycles."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ V = TypeVar("V", bound=Hashable)
 L = TypeVar("L")
 
 STARTS_MAX = 200
-"""From how many vertices of one knot the shortest cycle is searched: the search of all is quadratic."""
+"""The maximum number of start vertices per knot, because searching from all is quadratic."""
 
 
 @dataclass
 class Graph(Generic[V, L]):
-    """Vertices, and labelled edges between them; of parallel edges the first one's label stays."""
+    """A directed graph with labelled edges. Parallel edges keep the first edge's label."""
 
     following: dict[V, dict[V, L]] = field(default_factory=dict)
 
@@ -99,5 +99,5 @@ def _path(came_from: dict[V, V], start: V, end: V) -> list[V]:
 
 
 def _last(items: list[V], wanted: V) -> int:
-    """Where an item stands that is nearer to the end than to the beginning."""
+    """Return the index of an item, searching from the end because it is usually near there."""
     return next(at for at in range(len(items) - 1, -1, -1) if items[at] == wanted)

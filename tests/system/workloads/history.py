@@ -16,21 +16,21 @@ from pathlib import Path
 from typing import IO, Any
 
 UNEXPECTED = "unexpected: "
-"""Begins the error of an operation that raised what none of its promises allows."""
+"""The prefix for errors that an operation's guarantees do not allow."""
 
 
 class Outcome(StrEnum):
-    """What a client knows when its operation has ended."""
+    """The outcome of an operation, as far as its client knows."""
 
     OK = "ok"
     FAIL = "fail"
-    """It did not happen, and never will."""
+    """The operation did not take effect, and never will."""
     UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One thing that one client did."""
+    """A single operation of a client."""
 
     process: str
     node: str
@@ -39,7 +39,7 @@ class Operation:
     argument: Any
     called: float
     returned: float | None
-    """None if it never returned."""
+    """The time at which the operation returned, or None if it never did."""
     outcome: Outcome
     result: Any = None
     error: str = ""
@@ -60,7 +60,7 @@ class Operation:
 
 
 class Recorder:
-    """Writes down operations as they happen; what a killed process has begun is there."""
+    """Records operations immediately, so that the record survives if the process is killed."""
 
     def __init__(self, path: Path) -> None:
         self._file: IO[str] = path.open("a", buffering=1)
@@ -68,7 +68,7 @@ class Recorder:
         self._count = 0
 
     def invoke(self, process: str, node: str, workload: str, action: str, argument: Any) -> int:
-        """Before the operation begins; its number."""
+        """Record that an operation is about to begin, and return its number."""
         with self._mutex:
             self._count += 1
             number = self._count
@@ -86,7 +86,7 @@ class Recorder:
     def end(
         self, process: str, number: int, outcome: Outcome, result: Any = None, error: str = ""
     ) -> None:
-        """When it has ended."""
+        """Record the end of an operation."""
         self._write(is_=outcome, process=process, number=number, result=result, error=error)
 
     def close(self) -> None:
@@ -109,7 +109,7 @@ def _read(path: Path) -> Iterable[Operation]:
     ended: dict[tuple[str, int], dict[str, Any]] = {}
     for text in path.read_text().splitlines(keepends=True):
         if not text.endswith("\n"):
-            break  # Killed while it wrote this; nothing was promised to a client yet.
+            break  # The process was killed mid-line, before it acknowledged anything.
         line = json.loads(text)
         kind = begun if line["is"] == "invoke" else ended
         kind[line["process"], line["number"]] = line
@@ -130,13 +130,13 @@ def _read(path: Path) -> Iterable[Operation]:
 
 
 def write(path: Path, operations: Iterable[Operation]) -> None:
-    """One line per operation: what is kept of a run that failed."""
+    """Save the history of a failed run, with one line per operation."""
     with path.open("w") as file:
         for operation in operations:
             file.write(json.dumps(asdict(operation)) + "\n")
 
 
 def load(path: Path) -> list[Operation]:
-    """What `write` wrote."""
+    """Load a history that `write()` has saved."""
     lines = map(json.loads, path.read_text().splitlines())
     return [Operation(**{**line, "outcome": Outcome(line["outcome"])}) for line in lines]

@@ -49,7 +49,7 @@ class Links:
         self._set(set())
 
     def close(self) -> None:
-        """End the proxies and all their connections."""
+        """Stop the proxies and close all their connections."""
         self._call(self._cancel_all())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
@@ -96,7 +96,7 @@ class Links:
     async def _pass_on(
         self, link: frozenset[str], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Forward one direction of a connection. Its end also ends the other direction."""
+        """Forward one direction of a connection. When it closes, close the other direction too."""
         try:
             while data := await reader.read(CHUNK):
                 await self._whole(link)

@@ -16,11 +16,12 @@ VICTIMS = ("nobody", "migrate", "its raftnode", "the leader")
 
 
 def long_migration(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A migration is applied or unapplied, and a process may be killed while the appliers work."""
+    """Apply or unapply a migration, and possibly kill a process while the appliers are busy."""
     name, other = rng.sample(cluster.names, 2)
-    victim, leader = rng.choice(VICTIMS), cluster.leader()
+    victim = rng.choice(VICTIMS)
+    leader = cluster.leader()
     target = "0001" if _is_applied(cluster) else "0002"
-    gates = [Gate(cluster.directory / each, APPLIER) for each in cluster.names]
+    gates = [Gate(cluster.directory / node, APPLIER) for node in cluster.names]
     first, second = cluster.worker(name), cluster.worker(other)
     began = time.monotonic()
     try:
@@ -53,7 +54,7 @@ def long_migration(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def _is_applied(cluster: WorkloadCluster) -> bool:
-    """Return whether the second migration is applied. It must be recorded exactly if it is."""
+    """Return whether the second migration is applied, and check that its record agrees."""
     tables = dump(cluster.database(cluster.names[0]))
     is_applied = "customer_id" in str(tables["sqlite_master"])
     assert is_applied == ("0002_customer" in str(tables["django_migrations"]))

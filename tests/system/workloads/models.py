@@ -25,7 +25,7 @@ class BankAccount(Base):
 
 
 class Numbers(Base):
-    """A list: numbers with a space before each."""
+    """A list of numbers, stored as text with a space before each number."""
 
     id = models.IntegerField(primary_key=True)
     text = models.TextField(default="")
@@ -35,7 +35,7 @@ class Numbers(Base):
 
 
 class Place(Base):
-    """An element of a list, by its position from 0; nothing keeps two from having the same."""
+    """A list element with a zero-based position. No constraint prevents duplicate positions."""
 
     list = models.IntegerField(db_index=True)
     position = models.IntegerField()
@@ -43,7 +43,7 @@ class Place(Base):
 
 
 class Element(Base):
-    """Nothing keeps an element from being there twice."""
+    """A set element. No constraint prevents duplicates."""
 
     value = models.IntegerField()
 
@@ -63,7 +63,7 @@ class Child(Base):
 
 
 class Doctor(Base):
-    """Two belong to each shift, and one of them has to stay."""
+    """Each shift has two doctors, one of whom must stay on call."""
 
     id = models.IntegerField(primary_key=True)
     shift = models.IntegerField(db_index=True)
@@ -76,7 +76,7 @@ class Counter(Base):
 
 
 class Page(Base):
-    """What one user sees."""
+    """The page of one user."""
 
     user = models.CharField(max_length=40, primary_key=True)
     value = models.IntegerField()

@@ -26,11 +26,11 @@ from tests.system.workloads.wrong_clock import set_clock
 Fault = Callable[[WorkloadCluster, random.Random], str]
 
 MORE_ENTRIES = 30
-"""How many entries make progress."""
+"""The number of new entries that counts as progress."""
 SLOW_S = 15
-"""For how long a disk is slow: long enough for its node to leave service."""
+"""How long a disk stays slow. This is long enough for its node to leave service."""
 WRONG_S = (3 * 3600, 400 * 86400)
-"""By how much a clock may be wrong."""
+"""The possible offsets of a wrong clock."""
 
 
 def term(cluster: WorkloadCluster, name: str) -> int:
@@ -60,7 +60,7 @@ def progress(cluster: WorkloadCluster, *names: str) -> None:
 
 
 def kill_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """`kill -9` of the leader; the others elect one and go on before it is started again."""
+    """Kill the leader, and restart it after the other nodes have failed over and made progress."""
     leader = cluster.leader()
     before = term(cluster, leader)
     others = [name for name in cluster.names if name != leader]
@@ -90,7 +90,7 @@ def pause_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def kill_follower(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """`kill -9` of a follower, and a start at once: its clients propose again what is in doubt."""
+    """Kill a follower and restart it at once, so that its clients resend in-doubt proposals."""
     leader = cluster.leader()
     name = rng.choice([name for name in cluster.names if name != leader])
     cluster.kill(name)
@@ -100,7 +100,7 @@ def kill_follower(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def stop_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A clean stop, which hands leadership over."""
+    """Stop the leader cleanly, which transfers leadership."""
     leader = cluster.leader()
     said = cluster.log_of(leader).count("handed")
     code = cluster.stop(leader)
@@ -111,12 +111,12 @@ def stop_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def no_majority(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """Both followers stand still for longer than a write waits: its outcome is unknown."""
+    """Pause both followers for longer than the commit timeout, which leaves outcomes unknown."""
     leader = cluster.leader()
     others = [name for name in cluster.names if name != leader]
     cluster.signal(signal.SIGSTOP, *others)
     try:
-        # Pauses of a length, not for a condition: together they outlast the deadline of every write.
+        # These sleeps are deliberately fixed: together they exceed the deadline of every write.
         time.sleep(cluster.settings["COMMIT_TIMEOUT_S"] * 0.5)
         before = committed(cluster, leader)
         time.sleep(cluster.settings["COMMIT_TIMEOUT_S"] * 0.7)
@@ -128,7 +128,7 @@ def no_majority(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def isolate_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """The leader is cut off, and its clients with it; it must not serve them from what it has."""
+    """Partition the leader and its clients. It must not serve them from its stale state."""
     leader = cluster.leader()
     before = term(cluster, leader)
     others = [name for name in cluster.names if name != leader]
@@ -147,7 +147,7 @@ def isolate_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def isolate_follower(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A follower is cut off, and its clients with it; the others go on."""
+    """Partition a follower and its clients while the other nodes continue."""
     leader = cluster.leader()
     name = rng.choice([name for name in cluster.names if name != leader])
     others = [other for other in cluster.names if other != name]
@@ -165,24 +165,28 @@ def isolate_follower(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def slow_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """Each sync of one node's log takes long; its clients keep asking, and the others go on."""
-    name, seconds = rng.choice(cluster.names), rng.choice((0.1, 0.5, 2))
+    """Slow down one node's log syncs while its clients and the other nodes continue."""
+    name = rng.choice(cluster.names)
+    seconds = rng.choice((0.1, 0.5, 2))
     others = [other for other in cluster.names if other != name]
     with slow_syncs(cluster.directory / name, seconds):
-        began, before = time.monotonic(), cluster.await_status(name)["log_syncs"]
+        began = time.monotonic()
+        before = cluster.await_status(name)["log_syncs"]
         while time.monotonic() - began < SLOW_S:
             progress(cluster, *others)
         status = cluster.await_status(name)
-        syncs, took_s = status["log_syncs"] - before, time.monotonic() - began
+        syncs = status["log_syncs"] - before
+        took_s = time.monotonic() - began
     assert syncs <= took_s / seconds + 2, f"{name} synced {syncs} times in {took_s:.0f} s"
     state = "ready" if status["ready"] else f"not ready: {status['not_ready_reason']}"
     return f"{name} synced {syncs} times, for {seconds} s each, and was {state}"
 
 
 def wrong_clock(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """The clock of a node and its clients jumps, and jumps back once the others have named it."""
-    name, ahead_s = rng.choice(cluster.names), rng.choice((-1, 1)) * rng.choice(WRONG_S)
-    other = rng.choice([each for each in cluster.names if each != name])
+    """Shift the clock of a node and its clients, and reset it once another node reports it."""
+    name = rng.choice(cluster.names)
+    ahead_s = rng.choice((-1, 1)) * rng.choice(WRONG_S)
+    other = rng.choice([node for node in cluster.names if node != name])
 
     def warning() -> str:
         problems = cluster.status(other).get("health", {}).get("problems", ())
@@ -202,7 +206,7 @@ def wrong_clock(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def kill_all(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """`kill -9` of all nodes at the same moment."""
+    """Kill all nodes at the same moment."""
     leader = cluster.leader()
     before = term(cluster, leader)
     cluster.kill()
@@ -213,7 +217,7 @@ def kill_all(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def kill_clients(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """`kill -9` of a process with clients, amid whatever they were doing; others take their place."""
+    """Kill a client process in the middle of its operations, and start new clients."""
     name = rng.choice(cluster.names)
     cluster.replace_clients(name)
     progress(cluster, name)
@@ -235,7 +239,7 @@ def pause_clients(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def change_schema(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A column and an index come, and the column goes again, amid everything, from some node."""
+    """From any node, add a column and an index and then drop the column, all under load."""
     name = rng.choice(cluster.names)
     before = {n: schema_version(cluster.database(n)) for n in cluster.names}
     changed = cluster.change_schema(name)
@@ -248,7 +252,7 @@ def change_schema(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def replace_machine(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A follower's machine is lost for good; another takes its place, and has a vote in the end."""
+    """Destroy a follower's machine, and wait until its replacement becomes a voter."""
     leader = cluster.leader()
     name = rng.choice([name for name in cluster.names if name != leader])
 
@@ -265,7 +269,7 @@ def replace_machine(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def resync(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """Another program writes to a follower's database, which leaves service until it is another's copy."""
+    """Write directly to a follower's database. The node leaves service until it is resynced."""
     name = rng.choice([name for name in cluster.names if name != cluster.leader()])
     with closing(sqlite3.connect(cluster.database(name), timeout=60)) as shell:
         shell.execute("INSERT INTO auth_group (name) VALUES ('by hand')")
@@ -290,7 +294,7 @@ def resync(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def restore(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A backup is put back, and a node is killed amid that."""
+    """Restore a backup, and kill a node during the restore."""
     name, killed = rng.sample(cluster.names, 2)
     before = {n: schema_version(cluster.database(n)) for n in cluster.names}
     tries = cluster.restore(name, killed, rng.uniform(0, 5))
@@ -303,7 +307,7 @@ def restore(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def recover(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """All machines fail; one goes on alone, and others join it."""
+    """Kill all machines, recover the cluster from one of them, and let other machines join."""
     before = cluster.status(cluster.leader())
     left = cluster.recover()
     after = cluster.await_status(left)
@@ -313,7 +317,7 @@ def recover(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def kill_replica(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """Kill a replica's raftnode while its clients go on, and start it again."""
+    """Kill a replica's raftnode while its clients continue, and restart it."""
     name = rng.choice([*cluster.replicas])
     cluster.kill(name)
     progress(cluster, *(other for other in cluster.machines if other != name))
@@ -322,7 +326,7 @@ def kill_replica(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def pause_replica(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """Freeze a replica's raftnode until all other machines have gone on without it."""
+    """Freeze a replica's raftnode until all other machines have made progress without it."""
     name = rng.choice([*cluster.replicas])
     cluster.signal(signal.SIGSTOP, name)
     try:
@@ -333,7 +337,7 @@ def pause_replica(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def kill_source(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """Kill the node that a replica follows, until the replica has gone on through another."""
+    """Kill a replica's source, and keep it down until the replica follows another node."""
     name = rng.choice([*cluster.replicas])
     source = wait_until(lambda: cluster.await_ready(name)["replica"]["source"], "a source")
     cluster.kill(source)
@@ -376,7 +380,7 @@ FAULTS: dict[str, Fault] = {
 
 
 class Nemesis:
-    """Runs demanded faults in an order and at moments that a seed decides."""
+    """Runs the requested faults. A seed determines their order and timing."""
 
     def __init__(self, cluster: WorkloadCluster, faults: tuple[str, ...], seed: int) -> None:
         self.cluster = cluster
@@ -384,10 +388,10 @@ class Nemesis:
         self.rng = random.Random(f"{seed} nemesis")
         self.rng.shuffle(self.left)
         self.happened: list[tuple[str, float, float, str]] = []
-        """Name, from when to when, and what proves it."""
+        """The name, start time, end time and evidence of each fault."""
 
     def run(self, seconds: float, calm_s: float = 1.0) -> None:
-        """Each demanded fault once, then any of them until the time is up, then a while of calm."""
+        """Run each requested fault once, then random faults until time is up, then pause."""
         deadline = time.monotonic() + seconds
         demanded = list(self.left)
         while self.left or time.monotonic() < deadline:

@@ -20,28 +20,29 @@ from tests.system.workloads.kinds.base import Findings
 from tests.system.workloads.kinds.sets import uncertain
 from tests.system.workloads.nemesis import Nemesis
 
-HISTORY, FINALS = "history.jsonl", "final.json"
+HISTORY = "history.jsonl"
+FINALS = "final.json"
 SHOWN_MAX = 5
-"""How many violations of one workload are told; the history holds all."""
+"""The maximum number of violations to show per workload. The history contains all of them."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What is asked for; the same plan gives clients the same choices."""
+    """The parameters of a run. Clients make the same choices whenever the plan is the same."""
 
     workloads: tuple[str, ...]
     faults: tuple[str, ...]
     seed: int
     seconds: float
     clients: int = 1
-    """Of each workload on each node."""
+    """The number of clients per workload on each node."""
     replicas: bool = False
     """Whether there are three replicas with clients, too."""
     previous_release: bool = False
     """Whether two of the nodes and their clients run the previous release."""
 
     def line(self) -> str:
-        """What runs it again."""
+        """Return the command line that repeats this run."""
         return (
             f'make workloads ARGS="--seed {self.seed} --seconds {self.seconds:g} '
             f"{'--replicas ' * self.replicas}"
@@ -53,14 +54,14 @@ class Plan:
 
 @dataclass
 class Report:
-    """What came of it."""
+    """The results of a run."""
 
     plan: Plan
     operations: list[Operation]
     finals: dict[str, Any]
     faults: list[tuple[str, float, float, str]]
     directory: Path
-    """Where the history is."""
+    """The directory that contains the history."""
     found: dict[str, Findings] = field(default_factory=dict)
 
     def of(self, workload: str) -> list[Operation]:
@@ -78,7 +79,7 @@ class Report:
         )
 
     def explain(self, workload: str) -> str:
-        """What is wrong with one workload; empty if nothing is."""
+        """Describe a workload's problems, or return an empty string if it has none."""
         found = self.found[workload]
         lines = [*found.violations[:SHOWN_MAX]]
         if len(found.violations) > SHOWN_MAX:
@@ -88,7 +89,7 @@ class Report:
 
 
 def run(plan: Plan, directory: Path) -> Report:
-    """Run a plan on a new cluster; what it throws is wrong with the cluster or the databases."""
+    """Run a plan on a new cluster. An exception indicates a problem in the cluster or its data."""
     cluster = WorkloadCluster(directory, with_replicas=plan.replicas)
     if plan.previous_release:
         cluster.roots |= dict.fromkeys(["n1", "n2"], unpack_previous_release(directory))
@@ -119,21 +120,21 @@ def run(plan: Plan, directory: Path) -> Report:
 
 
 def again(directory: Path) -> Report:
-    """The judgement of what a run left behind."""
+    """Check the saved history of an earlier run."""
     operations = load(directory / HISTORY)
     finals = json.loads((directory / FINALS).read_text())
     return judged(Report(Plan(tuple(finals), (), 0, 0), operations, finals, [], directory))
 
 
 def judged(report: Report) -> Report:
-    """With the findings of each workload."""
+    """Return the report with the findings of each workload added."""
     for name in report.plan.workloads:
         report.found[name] = judge(name, report)
     return report
 
 
 def judge(name: str, report: Report) -> Findings:
-    """What a workload's own judgement says, and what holds for all of them."""
+    """Run a workload's own checks, and the checks that apply to every workload."""
     part = report.of(name)
     found = WORKLOADS[name].judge(part, report.finals[name])
     violations = [*found.violations]
@@ -157,7 +158,7 @@ def _silent(report: Report) -> list[str]:
 
 
 def assert_whole(cluster: Cluster) -> None:
-    """SQLite itself finds nothing wrong with any database."""
+    """Assert that every database passes SQLite's own checks."""
     for name in cluster.machines:
         connection = sqlite3.connect(f"file:{cluster.database(name)}?mode=ro", uri=True)
         connection.create_function("reverse", 1, lambda text: text[::-1], deterministic=True)

@@ -13,7 +13,7 @@ FILE = "seconds of a sync"
 
 
 def install(directory: Path) -> None:
-    """Have this process' syncs obey the file. The settings of a machine call this."""
+    """Delay this process's syncs as the file specifies. A machine's settings call this."""
     sync = Disk.sync
 
     def slow_sync(disk: Disk, file) -> None:

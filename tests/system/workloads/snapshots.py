@@ -14,7 +14,7 @@ from tests.system.workloads.cluster import WorkloadCluster
 
 
 def copy_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """The snapshot is started as staging, with its own `NODES` and the same `SECRET`."""
+    """Start a cloned disk as a staging site, with its own `NODES` and the same `SECRET`."""
     name = rng.choice(cluster.names)
     with TemporaryDirectory() as directory:
         with Cluster(Path(directory), django_settings=cluster.django_settings) as staging:
@@ -29,7 +29,7 @@ def copy_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
 def put_disk_back(cluster: WorkloadCluster, rng: random.Random) -> str:
     """Roll a follower's disk back to a snapshot, so that it loses entries it has acknowledged."""
     leader = cluster.leader()
-    name = rng.choice([each for each in cluster.names if each != leader])
+    name = rng.choice([node for node in cluster.names if node != leader])
     with TemporaryDirectory() as directory:
         _take_snapshot(cluster, name, Path(directory))
         then = cluster.await_status(name)["applied_index"]

@@ -17,8 +17,9 @@ PINS = Pins(bytes(16), "2026-01-01 00:00:00.000")
 
 
 def stuck_entry(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """An entry fails on all nodes, or it never ends and an operator rejects it."""
-    name, sql = rng.choice(cluster.names), rng.choice((ENDLESS, FAILING))
+    """Propose an entry that fails on all nodes, or that runs until an operator rejects it."""
+    name = rng.choice(cluster.names)
+    sql = rng.choice((ENDLESS, FAILING))
     before = set(cluster.await_status(name)["rejected_entries"])
 
     def rejected(node: str) -> set[int]:
@@ -36,6 +37,6 @@ def stuck_entry(cluster: WorkloadCluster, rng: random.Random) -> str:
     if sql == ENDLESS:
         cluster.raftctl(name, "reject", "--yes")
     (index,) = wait_until(lambda: rejected(name), "a rejection")
-    for each in cluster.names:
-        wait_until(lambda node=each: index in rejected(node), f"{each} to reject entry {index}")
+    for member in cluster.names:
+        wait_until(lambda node=member: index in rejected(node), f"{member} to reject entry {index}")
     return f"entry {index} {'never ended' if sql == ENDLESS else 'failed'}, and all rejected it"

@@ -1,4 +1,4 @@
-"""The dependency-cycle checker is right about histories that are known to be good or bad."""
+"""The dependency-cycle checker correctly classifies known good and bad histories."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from tests.system.workloads.history import Outcome
 
 
 def transaction(name: str, text: str, outcome: str = "ok", session: str = "", **times: float):
-    """`ax1 rx12`: append 1 to x, read x and see 1, 2. In another session each, if none is given."""
+    """Parse a transaction: `ax1 rx12` appends 1 to x, then reads [1, 2] from x.
+
+    By default, each transaction has its own session.
+    """
     steps = [
         Append(part[1], int(part[2:]))
         if part[0] == "a"
@@ -23,7 +26,7 @@ def transaction(name: str, text: str, outcome: str = "ok", session: str = "", **
 
 
 def history(*texts: str) -> list[Transaction]:
-    """Transactions at no particular time; `fail: ...` and `unknown: ...` are of that outcome."""
+    """Parse untimed transactions. The prefix `fail:` or `unknown:` sets the outcome."""
     parts = [text.rpartition(": ") for text in texts]
     return [transaction(f"T{n}", text, of or "ok") for n, (of, _, text) in enumerate(parts)]
 
@@ -180,7 +183,7 @@ def test_writer_with_stale_read_is_allowed_only_under_snapshot_isolation() -> No
 
 
 def snapshot_isolated(seed: int, count: int, clients: int = 8) -> tuple[list[Transaction], dict]:
-    """What clients of one store with snapshot isolation see; conflicts fail."""
+    """Simulate the clients of a store with snapshot isolation. Conflicting transactions fail."""
     rng = random.Random(seed)
     now = 0.0
     lists: dict[int, tuple[int, ...]] = {}
@@ -201,7 +204,8 @@ def snapshot_isolated(seed: int, count: int, clients: int = 8) -> tuple[list[Tra
             outcome = Outcome.OK if won else Outcome.FAIL
             past.append(Transaction(name, tuple(steps), outcome, "store", began, now))
         now += 1
-        steps, snapshot = [], dict(lists)
+        steps = []
+        snapshot = dict(lists)
         for part in range(rng.randint(1, 4)):
             key = number // 200 * 5 + rng.randrange(5)
             if rng.random() < 0.5:

@@ -16,7 +16,7 @@ Lists = dict[str, tuple[int, ...]]
 
 
 def run(steps, snapshot: Lists) -> bool:
-    """Whether the reads are those of a transaction that works on a snapshot."""
+    """Return whether the reads are consistent with running the steps on this snapshot."""
     lists = dict(snapshot)
     for step in steps:
         if isinstance(step, Append):
@@ -57,12 +57,15 @@ def _serial(order: tuple[Transaction, ...], final: Lists) -> bool:
 
 
 def is_snapshot_isolated(past: list[Transaction], final: Lists) -> bool:
-    """Any order of starts and commits in which reads are of the start and the first committer wins."""
+    """Search for an order of starts and commits that satisfies snapshot isolation.
+
+    Each transaction must read the state at its start, and the first committer wins.
+    """
     return any(_continue(chosen, {}, [], {}, {}, final) for chosen in choices(past))
 
 
 def _continue(chosen, started, committed, lists, changed, final) -> bool:
-    """Depth first over what can be next; `changed` tells when each list last changed."""
+    """Search the possible next events depth-first. `changed` has each list's last change time."""
     now = len(committed)
     if now == len(chosen):
         return all(lists.get(key, ()) == final[key] for key in final)
@@ -98,7 +101,7 @@ def _continue(chosen, started, committed, lists, changed, final) -> bool:
 
 @st.composite
 def tiny_histories(draw) -> tuple[list[Transaction], Lists]:
-    """Up to four transactions on two lists; their reads are beginnings of what the lists become."""
+    """Draw up to four transactions on two lists. Their reads are prefixes of the final lists."""
     rng = random.Random(draw(st.integers(0, 2**32)))
     count = rng.randint(1, 4)
     shapes = [
@@ -107,7 +110,7 @@ def tiny_histories(draw) -> tuple[list[Transaction], Lists]:
     ]
     outcomes = rng.choices([Outcome.OK, Outcome.UNKNOWN, Outcome.FAIL], [8, 1, 1], k=count)
     happened = [o is Outcome.OK or (o is Outcome.UNKNOWN and rng.random() < 0.5) for o in outcomes]
-    # Whole transactions in some order, less often an order for each list, seldom element by element.
+    # Usually order whole transactions, sometimes each list separately, and rarely each element.
     order = rng.sample(range(count), count)
     final: Lists = {}
     for key in "xy":

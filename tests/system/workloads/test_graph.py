@@ -18,9 +18,10 @@ def graph_of(edges: list[tuple[int, int]]) -> Graph[int, str]:
 
 
 def distances(edges: list[tuple[int, int]], start: int) -> dict[int, int]:
-    """Steps from a vertex to each that can be reached, itself only in a circle."""
+    """Return the distance to each reachable vertex. `start` is included only if in a cycle."""
     found: dict[int, int] = {}
-    reached, steps = {start}, 0
+    reached = {start}
+    steps = 0
     while True:
         steps += 1
         reached = {b for a, b in edges if a in reached}

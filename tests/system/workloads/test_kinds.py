@@ -1,4 +1,4 @@
-"""The workloads' judges are right about histories that are known to be good or bad."""
+"""The workloads' checkers correctly classify known good and bad histories."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def unknown(action: str, argument: Any, **more: Any) -> Operation:
 
 
 def balances(**changes: int) -> dict[str, int]:
-    """`a1=-5`: account 1 has 5 less."""
+    """Return the balances after changes. For example, `a1=-5` subtracts 5 from account 1."""
     return {str(n): BALANCE + changes.get(f"a{n}", 0) for n in ACCOUNTS}
 
 

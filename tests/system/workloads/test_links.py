@@ -24,14 +24,14 @@ def links() -> Iterator[Links]:
 
 @pytest.fixture
 def node() -> Iterator[socket.socket]:
-    """Where node `n1` really listens."""
+    """The socket on which node `n1` listens behind its proxy."""
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         listener.settimeout(30)
         yield listener
 
 
 def reached(links: Links, node: socket.socket) -> int:
-    """The port at which others reach it."""
+    """The port of the proxy through which other nodes reach `n1`."""
     (port,) = free_ports(1)
     links.listen("n1", port, node.getsockname()[1])
     return port
@@ -55,9 +55,9 @@ def test_cut_link_holds_data_in_both_directions_until_healed(
 ) -> None:
     with closing(peer(reached(links, node))) as other, closing(node.accept()[0]) as here:
         here.recv(1000)
-        for one, another in ((here, other), (other, here)):
+        for sender, another in ((here, other), (other, here)):
             links.cut([("n1", "n2")])
-            one.sendall(b"late")
+            sender.sendall(b"late")
             wait_until(lambda: LINK in links.held, "something to be held")
             another.setblocking(False)
             with pytest.raises(BlockingIOError):

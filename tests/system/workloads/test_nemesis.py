@@ -17,7 +17,7 @@ from tests.system.workloads.runner import Plan, Report, judge
 
 
 class Unmoved:
-    """A cluster at which nothing that is done to it has any effect: it goes on as before."""
+    """A fake cluster on which faults have no effect."""
 
     def __init__(self) -> None:
         self.names = ["n1", "n2", "n3"]
@@ -43,7 +43,7 @@ class Unmoved:
         return 0
 
     def nothing(self, *args: Any) -> None:
-        """Done to it, without effect."""
+        """Ignore an action."""
 
     kill = start = signal = cut = heal = nothing
 
@@ -55,7 +55,7 @@ NEEDS_PROOF = sorted(
     - {"stuck-entry", "damage-page", "damage-log", "delete-database"}
     - {"copy-disk", "put-disk-back", "wrong-clock"}
 )
-"""The others are what the harness does and waits for, or are seen in real databases."""
+"""The excluded faults are confirmed by the harness's own waits, or by checking real databases."""
 
 
 @pytest.mark.parametrize("name", NEEDS_PROOF)
@@ -66,7 +66,7 @@ def test_fault_without_effect_fails_the_run(name: str) -> None:
 
 @pytest.fixture
 def struck(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Which faults struck, none of which does anything."""
+    """Replace the faults with stubs, and return the list that records their calls."""
     found: list[str] = []
 
     def strike(name: str):

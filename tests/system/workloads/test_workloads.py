@@ -1,4 +1,4 @@
-"""All workloads run briefly on one cluster with faults, and each is judged by itself."""
+"""All workloads run briefly on one cluster with faults, and each is judged separately."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ FILE = "clock"
 
 
 def install(directory: Path) -> None:
-    """Have `time.time()` and `time.time_ns()` obey the file. The settings of a machine call this."""
+    """Add the file's offset to `time.time()` and `time.time_ns()`. Called by the settings."""
     true_ns = time.time_ns
 
     def time_ns() -> int:
@@ -18,7 +18,8 @@ def install(directory: Path) -> None:
             return true_ns() + 10**9 * int((directory / FILE).read_text())
         return true_ns()
 
-    time.time_ns, time.time = time_ns, lambda: time_ns() / 1e9  # noqa: TID251
+    time.time_ns = time_ns
+    time.time = lambda: time_ns() / 1e9  # noqa: TID251
 
 
 def set_clock(directory: Path, ahead_s: int) -> None:

@@ -51,7 +51,7 @@ class Sites(Cluster):
         return f"http://127.0.0.1:{self.ports[name]}{PAGE}"
 
     def log_in(self, page: Any, name: str = "n1") -> None:
-        """Log a browser in, which holds for all machines, and open the cluster page."""
+        """Log a browser in and open the cluster page. The session is valid on all machines."""
         page.goto(self.page(name))
         page.fill("[name=username]", "olivia")
         page.fill("[name=password]", "secret")

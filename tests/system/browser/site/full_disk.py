@@ -13,7 +13,9 @@ MARKER = "full"
 
 
 def install(directory: Path) -> None:
-    write, disk_usage, marker = Disk.write, shutil.disk_usage, directory / MARKER
+    write = Disk.write
+    disk_usage = shutil.disk_usage
+    marker = directory / MARKER
 
     def write_if_there_is_space(*arguments: Any) -> None:
         if marker.exists():
@@ -23,4 +25,5 @@ def install(directory: Path) -> None:
     def usage(path: Path) -> Any:
         return disk_usage(path)._replace(free=0) if marker.exists() else disk_usage(path)
 
-    Disk.write, shutil.disk_usage = write_if_there_is_space, usage
+    Disk.write = write_if_there_is_space
+    shutil.disk_usage = usage

@@ -1,1 +1,1 @@
-"""Django's own tests on three real raftnodes, with `runtests.py` as the web worker of one."""
+"""Django's own tests on three real raftnodes, with `runtests.py` as an application process."""

@@ -35,5 +35,5 @@ class LiveCluster(Cluster):
         return [str(self.directory / name / f"{alias}.sqlite3") for name in names]
 
     def index(self) -> int:
-        """Return how many entries of both logs together the first node has applied."""
+        """Return the total number of entries that the first node has applied from both logs."""
         return sum(applied_index(self.directory / self.names[0] / file) for file in self.files)

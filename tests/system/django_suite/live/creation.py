@@ -8,13 +8,13 @@ from raftdjango.testing import creation
 
 
 class LiveCreation(creation.DatabaseCreation):
-    """Given by the runner to the connections of a run, so that no project can come by it."""
+    """Only the runner installs this class on connections, so projects cannot use it by accident."""
 
     def _get_test_db_name(self) -> str:
         return str(self.connection.settings_dict["NAME"])
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
-        """Drop what the label before has left, as one entry, as a migration would."""
+        """Drop the previous label's tables in a single log entry, as a migration would."""
         connection = self.connection
         with connection.cursor() as cursor:
             tables = [
@@ -29,7 +29,7 @@ class LiveCreation(creation.DatabaseCreation):
         return self._get_test_db_name()
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
-        """The rows stay, to be compared."""
+        """Keep the rows so that they can be compared."""
 
     def _clone_test_db(self, *args: Any, **kwargs: Any) -> None:
         raise NotImplementedError("A node has one database of each name.")

@@ -48,16 +48,16 @@ LABELS = [
     "update_only_fields",
 ]
 BRIEF = ["get_or_create", "select_for_update", "transaction_hooks", "transactions", "update"]
-"""Enough to notice that something is broken, in a minute."""
+"""A smoke test that takes about a minute."""
 
 
 def asked(labels: Sequence[str]) -> Sequence[str]:
-    """The labels that are meant."""
+    """Return the labels to run, expanding the default and `brief`."""
     return LABELS if not labels else BRIEF if list(labels) == ["brief"] else labels
 
 
 def suite(directory: Path, options: Sequence[str]) -> Suite:
-    """Each label in a run of `runtests.py` by itself."""
+    """Return a suite that runs `runtests.py` separately for each label."""
     path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
 
     def process(label: str, way: str) -> Process:

@@ -11,25 +11,25 @@ from typing import Any
 
 PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
 OUTCOMES_VARIABLE = "DJANGO_SUITE_OUTCOMES"
-"""Names the file into which a run writes them."""
+"""The environment variable that names the file to which a run writes its outcomes."""
 
 
 @dataclass
 class Outcomes:
-    """Of one label: what became of each test, by its id."""
+    """The outcome of each test in a label, by test id."""
 
     tests: dict[str, str] = field(default_factory=dict)
     reasons: dict[str, str] = field(default_factory=dict)
-    """Why a test was skipped, or the end of what it failed with."""
+    """The reason for each skip, or the end of each failure's output."""
     entries: dict[str, int] = field(default_factory=dict)
-    """What went through the log, by its kind."""
+    """The number of log entries of each kind."""
     seconds: dict[str, float] = field(default_factory=dict)
-    """What besides the tests took time."""
+    """The time spent on activities other than the tests."""
     declared: list[str] = field(default_factory=list)
-    """Reasons for which the backend, or this way of running it, leaves tests out."""
+    """The known reasons for which the backend or the live runner skips tests."""
 
     def note(self, test: Any, outcome: str, reason: str = "") -> None:
-        """The worst counts: a test with subtests tells several times."""
+        """Record an outcome. A test with subtests reports several, and a failure takes priority."""
         name = test.id()
         if self.tests.get(name) != FAILED:
             self.tests[name] = outcome
@@ -37,8 +37,8 @@ class Outcomes:
                 self.reasons[name] = reason
 
     def of(self, outcome: str) -> list[str]:
-        """The tests of which this became."""
-        return sorted(name for name, each in self.tests.items() if each == outcome)
+        """Return the ids of the tests with this outcome."""
+        return sorted(name for name, actual in self.tests.items() if actual == outcome)
 
     def write(self, path: Path) -> None:
         path.write_text(json.dumps(asdict(self)))
@@ -49,7 +49,7 @@ class Outcomes:
 
 
 class RecordingResult(unittest.TextTestResult):
-    """Prints as ever, and remembers."""
+    """A `TextTestResult` that also records each outcome."""
 
     outcomes: Outcomes
     """Set by the runner, on the class."""
@@ -86,7 +86,7 @@ class RecordingResult(unittest.TextTestResult):
 
 
 def differences(stock: Outcomes, live: Outcomes) -> Iterator[str]:
-    """What stock SQLite does and the cluster does not, in words, unless it is declared."""
+    """Describe each test that does worse on the cluster than on SQLite, except declared skips."""
     for name in sorted(stock.tests.keys() | live.tests.keys()):
         before, after = stock.tests.get(name), live.tests.get(name)
         if after == FAILED and before != FAILED:

@@ -24,15 +24,15 @@ from tests.system.django_suite.live.outcomes import (
 )
 
 STOCK, LIVE = "stock", "live"
-"""The two ways: on Django's own SQLite backend, and as the web worker of a node."""
+"""The two ways to run: on Django's own SQLite backend, or as a node's application process."""
 
 LABEL_S_MAX = 1800.0
-"""A label that takes longer hangs."""
+"""A label that takes longer than this is assumed to be hung."""
 
 
 @dataclass(frozen=True)
 class Process:
-    """What runs the tests of one label in one way; it writes down what became of each."""
+    """A process that runs one label on one backend, and records each test's outcome."""
 
     command: Sequence[str]
     directory: Path
@@ -40,26 +40,28 @@ class Process:
 
 
 Suite = Callable[[str, str], Process]
-"""From label and way to what runs it."""
+"""A function that returns the process for a label and for `STOCK` or `LIVE`."""
 
 
 @dataclass
 class Result:
-    """One label on both."""
+    """The results of one label on stock SQLite and on the cluster."""
 
     label: str
     stock: Outcomes
     live: Outcomes
     seconds: float
     moved: int
-    """How many entries both logs grew by."""
+    """The total number of entries added to both logs."""
     problems: list[str] = field(default_factory=list)
 
     def lines(self) -> Iterator[str]:
-        """What there is to say of it."""
-        live, entries = self.live, Counter(self.live.entries)
+        """Yield the lines of this label's report."""
+        live = self.live
+        entries = Counter(self.live.entries)
         verdict = "failed" if self.problems else "equal"
-        passed, before = len(live.of(PASSED)), len(self.stock.of(PASSED))
+        passed = len(live.of(PASSED))
+        before = len(self.stock.of(PASSED))
         yield (
             f"{self.label:20} {verdict}: {passed} passed (stock {before}); "
             f"{entries['tests']} entries, {entries['blind']} of them blind, {entries['refused']} "
@@ -78,13 +80,13 @@ class Result:
 
 
 def run(title: str, suite: Suite, labels: Sequence[str]) -> int:
-    """Run labels on both; the exit code."""
+    """Run the labels on stock SQLite and on the cluster, and return the exit code."""
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.system.django_suite.live.settings")
     home = Path(tempfile.mkdtemp(prefix="django-suite-live-"))
     results = []
     with LiveCluster(home) as cluster:
         cluster.start()
-        # A follower passes its worker's writes on to the leader, and gets them back in the log.
+        # A follower forwards writes to the leader, and receives them back through the log.
         node = cluster.followers()[0]
         for label in labels:
             result = run_label(cluster, node, suite, label)
@@ -107,7 +109,7 @@ def run(title: str, suite: Suite, labels: Sequence[str]) -> int:
 
 
 def run_label(cluster: LiveCluster, node: str, suite: Suite, label: str) -> Result:
-    """One label on both."""
+    """Run one label on stock SQLite and on the cluster."""
     began = time.monotonic()
     index = cluster.index()
     stock, output = _run(suite(label, STOCK), cluster.directory / f"{label}-stock", {})
@@ -126,7 +128,7 @@ def run_label(cluster: LiveCluster, node: str, suite: Suite, label: str) -> Resu
 
 
 def judge(stock: Outcomes, live: Outcomes, moved: int) -> Iterator[str]:
-    """What is wrong with a label that was run."""
+    """Yield the problems in a label's results."""
     yield from differences(stock, live)
     own = sum(live.entries.get(kind, 0) for kind in ("setup", "tests", "flushes"))
     if not live.entries.get("tests"):
@@ -136,12 +138,12 @@ def judge(stock: Outcomes, live: Outcomes, moved: int) -> Iterator[str]:
 
 
 def _run(process: Process, told: Path, own: Mapping[str, str]) -> tuple[Outcomes, str]:
-    """What became of the tests, and what was printed."""
+    """Run a process, and return its test outcomes and its output."""
     outcomes = told.with_name(f"{told.name}.json")
     done = subprocess.run(
         process.command,
         cwd=process.directory,
-        # Its own come last: they name other settings than the nodes have.
+        # The process's variables take priority, because its settings differ from the nodes'.
         env={**os.environ, **own, **process.environment, OUTCOMES_VARIABLE: str(outcomes)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -18,7 +18,7 @@ from tests.system.django_suite.live.worker import (
 
 
 class CommittingRunner(DiscoverRunner):
-    """Tells what became of each test."""
+    """A runner that records the outcome of each test."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -35,11 +35,11 @@ class CommittingRunner(DiscoverRunner):
         return result
 
     def tell(self) -> None:
-        """Add what else is to be known of the run."""
+        """Add further information about the run to the outcomes."""
 
 
 class LiveRunner(CommittingRunner):
-    """The same on the files of a node."""
+    """A `CommittingRunner` that uses a node's database files."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

@@ -10,14 +10,14 @@ import django
 ALIASES = ("default", "other")
 
 NODE = json.loads(os.environ.get("CLUSTER_NODE", "{}"))
-"""What the cluster tells its processes: this node's databases, those of all, and `RAFTDJANGO`."""
+"""Values from the harness: this node's databases, all nodes' databases, and `RAFTDJANGO`."""
 
 _databases = NODE.get("databases", dict.fromkeys(ALIASES, "unused.sqlite3"))
 DATABASES = {
     alias: {
         "ENGINE": "raftdjango.backends.sqlite3",
         "NAME": _databases[alias],
-        # The very file of the node: it applies to no other.
+        # Use the node's own file, because the node applies entries only to that file.
         "TEST": {"NAME": _databases[alias]},
     }
     for alias in ALIASES
@@ -29,7 +29,7 @@ INSTALLED_APPS = [
     "rest_framework",
     "raftdjango",
 ]
-"""Of the nodes, which know none of the models of Django's tests; `runtests.py` brings its own."""
+"""The nodes' apps, which include none of Django's test models. `runtests.py` sets its own apps."""
 SECRET_KEY = "django-suite"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 USE_TZ = False

@@ -33,23 +33,24 @@ from tests.system.django_suite.skips import leave_out
 
 
 def commit_in_test_cases() -> None:
-    """Every `TestCase` behaves as on a database without transactions: it commits, and is flushed."""
+    """Make every `TestCase` commit and flush, as it does on a database without transactions."""
     TestCase._databases_support_transactions = classmethod(lambda cls: False)  # type: ignore[attr-defined]
     TestCase._fixture_setup = classmethod(_set_up)  # type: ignore[assignment,method-assign]
     _AssertNumQueriesContext.__len__ = _queries  # type: ignore[method-assign]
 
 
 def _set_up(case: type[TestCase]) -> None:
-    """As Django does without transactions; in one, though, if the rows are consistent at its end only.
+    """Set up test data as Django does on a database without transactions.
 
-    Rows that a failure left behind would be the next test's.
+    Retry in a transaction if the rows satisfy their constraints only once they all exist. Flush
+    after a failure, so that no rows leak into the next test.
     """
     aliases: list[str] = case._databases_names(include_mirrors=False)  # type: ignore[attr-defined]
     try:
         try:
             case.setUpTestData()
         except IntegrityError:
-            # Django has made content types before this, also for a case that names its applications.
+            # Django has created content types by now, even for a case with `available_apps`.
             _flush_all(case, aliases, restores=True)
             with ExitStack() as blocks:
                 for alias in aliases:
@@ -67,7 +68,10 @@ def _flush_all(case: type[TestCase], aliases: list[str], *, restores: bool) -> N
 
 
 def _queries(context: _AssertNumQueriesContext) -> int:
-    """How many there were; BEGIN and COMMIT are none, where a test case that does not commit has none."""
+    """Count the queries, ignoring BEGIN and COMMIT unless the test expects them.
+
+    An ordinary `TestCase` never commits, so its expected count does not include those statements.
+    """
     executed = [query["sql"] for query in context.captured_queries]
     if len(executed) == context.num:
         return len(executed)
@@ -75,7 +79,7 @@ def _queries(context: _AssertNumQueriesContext) -> int:
 
 
 def become_worker() -> None:
-    """Use the files of a node as its web worker; compare the databases of all nodes after each test."""
+    """Become a node's application process, and compare all nodes' databases after each test."""
     leave_out()
     for alias in connections:
         component_overrides[alias] = ConnectionComponents(
@@ -87,7 +91,7 @@ def become_worker() -> None:
 
 
 def tell(outcomes: Outcomes) -> None:
-    """Add what went through the log, what took time, and which tests the backend leaves out."""
+    """Add the entry counts, the timings and the backend's skip reasons to the outcomes."""
     counted = CountingClient.counted
     outcomes.entries = {**counted, "comparisons": _compared[0], "rows": _compared[1]}
     comparing_s, flushing_s = _spent
@@ -100,7 +104,7 @@ def tell(outcomes: Outcomes) -> None:
 
 
 class CountingClient(SocketClient):
-    """A worker's client, which counts what goes through the log."""
+    """A client that counts the entries that it sends to the log."""
 
     counted: Counter[str] = Counter()
     kind = "setup"
@@ -119,7 +123,7 @@ class CountingClient(SocketClient):
 
 
 def _is_blind(command: bytes) -> bool:
-    """Whether it went without a local execution."""
+    """Return whether the command was proposed without being executed locally."""
     body = decode_command(command).body
     return isinstance(body, WriteSet) and any(
         isinstance(operation, BlindInsert | BlindUpdate | BlindDelete)
@@ -129,27 +133,27 @@ def _is_blind(command: bytes) -> bool:
 
 @dataclass(frozen=True)
 class Flush:
-    """Whether another one would change anything: not if it is of the same kind, and nothing was written."""
+    """A completed flush. Another flush of the same kind is redundant until there is a write."""
 
     index: int
-    """To where it brought the log."""
+    """The log index after the flush."""
     restores: bool
     """Whether content types and permissions were recreated rather than omitted."""
 
 
 _replicas: dict[str, Replicas] = {}
 _flushed: dict[str, Flush] = {}
-"""The last one of each alias."""
+"""The most recent flush of each alias."""
 _compared = [0, 0]
 _spent = [0.0, 0.0]
-"""Seconds: waiting for the nodes and comparing them; flushing."""
+"""The seconds spent waiting for and comparing the nodes, and the seconds spent flushing."""
 _flush = TransactionTestCase._fixture_teardown
 
 
 def _compare_and_flush(case: TransactionTestCase) -> None:
-    """The nodes have to be equal after each test that wrote; then it is flushed through the log.
+    """After a test that wrote, assert that the nodes are equal, then flush through the log.
 
-    A test that has written nothing leaves nothing to flush, if the flush before it was the same.
+    The flush is skipped if the test wrote nothing and the previous flush was of the same kind.
     """
     names: list[str] = case._databases_names(include_mirrors=False)  # type: ignore[attr-defined]
     restores = _restores(case)
@@ -177,16 +181,18 @@ def _compare_and_flush(case: TransactionTestCase) -> None:
 
 
 def _restores(case: TransactionTestCase | type[TestCase]) -> bool:
-    """Whether Django's flush after this test recreates the content types.
+    """Return whether Django's flush after this test recreates the content types.
 
-    Not if it names its applications, or has the rows of migrations back: then they are made before
-    the next test.
+    With `available_apps` or `serialized_rollback`, they are instead created before the next test.
     """
     return case.available_apps is None and not case.serialized_rollback
 
 
 def _flush_at_once(case: TestCase | type[TestCase], alias: str, *, restores: bool) -> None:
-    """As Django flushes, but as one entry: content types and permissions would be some fifteen."""
+    """Flush as Django does, but in a single log entry.
+
+    Content types and permissions would otherwise take about fifteen entries.
+    """
     with transaction.atomic(using=alias):
         call_command(
             "flush",

@@ -9,24 +9,28 @@ from contextlib import closing
 
 from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
-ALIASES, KEYS = ["default", "other"], [1, 2, 3]
+ALIASES = ["default", "other"]
+KEYS = [1, 2, 3]
 LOCKS = {"lock": {}, "skip_locked": {"skip_locked": True}, "nowait": {"nowait": True}}
-READ, WRITE = "SELECT value FROM cell WHERE id = ?", "UPDATE cell SET value = ? WHERE id = ?"
+READ = "SELECT value FROM cell WHERE id = ?"
+WRITE = "UPDATE cell SET value = ? WHERE id = ?"
 ENDING_S = 1
-"""A worker does not wait until the leader has heard that its locks have ended."""
+"""Allows for a process continuing before the leader learns that its locks were released."""
 STALL_S = 2.5
-"""There has been no outage unless some program took half of the election timeout."""
+"""An outage is assumed only if some program took half of the election timeout."""
 
 
 class Judge:
     def __init__(self, file, mode, programs, before, after):
         """`before` and `after` have the rows of each database."""
-        self._file, self._mode, self._programs = file, mode, programs
+        self._file = file
+        self._mode = mode
+        self._programs = programs
         self._before, self._after = before, after
         self.counts = Counter()
 
     def find_wrong(self):
-        """Yield what the cluster has done and stock SQLite would not."""
+        """Yield each behaviour of the cluster that stock SQLite would not show."""
         for alias in ALIASES:
             yield from self._run_one_by_one(alias)
         for program in self._programs:
@@ -41,7 +45,7 @@ class Judge:
 
     def _commits(self, alias):
         """Return the steps of the programs that have committed in a database, in log order."""
-        parts = [steps_of(each, alias) for each in self._programs]
+        parts = [steps_of(program, alias) for program in self._programs]
         committed = [steps for steps in parts if steps and steps[-1].get("index")]
         return sorted(committed, key=lambda steps: steps[-1]["index"])
 
@@ -56,16 +60,17 @@ class Judge:
                 yield f"The database {alias} ends with other rows: {self._after[alias]}"
 
     def _why_failed(self, program):
-        """Return what allows a program's failure, or "" if nothing does."""
+        """Return the reason that justifies a program's failure, or "" if there is none."""
         (failed,) = [step for step in program["steps"] if step.get("failed")]
-        alias, error = failed["alias"], program["error"]
+        alias = failed["alias"]
+        error = program["error"]
         if "nowait=True" in error:
             return "would not wait" if self._was_locked(program, failed, failed["ended"]) else ""
         if self._was_outage(error):
             return "outage"
         if not error.startswith("TransactionConflict"):
             return ""
-        # A read may be older than its time says: it came before the commits that it does not show.
+        # A read may be older than its timestamp: it precedes any commit that it does not reflect.
         read_at = min(self._overwritten_at(program, alias), default=math.inf)
         if read_at > failed["ended"]:
             return ""  # Nothing that it had read has changed.
@@ -79,7 +84,7 @@ class Judge:
         announced = [step | as_write if step is failed else step for step in own]
         reasons = {
             "fails on SQLite too": self._fails_on_stock(own, read_at),
-            # Whoever reads for update must not go on with old rows, and fails as a write would.
+            # A read for update must not continue with stale rows, so it fails like a write.
             "would fail at the write": as_write and self._fails_on_stock(announced, read_at),
             "waited for a locked row": self._waited_for_a_row(program, own),
             "deadlock": alias == ALIASES[-1] and self._was_in_deadlock(program),
@@ -93,7 +98,10 @@ class Judge:
         )
 
     def _fails_on_stock(self, steps, read_at):
-        """The others write at their commits. If the program has the lock then, they would wait."""
+        """Return whether these steps fail on stock SQLite.
+
+        Other programs write at their commit times, but would wait while this program has the lock.
+        """
         self._reset(alias := steps[0]["alias"])
         others = sorted(self._commits(alias), key=lambda steps: steps[-1]["began"])
         with closing(self._connect()) as own, closing(self._connect()) as other:
@@ -101,7 +109,11 @@ class Judge:
                 is_read = step["action"] != "write" and self._mode != "IMMEDIATE"
                 at = min(step["ended"], read_at) if is_read else step["ended"]
                 while others and others[0][-1]["began"] < at:
-                    writes = [each for each in others.pop(0) if each["action"] == "write"]
+                    writes = [
+                        other_step
+                        for other_step in others.pop(0)
+                        if other_step["action"] == "write"
+                    ]
                     for write in writes:
                         self._is_refused(other, write)
                 if self._is_refused(own, step):
@@ -130,8 +142,9 @@ class Judge:
         return None
 
     def _overwritten_at(self, program, alias):
-        """Yield when the commits began that have replaced a value which the program had read."""
-        values, own = dict(self._before[alias]), steps_of(program, alias)
+        """Yield the start time of each commit that overwrote a value that the program had read."""
+        values = dict(self._before[alias])
+        own = steps_of(program, alias)
         read = {(step["key"], step.get("value")) for step in own if step["action"] != "write"}
         fresh_at = self._fresh_at(program, alias)
         for steps in self._commits(alias):
@@ -142,7 +155,7 @@ class Judge:
                     values[step["key"]] = step["value"]
 
     def _fresh_at(self, program, alias):
-        """Return the time of the commits that a program must see, since it has had the lock."""
+        """Return the time up to which a program must see all commits because it held the lock."""
         begin, first, *_ = steps_of(program, alias)
         before = {step["action"] for step in program["steps"][: program["steps"].index(first)]}
         locks_to_read = self._mode is None and first["action"] == "read" and "write" not in before
@@ -150,9 +163,10 @@ class Judge:
         return begin["began"] if has_lock or locks_to_read else -math.inf
 
     def _waited_for_a_row(self, program, own):
-        """SQLite ignores select_for_update(), and would fail the program that has locked the row.
+        """Return whether the program waited for a row that another program had locked.
 
-        A row that is locked after the program has written it holds up the commit.
+        SQLite ignores select_for_update(), and would fail the other program instead. A row that is
+        locked after this program has written it blocks the commit.
         """
         return any(
             self._was_locked(
@@ -165,21 +179,24 @@ class Judge:
     def _was_locked(self, program, wish, until):
         """While any row is locked, a writer locks the rows that it changes too."""
         spans = [
-            (step, [{"began": step["began"], "ended": steps[-1]["ended"]}], each)
-            for each in self._programs
-            for steps in [steps_of(each, wish["alias"])]
+            (step, [{"began": step["began"], "ended": steps[-1]["ended"]}], owner)
+            for owner in self._programs
+            for steps in [steps_of(owner, wish["alias"])]
             for step in steps
         ]
         locks = [span for step, span, _ in spans if step["action"] in LOCKS]
         return any(
             overlap(span, [wish | {"ended": until}], ENDING_S)
-            and any(overlap(span, each, ENDING_S) for each in locks)
+            and any(overlap(span, lock, ENDING_S) for lock in locks)
             for step, span, other in spans
             if other is not program and step["key"] == wish["key"] and step["action"] != "read"
         )
 
     def _was_in_deadlock(self, program):
-        """Each waited for the database that the other had written. SQLite fails one after a while."""
+        """Return whether two programs each waited for the database that the other had written.
+
+        SQLite also fails one of the programs, after a timeout.
+        """
         return any(
             overlap([mine], [theirs])
             for mine in self._waits(program, *reversed(ALIASES))
@@ -189,7 +206,7 @@ class Judge:
         )
 
     def _waits(self, program, held, wanted):
-        """Yield the steps that need the lock of one database while the program has another's."""
+        """Yield the steps that need the lock of `wanted` while the program has locked `held`."""
         locked = set()
         for step in program["steps"]:
             if step["action"] == "write" or self._mode == "IMMEDIATE":
@@ -260,8 +277,6 @@ def steps_of(program, alias):
 
 
 def overlap(one, other, slack_s=0):
-    began, ended = (
-        max(one[0]["began"], other[0]["began"]),
-        min(one[-1]["ended"], other[-1]["ended"]),
-    )
+    began = max(one[0]["began"], other[0]["began"])
+    ended = min(one[-1]["ended"], other[-1]["ended"])
     return began <= ended + slack_s

@@ -2,7 +2,7 @@ from django.db import models
 
 
 class Cell(models.Model):
-    """Each write gives it a value that no other has given."""
+    """A cell in which every write stores a unique value."""
 
     value = models.TextField(default="")
 

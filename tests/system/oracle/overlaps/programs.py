@@ -16,7 +16,7 @@ from tests.system.oracle.overlaps.judge import ALIASES, KEYS, LOCKS
 from tests.system.oracle.overlaps.models import Cell, Receipt
 
 PAUSES_S = 0, 0, 0, 0.02, 0.3
-"""The longest is more than a reader may be idle."""
+"""The longest pause exceeds the time that a reader may be idle."""
 
 
 def create():
@@ -29,7 +29,9 @@ def create():
 
 def cells():
     with linearizable(timeout_s=60):
-        return {each: list(Cell.objects.using(each).values_list("pk", "value")) for each in ALIASES}
+        return {
+            alias: list(Cell.objects.using(alias).values_list("pk", "value")) for alias in ALIASES
+        }
 
 
 def receipts():
@@ -41,7 +43,7 @@ def receipts():
 
 
 def work(name, mode, with_row_locks, with_yields, extra_settings, until):
-    """Run programs until that time of the machine's monotonic clock, and return their steps."""
+    """Run programs until the machine's monotonic clock reaches `until`. Return their steps."""
     for alias in ALIASES:
         connections[alias].close()
         connections[alias].settings_dict["OPTIONS"]["transaction_mode"] = mode
@@ -56,11 +58,14 @@ def work(name, mode, with_row_locks, with_yields, extra_settings, until):
 class Program:
     def __init__(self, name, with_yields):
         self.with_yields = with_yields
-        self.name, self.random, self.steps = name, Random(name), []
+        self.name = name
+        self.random = Random(name)
+        self.steps = []
 
     def run(self, with_row_locks):
-        """Rows are locked in one database only, so in the other no failure has that excuse."""
-        random, error = self.random, ""
+        """Lock rows in only one database, so row locks cannot justify failures in the other."""
+        random = self.random
+        error = ""
         aliases = random.sample(ALIASES, random.choice((1, 2)))
         locks = [random.choice([*LOCKS])] * 2 * (random.random() < 0.3)
         try:

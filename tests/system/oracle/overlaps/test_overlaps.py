@@ -1,4 +1,4 @@
-"""No transaction fails here that stock SQLite lets through, and the oracle notices if one does."""
+"""Transactions that succeed on stock SQLite succeed here, and the oracle detects violations."""
 
 from __future__ import annotations
 
@@ -16,17 +16,16 @@ from tests.system.oracle.overlaps.judge import ALIASES, Judge, YieldJudge
 pytestmark = pytest.mark.cluster
 
 MODES = [None, "DEFERRED", "IMMEDIATE", "KEEP_LOCK"]
-ROUND_S, ROUNDS_MAX = 3, 60
+ROUND_S = 3
+ROUNDS_MAX = 60
 ROUNDS = int(os.environ.get("ORACLE_ROUNDS", len(MODES)))
 
 
 @pytest.fixture(scope="module")
 def play(tmp_path_factory):
     """Run one round in six processes. Return the violations and the counts of outcomes."""
-    directory, settings = (
-        tmp_path_factory.mktemp("overlaps"),
-        "tests.system.oracle.overlaps.settings",
-    )
+    directory = tmp_path_factory.mktemp("overlaps")
+    settings = "tests.system.oracle.overlaps.settings"
     with Cluster(directory, COMMIT_TIMEOUT_S=60, django_settings=settings, **STEADY) as cluster:
         cluster.start()
         cluster.leader()
@@ -39,13 +38,14 @@ def play(tmp_path_factory):
                 extra["KEEP_LOCK"] = True
                 mode = None
                 stock_mode = "IMMEDIATE"
-            seed, before = random.randrange(1_000_000), workers[0].call("cells")
+            seed = random.randrange(1_000_000)
+            before = workers[0].call("cells")
             until = time.monotonic() + ROUND_S
             for number, worker in enumerate(workers):
                 worker.begin(
                     "work", f"{seed}/{number}", mode, ALIASES[seed % 2], with_yields, extra, until
                 )
-            programs = [each for worker in workers for each in worker.result()]
+            programs = [program for worker in workers for program in worker.result()]
             after = workers[0].call("cells")
             arguments = directory / "stock.sqlite3", stock_mode, programs, before, after
             if with_yields:
@@ -82,4 +82,6 @@ def test_transactions_that_yield_in_two_databases_stay_serializable(play):
 
 def test_oracle_detects_a_writer_that_yields_the_lock_too_early(play):
     rounds = (play(None, LOCK_YIELD_MS=200) for _ in range(ROUNDS_MAX))
-    assert any("lets this program through" in each for wrong, _ in rounds for each in wrong)
+    assert any(
+        "lets this program through" in violation for wrong, _ in rounds for violation in wrong
+    )

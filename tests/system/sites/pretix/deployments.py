@@ -134,7 +134,7 @@ class Machine:
 
 
 class Deployment:
-    """What the sale needs from either deployment."""
+    """The interface that the sale needs from both deployments."""
 
     machines: dict[str, Machine]
     database: Path

@@ -113,7 +113,7 @@ class Sale:
 
 
 def run(directory: Path) -> bool:
-    """Set up both deployments, print a line for each sale, and return whether all was right."""
+    """Set up both deployments, print a line for each sale, and return whether all passed."""
     directory.mkdir()
     with (
         closing(Stock(directory / "stock")) as stock,

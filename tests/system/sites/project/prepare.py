@@ -28,12 +28,13 @@ def main(rounds: int, users: int, stock: int) -> None:
     for number in range(users):
         apps.get_model("auth.User").objects.create_superuser(f"user{number}", password="secret")
     create("address.Country", iso_3166_1_a2="GB", printable_name="UK", is_shipping_country=True)
-    books, partner = create("catalogue.ProductClass", name="Books"), create("partner.Partner")
+    books = create("catalogue.ProductClass", name="Books")
+    partner = create("partner.Partner")
     article = apps.get_model("project.Article")
     home = apps.get_model("wagtailcore.Page").objects.get(depth=2)
     for number in range(rounds):
         parent = home.add_child(instance=article(title=f"round-{number}"))
-        # Treebeard adds a first child in another way, which has a race of its own.
+        # Treebeard adds the first child through a different code path, which has its own race.
         parent.add_child(instance=article(title="first", body="final")).save_revision().publish()
         for title, pieces in ((f"book-{number}", stock), (f"last-{number}", 1)):
             product = create("catalogue.Product", title=title, product_class=books)

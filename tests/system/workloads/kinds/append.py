@@ -18,17 +18,17 @@ from tests.system.workloads.kinds.base import Client, Findings, Workload
 from tests.system.workloads.models import Numbers, Place
 
 WINDOW_S, PER_WINDOW = 5.0, 4
-"""Lists are left before they get long."""
+"""Clients move on to new lists before the lists get long."""
 
 
 FAR = 1_000_000
 
 
 class Appends(Workload):
-    """A list with an even key is one row. One with an odd key has a row for each element.
+    """A list with an even key is a single row. A list with an odd key has a row per element.
 
-    These rows are found by a condition and put behind the last by counting, so two blocks that
-    append at once would be phantoms to each other.
+    Those rows are selected by a condition, and a new row's position is found by counting them. Two
+    concurrent appends would therefore be phantoms to each other.
     """
 
     name = "append"
@@ -102,7 +102,7 @@ class Appends(Workload):
         if key % 2:
             Place.objects.create(list=key, position=len(found), element=element)
         else:
-            text = "".join(f" {each}" for each in [*found, element])
+            text = "".join(f" {value}" for value in [*found, element])
             Numbers(pk=key, text=text).save(force_insert=not found)
         return found
 
@@ -133,7 +133,7 @@ class DeferredAppends(Appends):
 
 
 def _in_order(places: QuerySet[Place]) -> list[Any]:
-    """The elements; what is not at its place is told as an element that was never appended."""
+    """Return the elements, replacing any misplaced element with a value that was never appended."""
     rows = sorted(places.values_list("position", "element"))
     return [
         element if position == place else f"{element} at {position}"

@@ -17,7 +17,7 @@ from tests.system.workloads.models import BankAccount
 ACCOUNTS = range(1, 9)
 BALANCE = 100
 UNKNOWN_MAX = 14
-"""With more transfers of unknown outcome their combinations are not tried."""
+"""The maximum number of transfers with unknown outcomes whose combinations are tried."""
 
 
 class Bank(Workload):
@@ -94,7 +94,7 @@ class Bank(Workload):
 
 
 def _explained(balances: dict[int, int], known: list[Any], unknown: list[Any]) -> bool:
-    """Whether the transfers that were made, and some of those that may have been, lead there."""
+    """Return whether the known transfers plus some of the unknown transfers give the balances."""
     left = {number: balances.get(number, 0) - BALANCE for number in ACCOUNTS}
     for source, target, amount in known:
         left[source] += amount

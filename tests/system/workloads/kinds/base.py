@@ -12,9 +12,9 @@ from typing import Any, ClassVar
 from tests.system.workloads.history import Operation
 
 NUMBERS = 100_000
-"""More than there are clients in a run."""
+"""An upper bound on the number of clients in a run."""
 OVERTIME_S = 300
-"""How much longer than planned clients may be at it: faults take their time on a busy machine."""
+"""How much longer than planned the clients may run, because faults are slow on a busy machine."""
 
 
 @dataclass
@@ -26,12 +26,12 @@ class Client:
     """Unique in the run, from 0."""
     node: str
     clients: int
-    """How many there are of this workload, on all nodes."""
+    """The number of clients of this workload across all nodes."""
     started: float
-    """When the run began, the same for all."""
+    """The start time of the run, which all clients share."""
     seed: int
     sites: dict[str, int]
-    """Where each node serves web pages: its port."""
+    """The port of each node's web server."""
 
     def __post_init__(self) -> None:
         self.rng = random.Random(f"{self.seed} {self.name}")
@@ -40,16 +40,16 @@ class Client:
         self._count = 0
 
     def unique(self) -> int:
-        """A number that no other client has, nor this one before."""
+        """Return a number that no client has used before."""
         self._count += 1
         return self._count * NUMBERS + self.number
 
     def window(self, seconds: float) -> int:
-        """Number of the time span that now is in: clients meet on the same rows, then move on."""
+        """Return the current time window's number. Clients contend for its rows, then move on."""
         return int((time.monotonic() - self.started) / seconds)
 
     def dawdle(self, seconds_max: float = 0.004) -> None:
-        """Give others the chance to come in between."""
+        """Sometimes pause, so that other clients' operations can interleave."""
         if self.rng.random() < 0.3:
             time.sleep(self.rng.random() * seconds_max)
 
@@ -60,35 +60,38 @@ class Declined(Exception):
 
 @dataclass(frozen=True)
 class Findings:
-    """What a judgement came to."""
+    """The results of checking a history."""
 
     violations: Sequence[str]
     missing: Sequence[str] = ()
-    """What did not happen and must, or the run proves less than it says."""
+    """Required cases that did not occur, without which the run proves less than it claims."""
 
 
 class Workload(ABC):
-    """Stateless: clients in other processes have instances of their own."""
+    """A workload must be stateless, because each client process has its own instance."""
 
     name: ClassVar[str]
     promise: ClassVar[str]
-    """What a run of it proves, in one line."""
+    """A one-line statement of the guarantee that the workload checks."""
 
     def prepare(self, seconds: float) -> None:  # noqa: B027 - most need nothing
-        """Make the rows that must be there first; on one node, once."""
+        """Create the initial rows. This is called once, on one node."""
 
     @abstractmethod
     def choose(self, client: Client) -> tuple[str, Any]:
-        """The next operation: action and argument, both for JSON."""
+        """Return the next operation's action and argument, both JSON-serializable."""
 
     @abstractmethod
     def perform(self, client: Client, action: str, argument: Any) -> Any:
-        """Do it; the result, for JSON.  What it raises tells the outcome."""
+        """Perform an operation and return its JSON-serializable result.
+
+        If this raises an exception, the exception determines the outcome.
+        """
 
     def final(self) -> Any:
-        """What is there when everything has ended, for JSON."""
+        """Return the JSON-serializable state at the end of the run."""
         return None
 
     @abstractmethod
     def judge(self, operations: Sequence[Operation], final: Any) -> Findings:
-        """Hold what clients were told against what may be."""
+        """Check the clients' results against the workload's guarantees."""

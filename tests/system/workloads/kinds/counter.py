@@ -1,4 +1,4 @@
-"""Clients increment one hot row. Every increment counts once, and no node's value ever goes back."""
+"""Clients increment one hot row. Every increment counts once, and no node's value decreases."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Counters(Workload):
 
 
 def _judge_node(here: list[Operation], everywhere: list[Operation]) -> list[str]:
-    """Each read on a node, by what had been seen and written there before it began."""
+    """Check each read on a node against the reads and writes that preceded it there."""
     violations = []
     seen = _highest((o.returned, o.result) for o in here if o.action != "add")
     own = sorted(o.returned for o in here if o.action == "add" and o.returned is not None)
@@ -89,8 +89,9 @@ def _judge_node(here: list[Operation], everywhere: list[Operation]) -> list[str]
 
 
 def _highest(reads: Any) -> list[tuple[float, int]]:
-    """When, and the highest value that had been read by then."""
-    highest, found = -1, []
+    """Return pairs of a time and the highest value that had been read by then."""
+    highest = -1
+    found = []
     for returned, value in sorted(reads):
         highest = max(highest, value)
         found.append((returned, highest))

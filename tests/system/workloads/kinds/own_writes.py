@@ -56,7 +56,7 @@ class OwnWrites(Workload):
         return int(body)
 
     def _remember(self, client: Client, response: http.client.HTTPResponse) -> None:
-        """Half of the users are browsers, the others speak to an API."""
+        """Half of the users are browsers, and the other half are API clients."""
         carrying = client.memory["carrying"]
         if client.number % 2:
             if position := response.getheader("Raft-Position"):
@@ -71,10 +71,11 @@ class OwnWrites(Workload):
         written: dict[str, int] = {}
         elsewhere = 0
         last_node: dict[str, str] = {}
-        for operation in operations:  # in the order of calls, and a user makes one at a time
+        for operation in operations:  # In call order. A user's calls never overlap.
             node, user, *value = operation.argument
             if value and operation.ok:
-                written[user], last_node[user] = value[0], node
+                written[user] = value[0]
+                last_node[user] = node
             if not value and operation.ok:
                 if operation.result < written.get(user, 0):
                     violations.append(f"{user} had written {written[user]}: {operation}")
@@ -84,7 +85,7 @@ class OwnWrites(Workload):
 
 @csrf_exempt
 def page(request: HttpRequest) -> HttpResponse:
-    """What a user last wrote; a POST writes."""
+    """Show the value that a user last wrote. A POST request writes a new value."""
     from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 
     user = request.GET["user"]

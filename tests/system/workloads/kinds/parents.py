@@ -14,7 +14,7 @@ from tests.system.workloads.models import Child, Parent
 
 WINDOW_S = 0.4
 PER_WINDOW_MIN = 6
-"""A client does so much in a window, however long it waits for the write lock."""
+"""A client's minimum number of operations per window, however long it waits for the write lock."""
 
 
 class Parents(Workload):
@@ -22,7 +22,7 @@ class Parents(Workload):
     promise = "foreign keys hold on every node and in every view, whatever is deleted meanwhile"
 
     def choose(self, client: Client) -> tuple[str, Any]:
-        """Each client makes one parent in each window, and all may add to it or delete it."""
+        """Each client creates a parent per window. Any client may add children or delete it."""
         memory = client.memory
         memory["left"] = memory.get("left", 0) - 1
         if memory["left"] < 0 and memory.get("window") != (now := client.window(WINDOW_S)):

@@ -16,7 +16,7 @@ from tests.system.workloads.kinds.base import OVERTIME_S, Client, Findings, Work
 from tests.system.workloads.models import Register
 
 WINDOW_S, PER_WINDOW = 1.5, 3
-"""Rows are left after a while: what is of unknown outcome makes every later operation dearer."""
+"""Clients move on to new rows, since each unknown outcome makes a row costlier to check."""
 
 
 class Registers(Workload):
@@ -54,7 +54,7 @@ class Registers(Workload):
             same = row.value == expected
             if same:
                 row.value = value
-            # A block that changes nothing proposes nothing, and has read whatever was here.
+            # Force a write. Otherwise the block proposes nothing, and its read may be stale.
             row.touched += 1
             row.save()
         return same

@@ -1,4 +1,4 @@
-"""Clients add elements, some with an outcome that is unknown at first. None is lost or doubled."""
+"""Clients add elements, some with initially unknown outcomes. None may be lost or duplicated."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class Sets(Workload):
 
 
 def uncertain(operations: Sequence[Operation]) -> int:
-    """How many did not know at first what came of them."""
+    """Return the number of operations whose outcome was initially unknown."""
     return sum(
         o.outcome is Outcome.UNKNOWN or o.result == "resolved" or "resolved" in o.error
         for o in operations

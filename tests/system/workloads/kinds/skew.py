@@ -38,7 +38,7 @@ class Skew(Workload):
         )
 
     def choose(self, client: Client) -> tuple[str, Any]:
-        """All clients wait for the same moment, and go for the first shift that no client has left."""
+        """Wait until all clients are due, and choose the first shift that no client has left."""
         window = client.window(SHIFT_S) + 1
         time.sleep(max(client.started + window * SHIFT_S - time.monotonic(), 0))
         last = self._left().aggregate(last=Max("shift", default=self.first_shift))["last"]
@@ -59,7 +59,7 @@ class Skew(Workload):
         return staying
 
     def _staying(self, client: Client, shift: int) -> list[int]:
-        """By a range of rows, or row by row."""
+        """Return the doctors on call, using either a range query or a query per row."""
         if client.rng.random() < 0.5:
             return list(self.rows().filter(shift=shift, on_call=True).values_list("pk", flat=True))
         keys = [2 * shift, 2 * shift + 1]

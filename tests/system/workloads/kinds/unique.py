@@ -20,7 +20,7 @@ class UniqueNames(Workload):
     )
 
     def choose(self, client: Client) -> tuple[str, Any]:
-        """Clients meet on the next two names, however long they wait for the write lock."""
+        """Clients contend for the next two names, however long they wait for the write lock."""
         name = str(LockedRow.objects.count() + client.rng.randrange(2))
         owner = f"{client.name}/{client.unique()}"
         return client.rng.choice(["create", "create in a block", "get or create"]), [name, owner]

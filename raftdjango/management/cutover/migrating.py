@@ -49,6 +49,9 @@ def migrate(job: CutoverJob) -> CutoverResult:
     with _exclusive():
         _run(job, job["commands"])
         result = _decide(job)
+        result["indexes"] = {
+            alias: replication_of(connections[alias]).refresh() for alias in _aliases(job)
+        }
     # After a failure, an older backup may be the only one from before the first attempt.
     if result["fit"] == Fit.NEW:
         for alias in result["restore_points"]:

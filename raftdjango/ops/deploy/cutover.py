@@ -145,8 +145,14 @@ class Cutover:
         machine.call(cutover.hold, self.release_by_node[machine.node], uploads, self.finish_s)
 
     def _resume(self, machine: Machine, result: CutoverResult | None) -> None:
-        if result and result["fit"] == Fit.NEW and machine is not self.migrating_machine:
-            # The machine may still be applying the migrations. Asking its databases waits for that.
+        if (
+            result
+            and result["fit"] == Fit.NEW
+            and not machine.call(
+                cutover_command.has_applied, self.job["release"], result["indexes"]
+            )
+        ):
+            # The machine is still applying the migrations. Asking its databases waits for that.
             result = None
         self._fit_by_node[machine.node] = machine.call(cutover.resume, result) or Fit.PREVIOUS
 

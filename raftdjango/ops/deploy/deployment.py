@@ -280,10 +280,7 @@ class _Deployment:
                 f"/etc/{name}.env on the machines, so save a copy with 'raftsite secrets FILE'."
             )
         if self._request.raftnodes_only:
-            self._console.say(
-                "The raftnodes are running, and are ready for a restore. The next deploy starts "
-                "the site."
-            )
+            self._console.say("The raftnodes are ready for a restore. The site was not started.")
             return
         rollout.plan_migrations()
         rollout.check_can_switch()

@@ -1,9 +1,13 @@
 """On a real cluster, only code that fits the databases can write or serve after a cutover."""
 
+import json
 import secrets
+import subprocess
+import sys
 
 import pytest
 
+from raftdjango.ops.deploy.remote.cutover_command import HAS_APPLIED_SCRIPT
 from tests.support.harness import STEADY, Cluster, WorkerError
 from tests.support.waiting import wait_until
 
@@ -57,6 +61,11 @@ def new_job(*, is_backward=False, **fields):
     }
 
 
+def has_applied(database, index):
+    argument = json.dumps({database.as_uri(): index})
+    return subprocess.call([sys.executable, "-I", "-S", "-c", HAS_APPLIED_SCRIPT, argument]) == 0
+
+
 def assert_retired(cluster, release):
     worker = cluster.worker("n3", RAFTDJANGO_RELEASE=release)
     prices = worker.call("prices")
@@ -87,6 +96,9 @@ def test_a_cutover_and_its_reversal_each_retire_the_other_release(cluster):
     assert result["fit"] == "new"
     assert worker.call("prices") == [[500], [500]]
     assert_retired(cluster, old)
+    index = result.pop("indexes")["default"]
+    assert has_applied(cluster.database("n1"), index)
+    assert not has_applied(cluster.database("n1"), index + 1_000_000)
 
     commands = [["migrate", "prices", "0001", f"--database={alias}"] for alias in ALIASES]
     rollback = new_job(is_backward=True, release=old, retired=[job["release"]], commands=[])

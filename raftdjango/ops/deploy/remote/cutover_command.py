@@ -6,6 +6,7 @@ import json
 import re
 import tempfile
 from enum import StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from . import releases, services
@@ -15,6 +16,14 @@ if TYPE_CHECKING:
     from raftdjango.migration_analysis.reports import Reversal, Step
 
     from .site import Site
+
+HAS_APPLIED_SCRIPT = """
+import json, sqlite3, sys
+for uri, index in json.loads(sys.argv[1]).items():
+    database = sqlite3.connect(f"{uri}?mode=ro", uri=True)
+    if database.execute("SELECT applied_index FROM raftdjango_state").fetchone()[0] < index:
+        sys.exit(1)
+"""
 
 
 class CutoverJob(TypedDict):
@@ -57,6 +66,8 @@ class CutoverResult(TypedDict):
     restore_points: dict[str, CutoverRestorePoint]
     partial_step: NotRequired[Step | None]
     """A non-atomic step that may have committed some of its changes."""
+    indexes: NotRequired[dict[str, int]]
+    """Each database's log index after the cutover. Only the action `migrate` returns this key."""
 
 
 def check_code_loads(site: Site, release_id: str) -> None:
@@ -81,6 +92,17 @@ def conclude(site: Site, job: CutoverJob) -> CutoverResult:
     failure = "This machine cannot find out whether the cutover has migrated the databases"
     result: CutoverResult = call(site, job["release"], "conclude", job, failure)
     return result
+
+
+def has_applied(site: Site, release_id: str, indexes: dict[str, int]) -> bool:
+    """Return whether the databases have reached the indexes, without waiting for Django to load."""
+    build = releases.find_build(site, release_id)
+    assert build is not None
+    paths = build["layout"]["databases"]
+    argument = json.dumps({Path(paths[alias]).as_uri(): indexes[alias] for alias in indexes})
+    python = site.releases / release_id / ".venv/bin/python"
+    command = [str(python), "-I", "-S", "-c", HAS_APPLIED_SCRIPT, argument]
+    return try_run(command, user=site.name).returncode == 0
 
 
 def catch_up(site: Site, release_id: str) -> None:

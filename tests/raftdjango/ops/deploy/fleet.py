@@ -281,6 +281,9 @@ class Host:
             fleet.members.pop(arguments[2])
         return ""
 
+    def has_applied(self, release_id, indexes):
+        return self.fleet.schema.applied_on.get(self.node) == indexes["default"]
+
     def read_layout(self, code, environment):
         return self.fleet.projects[Path(code["directory"]).name]["layout"]
 

@@ -75,7 +75,7 @@ class Schema:
     def _migrate(self, job):
         self._reverse(job)
         self.fleet.step("change")
-        return self._conclude(job)
+        return self._conclude(job) | {"indexes": {"default": self.applied}}
 
     def _is_done(self, step):
         return (self.applied >= int(step["name"])) != step["is_backward"]

@@ -24,8 +24,8 @@ MIGRATING = "n1: Migrating."
 STARTING = "Starting release"
 STEPS = [STOPPING, HOLDING, MIGRATING, STARTING]
 """What the deploy prints at the start of each step."""
-WATCHDOG = "/etc/systemd/system/mysite-cutover.service"
-MARKERS = {STOPPING: WATCHDOG, HOLDING: "/run/mysite.holding"}
+RECORD = "/var/lib/raftdjango-deploy/mysite/cutover.json"
+MARKERS = {STOPPING: RECORD, HOLDING: "/run/mysite.holding"}
 """The files that show that a machine has begun a step."""
 
 
@@ -54,8 +54,8 @@ def deploy_frozen_at(site: ShopSite, step: str) -> Iterator[tuple[Command, fault
 def wait_for_outcome(site: ShopSite, hosts: list[Host]) -> str:
     """Wait until these machines have ended the cutover, and return which code they all run."""
     for host in hosts:
-        unit = host.path(WATCHDOG)
-        wait_until(lambda unit=unit: not unit.exists(), f"the end of the cutover on {host}")
+        path = host.path(RECORD)
+        wait_until(lambda path=path: not path.exists(), f"the end of the cutover on {host}")
     site.route_to(hosts)
     about, *others = [site.get(host, "/about/") for host in hosts]
     assert all(other == about for other in others)

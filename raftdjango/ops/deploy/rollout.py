@@ -318,7 +318,7 @@ class Rollout:
             return None if ready else "\n".join(lines)
 
         self._wait_until(find_problem, _OUTAGE_ADVICE)
-        # A new machine, or one that has missed a deploy, lacks the release of the running code.
+        # A new machine, or one that has missed a deploy, does not have the running release.
         return max(ready, key=lambda machine: _seniority(self.states[machine.node]))
 
     # -- Step 3: one machine at a time -------------------------------------------------------------

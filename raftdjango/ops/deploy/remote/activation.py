@@ -160,7 +160,7 @@ def _with_installed_raftnode(site: Site, files: Files) -> Files:
 
 
 def start_after_cutover(site: Site, release_id: str) -> None:
-    """Install a release, and start its web server. There is no way back if that fails."""
+    """Install a release, and start its web server. A failure is not rolled back."""
     files = acme.without_new_domains(site, releases.files_of(site, release_id))
     if not services.runs_in(site.raftnode_unit, site.releases / release_id):
         files = _with_installed_raftnode(site, files)

@@ -11,6 +11,7 @@ waiting for that after `MAX_RESTART_DELAY_S`, or when it cannot accept any more 
 
 from __future__ import annotations
 
+import gc
 import math
 import os
 import selectors
@@ -51,6 +52,8 @@ class Worker(SyncWorker):  # type: ignore[misc]
 
     def run(self) -> None:
         """Serve requests until the worker is stopped or needs a restart."""
+        # Collecting the preloaded project's objects would copy their pages, and delay the exit.
+        gc.freeze()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         # gunicorn would reject a request whose `X-Forwarded-Ssl` contradicts the proxy's header.
         self.cfg.set("secure_scheme_headers", {})

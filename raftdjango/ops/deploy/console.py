@@ -43,7 +43,7 @@ class Console:
         """Return the text without secrets and without characters that a terminal interprets."""
         for secret in sorted(self._secrets, key=len, reverse=True):
             text = text.replace(secret, "[hidden]")
-        return "\n".join(map(escape_unprintable, text.split("\n")))
+        return "\n".join(map(escape_unprintable, text.expandtabs(4).split("\n")))
 
     def say(self, text: str) -> None:
         """Display a message."""

@@ -112,8 +112,9 @@ class Cutover:
             result = self._hold_and_migrate()
             with self._collecting_errors():
                 on_each(self._connected_machines(), lambda machine: self._resume(machine, result))
-        if result and result["fit"] == Fit.NEW:
+        if not self._errors:
             self.console.say(f"Requests were held for {time.monotonic() - held_at:.1f} seconds.")
+        if result and Fit.NEW in self._fit_by_node.values():
             for sentence in cutover.describe_restore_points(self.migrating_machine.site, result):
                 self.console.say(sentence)
 

@@ -59,6 +59,7 @@ def test_started_unit_stays_enabled(fleet, disk, monkeypatch):
         return host.run(command)
 
     monkeypatch.setattr(services, "run", systemctl)
+    host.enabled.remove(RAFTNODE)
     services.StartedUnit(RAFTNODE)
     cut_power(host, disk)
     assert link.exists()

@@ -166,8 +166,11 @@ class StartedUnit:
 
     def __init__(self, unit: str) -> None:
         self.name = unit
+        # `enable` makes systemd reload all units, which takes a large part of a second.
+        state = try_run(["systemctl", "is-enabled", unit]).stdout.strip()
+        action = ["start"] if state == "enabled" else ["enable", "--now"]
         run(
-            ["systemctl", "enable", "--now", unit],
+            ["systemctl", *action, unit],
             advice=f"For the reason, run 'journalctl -u {unit}' on this machine.",
         )
         self._invocation_id = get_property(unit, "InvocationID")

@@ -331,12 +331,26 @@ class Host:
         match command:
             case ["systemctl", "show", _, _, name, unit]:
                 output = self._properties(unit)[name]
+            case ["systemctl", "is-enabled", unit]:
+                output = self._properties(unit)["UnitFileState"]
+            case ["dpkg-query", *_, package]:
+                output = "" if package in self.missing_packages else "installed"
+            case ["journalctl", *_]:
+                output = self.caddy.log
+            case _:
+                self._change(command)
+        return CompletedProcess(command, 0, output, "")
+
+    def _change(self, command):
+        match command:
             case ["systemctl", "reload", _]:
                 self.caddy.load()
                 self.fleet.step("change")
             case ["systemctl", "mask", unit]:
                 self.unit_directory.mkdir(parents=True, exist_ok=True)
                 self.masked.add(unit)
+            case ["systemctl", "start", unit] if unit in self.enabled:
+                self._enable([unit])
             case ["systemctl", "enable", "--now", *units]:
                 self._enable(units)
             case ["systemctl", "disable", "--no-reload", *units]:
@@ -347,13 +361,8 @@ class Host:
                 self.run(["systemctl", "stop", *units])
             case ["systemctl", "stop", *units] | ["systemctl", "kill", _, *units]:
                 self._stop(units)
-            case ["dpkg-query", *_, package]:
-                output = "" if package in self.missing_packages else "installed"
-            case ["journalctl", *_]:
-                output = self.caddy.log
             case _:
                 assert command[0] == "sync" or command == ["systemctl", "daemon-reload"]
-        return CompletedProcess(command, 0, output, "")
 
     def _is_active(self, unit):
         return bool(self.caddy.loaded) if unit == PROXY else unit in self.running

@@ -17,8 +17,6 @@ from __future__ import annotations
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
-from django.db import connections
-
 from raftdjango.migration_analysis.history import MigrationHistory, key_of, load_files
 from raftdjango.migration_analysis.reports import (
     MigrationProblem,
@@ -244,7 +242,11 @@ class _Database:
     def _can_recreate(self, field: Any) -> bool:
         if field.model._meta.db_table not in self._state["tables_with_rows"]:
             return True
-        if field.many_to_many or field.null or field.db_returning or field.has_default():
-            return True
-        editor: Any = connections[self._alias].SchemaEditorClass
-        return field.has_db_default() or editor._effective_default(field) is not None
+        return field.many_to_many or field.null or field.db_returning or _has_initial_value(field)
+
+
+def _has_initial_value(field: Any) -> bool:
+    """Return whether Django has a value for the existing rows when it adds a required column."""
+    is_timestamp = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
+    is_optional_text = field.blank and field.empty_strings_allowed
+    return bool(field.has_default() or field.has_db_default() or is_timestamp or is_optional_text)

@@ -49,7 +49,11 @@ SETS_BY_VARIABLE = {
     "patches/table.py": "the patches",
 }
 """The files that call `setattr()` on objects other than `self`, and what each file sets."""
-INSPECTING_SCRIPTS = {"init/child/__main__.py", "ops/deploy/remote/layout.py"}
+INSPECTING_SCRIPTS = {
+    "init/child/__main__.py",
+    "ops/deploy/remote/analysis_script.py",
+    "ops/deploy/remote/layout.py",
+}
 """Scripts that patch Django only in their own process, to find out what `manage.py` sets up."""
 
 

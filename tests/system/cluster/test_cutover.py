@@ -152,6 +152,21 @@ def test_a_half_migrated_site_can_be_restored_from_its_backup(cluster):
     assert_in_service(cluster, old)
 
 
+def test_a_cutover_without_migrations_ends_maintenance(cluster):
+    worker = cluster.worker("n1")
+    failed = new_job()
+    worker.call("raftcutover", "migrate", failed)
+    (earlier,) = failed["retired"]
+    job = new_job(steps=[], release=earlier, retired=[failed["release"]])
+
+    result = worker.call("raftcutover", "migrate", job)
+
+    assert (result["fit"], result["restore_points"]) == ("new", {})
+    assert worker.call("prices") == [[500], [500]]
+    assert_retired(cluster, failed["release"])
+    assert_in_service(cluster, earlier)
+
+
 def test_a_concluded_cutover_can_migrate_nothing(cluster):
     worker = cluster.worker("n1")
     job = new_job()

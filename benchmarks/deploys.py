@@ -15,7 +15,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from tests.support.timing import LOGS
+from tests import LOGS
 from tests.system.hosts import image, sandbox
 from tests.system.hosts.deployment import EarlierSite
 from tests.system.hosts.lab import Lab

@@ -4,3 +4,4 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 """The root directory of the repository."""
+LOGS = ROOT / "artifacts/logs"

@@ -18,9 +18,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests import ROOT
+from tests import LOGS, ROOT
 from tests.support import needs, stages
-from tests.support.timing import LOGS
 
 LANES_AT_ONCE = 2
 """Real clusters often wait for a timer. A second stage uses the processors meanwhile."""

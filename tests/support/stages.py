@@ -6,7 +6,7 @@ import os
 import shlex
 import sys
 
-from tests.support.timing import LOGS
+from tests import LOGS
 
 PROCESSORS = os.cpu_count() or 1
 PYTHON = shlex.quote(sys.executable)

@@ -18,9 +18,8 @@ from pathlib import Path
 import pytest
 
 from raftdjango.wire.releases import OLDEST_SUPPORTED
-from tests import ROOT
+from tests import LOGS, ROOT
 from tests.support import needs
-from tests.support.timing import LOGS
 from tests.system.hosts import image, sandbox, scenarios
 from tests.system.hosts.deployment import BalancedSite, DnsSite, EarlierSite, Site
 from tests.system.hosts.lab import Lab

@@ -18,7 +18,6 @@ from django.apps import apps
 
 from tests.support.flushing import quick_flush
 from tests.support.needs import find
-from tests.support.timing import function_name, read_extended
 
 __all__ = ["quick_flush"]
 
@@ -61,11 +60,8 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests that are too long for `make test`, before `-m` selects by marker."""
-    extended = read_extended()
+    """Reject a smoke test that no stage would run, before `-m` deselects it."""
     for item in items:
-        if function_name(item.nodeid) in extended:
-            item.add_marker(pytest.mark.extended)
         if item.get_closest_marker("smoke") and not item.nodeid.startswith("tests/system/"):
             raise pytest.UsageError(
                 f"Move {item.nodeid} to tests/system, where smoke tests are run."

@@ -20,6 +20,8 @@ from demo_site.booking.management.commands import import_cities
 from demo_site.booking.models import City, Country, Event
 from tests import ROOT
 
+pytestmark = pytest.mark.extended
+
 PACKAGE = geonamescache.GeonamesCache()
 
 

@@ -6,6 +6,7 @@ import re
 from typing import Any
 from unittest import mock
 
+import pytest
 from django.contrib.auth.models import User
 from django.test import TestCase
 from django.urls import reverse
@@ -18,6 +19,8 @@ from raftdjango.conf import replicated_aliases
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from tests.demo_site.world import make_city, make_event, make_user
 from tests.support.fake_status import LEADER_STATUS, raftnode_says
+
+pytestmark = pytest.mark.extended
 
 
 class PagesTests(TestCase):

@@ -24,6 +24,8 @@ import raftcore.storage
 from raftcore import Config, RaftCore
 from tests import ROOT
 
+pytestmark = pytest.mark.extended
+
 PROGRAMS = ROOT / "docs/examples"
 GUIDE = (ROOT / "docs/raftcore.md").read_text()
 SMALLEST = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)

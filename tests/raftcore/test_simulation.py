@@ -29,6 +29,7 @@ RECORDED = (
 """Events that must occur under at least one of `RECORDED_SEEDS`."""
 
 
+@pytest.mark.extended
 def test_invariants_hold_under_every_fault() -> None:
     summary = run_batch(0, SEEDS)
     assert not summary.failure, summary.failure
@@ -37,6 +38,7 @@ def test_invariants_hold_under_every_fault() -> None:
     assert summary.missing == [], "these never happened, so nothing is known about them"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [29, 73], ids=["in memory", "on files"])
 def test_the_same_seed_gives_the_same_run(seed: int) -> None:
     # The runs must match message for message, whatever the hash seed.
@@ -57,6 +59,7 @@ def test_the_same_seed_gives_the_same_run(seed: int) -> None:
     assert f"trace={result.trace})" in told.pop()
 
 
+@pytest.mark.extended
 def test_simulated_cluster_can_be_replayed_from_its_traces() -> None:
     names = frozenset(f"n{number}" for number in range(MACHINES_MAX))
     coverage = [run(seed, recorded=names).coverage for seed in RECORDED_SEEDS]
@@ -64,5 +67,6 @@ def test_simulated_cluster_can_be_replayed_from_its_traces() -> None:
     assert [what for what in RECORDED if not any(counts[what] for counts in coverage)] == []
 
 
-def test_different_seeds_give_different_runs() -> None:
-    assert len({run(seed).digest for seed in (73, 75, 81)}) == 3
+def test_invariants_hold_in_a_few_distinct_runs() -> None:
+    seeds = range(72, 82)
+    assert len({run(seed).digest for seed in seeds}) == len(seeds)

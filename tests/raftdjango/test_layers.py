@@ -10,6 +10,8 @@ import pytest
 
 from tests import ROOT
 
+pytestmark = pytest.mark.extended
+
 # From the top down, as in docs/internals/architecture.md.  A part may import the parts of later rows.
 LAYERS = [
     "__main__ apps",

@@ -14,6 +14,8 @@ import pytest
 from raftdjango import __version__
 from tests import ROOT
 
+pytestmark = pytest.mark.extended
+
 WHEEL = f"raftdjango-{__version__}-py3-none-any.whl"
 SDIST = f"raftdjango-{__version__}.tar.gz"
 BUILD = "import sys; from setuptools import build_meta as b; print(getattr(b, sys.argv[1])(sys.argv[2]))"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +14,8 @@ from raftcore.storage.disk import Disk
 from raftcore.storage.log_base import Base, read_base
 from raftcore.types import HardState
 from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, metas, numbers, seeded
+
+pytestmark = pytest.mark.extended
 
 
 @st.composite

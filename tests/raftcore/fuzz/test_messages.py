@@ -37,6 +37,8 @@ from tests.raftcore.fuzz.material import (
     seeded,
 )
 
+pytestmark = pytest.mark.extended
+
 
 def decode_or_none(data: bytes) -> Message | None:
     try:

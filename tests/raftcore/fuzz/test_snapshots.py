@@ -8,6 +8,7 @@ from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -27,6 +28,8 @@ from raftcore.storage import DiskSnapshots, SnapshotDamaged
 from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, ids, numbers, seeded
 from tests.raftcore.storage.disks import QuickDisk
 from tests.raftcore.storage.logs import snapshot
+
+pytestmark = pytest.mark.extended
 
 WHAT = replace(snapshot(7, 3), size=0)
 

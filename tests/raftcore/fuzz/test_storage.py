@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,6 +29,8 @@ from raftcore.storage.segment import (
 from raftcore.types import Entry, EntryKind, HardState
 from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, numbers, seeded
 from tests.raftcore.storage.logs import content, entry, files, open_log, write
+
+pytestmark = pytest.mark.extended
 
 entries = st.lists(
     st.builds(

@@ -14,6 +14,8 @@ from tests.raftcore.mutants.mistakes import MISTAKES, TESTED_ELSEWHERE
 from tests.raftcore.mutants.mutant import Mutant
 from tests.raftcore.mutants.runner import edited, failing_tests, simulate
 
+pytestmark = pytest.mark.extended
+
 SEEDS = 300
 SAMPLE = MUTANTS[::8]
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftcore import Role
 from raftcore.messages import AppendEntries, Heartbeat
 from tests.support.core.cluster import (
@@ -98,6 +100,7 @@ def test_next_timer_is_set_only_when_work_is_due():
     assert candidate().core.next_timer() <= candidate().now_ms + HEARTBEAT_MS
 
 
+@pytest.mark.extended
 def test_the_same_seed_gives_the_same_run():
     def run(seed: int) -> list[object]:
         cluster = Cluster("abc", seed=seed)

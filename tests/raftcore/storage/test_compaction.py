@@ -182,6 +182,7 @@ def test_closed_log_rejects_compact_and_reset(log: LogStore) -> None:
         log.reset(snapshot(9))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(20))
 def test_memory_and_disk_logs_agree_on_random_compactions(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

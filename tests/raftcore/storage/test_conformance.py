@@ -123,6 +123,7 @@ def test_log_reports_its_size(log: LogStore) -> None:
     assert 5000 <= log.content_bytes < 5200  # type: ignore[attr-defined]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(20))
 def test_memory_and_disk_logs_agree_on_random_operations(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

@@ -19,6 +19,8 @@ from tests.raftcore.storage.disks import FailingDisk
 from tests.raftcore.storage.logs import content, entry, files, open_log, run, snapshot, write
 from tests.raftcore.storage.random_operations import drawn_append, drawn_compaction
 
+pytestmark = pytest.mark.extended
+
 
 def found(log: WriteAheadLog) -> dict[str, Any]:
     """Return the state that the log recovered when it was opened."""

@@ -34,6 +34,8 @@ from tests.raftdjango.admin.cluster_page import PAGE, OperatorTestCase, cluster_
 from tests.raftdjango.admin.statuses import VERSIONS, member, status
 from tests.raftdjango.ops.databases import cluster_database, rows
 
+pytestmark = pytest.mark.extended
+
 
 class PageTests(OperatorTestCase):
     def test_the_health_comes_first(self) -> None:

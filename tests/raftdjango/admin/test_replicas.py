@@ -20,7 +20,10 @@ from tests.raftdjango.admin.statuses import status
 from tests.raftdjango.management.commands.calling import raftctl
 from tests.support.fake_status import raftnode_says
 
-pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:Overriding setting DATABASES"),
+]
 
 
 def branch(name: str, *beneath: Branch, **facts: Any) -> Branch:

@@ -8,6 +8,7 @@ import random
 import socket
 from typing import Any
 
+import pytest
 import requests
 
 from raftdjango.node.link.batches import encode_batch
@@ -24,6 +25,8 @@ from tests.support.peers.callers import (
 )
 from tests.support.peers.nodes import Node
 from tests.support.waiting import TIMEOUT_S
+
+pytestmark = pytest.mark.extended
 
 
 class TestBadBytes:

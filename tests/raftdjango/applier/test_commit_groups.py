@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -33,6 +34,8 @@ from raftdjango.entries import (
     row_digest,
 )
 from tests.raftdjango.applier.replica import PINS, Replica, sql
+
+pytestmark = pytest.mark.extended
 
 if TYPE_CHECKING:
     from raftdjango.applier import Applied

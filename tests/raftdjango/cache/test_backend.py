@@ -26,6 +26,7 @@ from tests.raftdjango.cache.tables import PAGE, store_pages, used_bytes
 from tests.support.backend.helpers import elsewhere
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     pytest.mark.usefixtures("leave_no_tables"),
 ]

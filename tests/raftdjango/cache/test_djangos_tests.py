@@ -1,7 +1,11 @@
 import re
 import subprocess
 
+import pytest
+
 from tests.system.django_suite.__main__ import command, environment, fetch
+
+pytestmark = pytest.mark.extended
 
 
 def test_djangos_own_cache_tests_pass():

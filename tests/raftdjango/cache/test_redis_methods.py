@@ -17,7 +17,7 @@ from raftdjango.testing.faults import inject, unavailable, uncertain
 from tests.raftdjango.cache.event_loop import on_a_loop
 from tests.support.harness.servers import running_redis
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["default", "other"])]
 needs_redis = pytest.mark.needs("redis-server")
 
 DAY = 86_400

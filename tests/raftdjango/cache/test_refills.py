@@ -21,6 +21,7 @@ from tests.raftdjango.cache.tables import query
 from tests.support.backend.helpers import elsewhere
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     pytest.mark.usefixtures("leave_no_tables"),
 ]

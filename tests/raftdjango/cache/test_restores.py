@@ -35,6 +35,7 @@ __all__ = ["site"]
 
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     pytest.mark.usefixtures("leave_no_tables"),
 ]

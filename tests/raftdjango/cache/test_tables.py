@@ -8,7 +8,7 @@ from django.test.utils import CaptureQueriesContext
 from raftdjango.cache import ReplicatedCache
 from tests.raftdjango.cache.tables import PAGE, query, store_pages, used_bytes
 
-pytestmark = pytest.mark.django_db(databases=["other"])
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["other"])]
 
 
 @pytest.fixture

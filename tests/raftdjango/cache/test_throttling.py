@@ -11,7 +11,7 @@ from raftdjango.cache import throttling
 from raftdjango.checks import check_throttles
 from raftdjango.testing.faults import inject, unavailable
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["default", "other"])]
 
 
 @pytest.fixture(params=["AnonRateThrottle", "UserRateThrottle", "ScopedRateThrottle"])

@@ -18,6 +18,8 @@ from raftdjango.celery.models import Message
 from raftdjango.locks import HeldLock
 from raftdjango.models import LockPlace
 
+pytestmark = pytest.mark.extended
+
 
 class TestAdmin(TestCase):
     def setUp(self) -> None:

@@ -21,7 +21,7 @@ from raftdjango.celery.models import QueuedTask
 from raftdjango.ops.health.queues import Queue, count_queues, queues_by_group
 from tests.support.harness.prometheus import samples
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["default", "other"])]
 
 State = QueuedTask.State
 PAGE = "/admin/raftdjango_celery/queuedtask/"

@@ -18,7 +18,10 @@ from raftdjango.celery.models import QueuedTask
 from raftdjango.transaction import transaction_mode
 from tests.raftdjango.celery.broker.messages import queued
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 
 DATABASE = "raftdjango.celery.results.ResultBackend"
 EXTERNAL = "cache+memory://"

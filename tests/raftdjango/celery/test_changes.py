@@ -28,6 +28,8 @@ from tests.raftdjango.celery.fake_broker import Sent
 from tests.support.backend import watched
 from tests.support.backend.models import Account, Tag
 
+pytestmark = pytest.mark.extended
+
 LOGGER = "raftdjango.celery"
 
 

@@ -22,6 +22,8 @@ from django_celery_beat.models import (
 
 from raftdjango.celery.due_times import DueEntry
 
+pytestmark = pytest.mark.extended
+
 UTC = ZoneInfo("UTC")
 BERLIN = ZoneInfo("Europe/Berlin")
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)

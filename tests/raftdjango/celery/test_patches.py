@@ -22,6 +22,8 @@ from raftdjango.celery.patches import FEATURES, NEWEST_TESTED
 from tests import ROOT
 from tests.raftdjango.patches.product_source import is_self, last_part, module_of, sources
 
+pytestmark = pytest.mark.extended
+
 LIBRARIES = ("celery", "kombu", "billiard", "django_celery_beat", "django_celery_results")
 CELERY_OBJECTS = {"consumer", "pool", "request", "task_consumer"}
 """The variables in which the broker keeps the objects of a Celery worker."""

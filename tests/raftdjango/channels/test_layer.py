@@ -32,6 +32,8 @@ from tests.raftdjango.channels.support import drain, in_event_loop, numbered
 from tests.support.backend.models import Account
 from tests.support.waiting import TIMEOUT_S, await_until, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def applied_index():
     return InProcessCluster.of(str(connection.settings_dict["NAME"])).applied_index()

@@ -34,7 +34,10 @@ LONG = "x" * 90
 PEERS = {"n1": "http://10.0.0.1:7001", "n2": "http://10.0.0.2:7001", "n3": "http://10.0.0.3:7001"}
 
 # The checks read the setting; no connection is made from it.
-pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:Overriding setting DATABASES"),
+]
 
 
 def replicated(**options: Any) -> dict[str, Any]:

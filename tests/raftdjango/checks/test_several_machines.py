@@ -15,7 +15,10 @@ from raftdjango.conf import ENGINE
 from raftdjango.settings import configure
 from tests import ROOT
 
-pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:Overriding setting DATABASES"),
+]
 
 SESSIONS = "django.contrib.sessions.backends"
 FILES = {"BACKEND": "django.core.files.storage.FileSystemStorage"}

@@ -10,6 +10,8 @@ from raftdjango.exceptions import ClusterUnavailable
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, lock, make_table
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def empty_pool():

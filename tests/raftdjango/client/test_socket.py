@@ -20,6 +20,8 @@ from raftdjango.wire import application_pb2
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def commit_nothing(cluster) -> str:
     """Drop the leader's entries but not its heartbeats, and return the leader's name."""

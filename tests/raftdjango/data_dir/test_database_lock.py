@@ -16,6 +16,8 @@ from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 from tests.system.recipes.page import Page
 
+pytestmark = pytest.mark.extended
+
 USING = "is in use by n1 .*change this node.s NAME in DATABASES"
 
 

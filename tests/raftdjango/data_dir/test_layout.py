@@ -13,6 +13,8 @@ from tests import ROOT
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import ENOUGH, Notes, await_compaction
 
+pytestmark = pytest.mark.extended
+
 NAMES = {name for key, name in vars(layout).items() if key.isupper() and isinstance(name, str)}
 
 

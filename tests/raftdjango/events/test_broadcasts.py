@@ -9,7 +9,7 @@ from raftdjango.channels.table import Kind, MessageTable, Operation
 from raftdjango.events import broadcasts
 from raftdjango.models import ChannelMessage
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.extended, pytest.mark.django_db]
 
 
 def set_rows(*rows):

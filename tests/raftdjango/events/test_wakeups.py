@@ -21,7 +21,7 @@ from tests.support.node.one_node import OneNode
 from tests.support.node.wakeups import NEVER_S, own_dispatcher
 from tests.support.waiting import TIMEOUT_S, wait_until
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 
 TAGS = Tag._meta.db_table
 ACCOUNTS = Account._meta.db_table

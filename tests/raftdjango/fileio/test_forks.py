@@ -31,7 +31,10 @@ from tests import ROOT
 from tests.support.backend.models import Account
 from tests.support.waiting import TIMEOUT_S
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning"),
+]
 
 
 def run_in_child(function: Callable[[], object]) -> None:

@@ -11,6 +11,8 @@ import pytest
 
 from tests import ROOT
 
+pytestmark = pytest.mark.extended
+
 EXCEPTIONS = {
     "raftdjango/fileio/durable.py": "Implements the helpers.",
     "raftdjango/fileio/unsynced.py": "Implements the helpers.",

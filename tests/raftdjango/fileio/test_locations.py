@@ -37,11 +37,14 @@ from tests.support.archive.s3 import BUCKET, S3Server
 from tests.support.harness import Cluster
 from tests.support.needs import find
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:datetime.datetime.utcnow:DeprecationWarning",
-    "ignore:Please install grpcio-status",
-    "ignore:Unclosed file <tempfile.Spooled",
-)
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings(
+        "ignore:datetime.datetime.utcnow:DeprecationWarning",
+        "ignore:Please install grpcio-status",
+        "ignore:Unclosed file <tempfile.Spooled",
+    ),
+]
 
 BACKENDS = {
     "folder": "django.core.files.storage.FileSystemStorage",

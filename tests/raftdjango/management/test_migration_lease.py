@@ -21,6 +21,8 @@ from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account, Booking
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 RECORDED = "SELECT count(*) FROM django_migrations WHERE app = 'sessions'"
 
 

@@ -25,6 +25,8 @@ from tests.support.node.nodes import GROUP
 from tests.support.node.one_node import OneNode
 from tests.support.waiting import TIMEOUT_S
 
+pytestmark = pytest.mark.extended
+
 OK = (200, "ok")
 READ_ONLY = (200, "read_only")
 NOT_READY = (503, "not_ready")

@@ -12,7 +12,7 @@ from raftdjango.checks import check_public_files
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.storage import tables
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["default", "other"])]
 MIDDLEWARE = "raftdjango.middleware.PublicFilesMiddleware"
 NAMES = ["pub/a.txt", "pub/b/ü %41?.txt", "public/a.txt", "pub.txt", "invoices/1.txt"]
 

@@ -22,6 +22,8 @@ from tests.support.backend.consistency_support import Node, balance, clock, node
 from tests.support.backend.helpers import applied_index
 from tests.support.backend.models import Account
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["clock", "node"]
 committed = pytest.mark.django_db(transaction=True)
 COOKIE = ReadYourWritesMiddleware.cookie_name

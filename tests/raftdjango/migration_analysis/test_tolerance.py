@@ -18,6 +18,8 @@ from django.db.utils import ConnectionHandler
 from raftdjango.migration_analysis.schema import tables_of
 from raftdjango.migration_analysis.steps import Effects
 
+pytestmark = pytest.mark.extended
+
 APP = "sample"
 ALIAS = "oracle"
 

@@ -49,6 +49,8 @@ from tests.support.simulated_nodes.commands import run_command
 from tests.support.simulated_nodes.network import SimulatedLink
 from tests.support.waiting import wait_until, wait_while
 
+pytestmark = pytest.mark.extended
+
 failing = stuck.failing
 CASES = {}
 ELSEWHERE = (

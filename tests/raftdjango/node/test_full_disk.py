@@ -16,6 +16,8 @@ from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, write
 from tests.support.node.notes import Notes
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 MIB = 1 << 20
 ROOM = 10_000 * MIB
 

@@ -11,6 +11,8 @@ from raftdjango.node.errors import StartupError
 from tests.support.node.notes import form_with_notes
 from tests.support.simulated_nodes.cluster import Cluster
 
+pytestmark = pytest.mark.extended
+
 
 def interrupt_transaction(database):
     """Leave the files as they are in the middle of a transaction that creates a table."""

@@ -24,6 +24,8 @@ from tests.support.simulated_nodes.app_socket import SimulatedAppSocket
 from tests.support.simulated_nodes.clockwork import Event
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def resync(cluster, name):
     ask(cluster, name, Resync())

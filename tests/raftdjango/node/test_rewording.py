@@ -27,6 +27,8 @@ from tests.support.peers.nodes import make_node, running, send_until
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 FINDING = "Page 7: never used"
 
 

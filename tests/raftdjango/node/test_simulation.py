@@ -18,8 +18,6 @@ from tests.support.node.notes import form_with_notes
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.mistakes import MISTAKES, edited, noticed
 
-SEEDS = 8
-
 
 def simulate(seeds: int, first: int = 0, *options: str, **environment: str) -> str:
     """Run the simulator, assert that it succeeds, and return its output."""
@@ -42,10 +40,14 @@ def simulate(seeds: int, first: int = 0, *options: str, **environment: str) -> s
     return done.stdout
 
 
-def test_guarantees_hold_under_random_faults():
-    assert "writes acknowledged" in simulate(SEEDS)
+@pytest.mark.parametrize(
+    ("seeds", "first"), [(2, 0), pytest.param(6, 2, marks=pytest.mark.extended)]
+)
+def test_guarantees_hold_under_random_faults(seeds, first):
+    assert "writes acknowledged" in simulate(seeds, first)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "seed",
     [
@@ -60,6 +62,7 @@ def test_previously_failing_seeds_pass(seed):
     simulate(1, seed)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("seeds", "first"), [(4, 0), pytest.param(1, 57, id="two clusters were not the first problem")]
 )
@@ -94,6 +97,7 @@ def test_no_raftnode_reads_the_real_clock():
     assert not {name for name in readers if name.startswith(("raftdjango.", "raftcore."))}
 
 
+@pytest.mark.extended
 def test_a_seed_can_be_repeated():
     # The runs must be identical, regardless of the iteration order of sets of strings.
     first, again = (simulate(1, 2, PYTHONHASHSEED=hashes) for hashes in "12")
@@ -105,5 +109,6 @@ def test_each_mutation_applies_to_the_current_code(mistake):
     assert edited(mistake)
 
 
+@pytest.mark.extended
 def test_simulation_detects_a_mutation():
     assert noticed(MISTAKES[0], 0, 5)

@@ -26,6 +26,8 @@ from tests.support.node.wakeups import next_changes
 from tests.support.simulated_nodes.app_socket import SimulatedStream
 from tests.support.waiting import TIMEOUT_S, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 class Client:
     def __init__(self, wakeups: Wakeups) -> None:

@@ -28,6 +28,8 @@ from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 GROUPS = (GROUP, "ledger")
 PRODUCTION, STAGING = ("n1", "n2", "n3"), ("s1", "s2", "s3")
 NODES = {f"n{n}": f"http://s{n}" for n in (1, 2, 3)}

@@ -22,7 +22,10 @@ from tests.support.fake_status import (
     with_health,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:Overriding setting DATABASES"),
+]
 
 
 def cluster(**changes: dict[str, Any]) -> dict[str, Any]:

@@ -23,6 +23,8 @@ from raftdjango.ops.systemd import celery_needs, project
 from raftdjango.ops.text import systemd_quoting
 from tests.raftdjango.ops.systemd_units import NODES, Write, as_systemd_reads, out, write
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["out", "write"]
 
 ODD = """a b%h $HOME ${HOME} "c" 'd' \\n `e` ; é#"""

@@ -11,6 +11,8 @@ from raftdjango.ops.certificates import issue_disposable
 from tests.raftdjango.ops.systemd_units import as_systemd_reads, out, write
 from tests.support.needs import find
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["out", "write"]
 
 NODES = {"a": "https://127.0.0.1:7001", "b": "https://[::1]:7001", "c": "https://localhost:7001/"}

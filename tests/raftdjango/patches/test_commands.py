@@ -17,7 +17,7 @@ from django.db.models.signals import pre_migrate
 from raftdjango.checks import check_commands
 from tests.support.small_apps import write_app
 
-pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True, databases="__all__")]
 in_both_orders = pytest.mark.parametrize("is_first", [True, False])
 
 

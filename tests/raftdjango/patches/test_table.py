@@ -27,6 +27,8 @@ from raftdjango.patches.table import FEATURES, IMPORTED_INTERNALS, NEWEST_TESTED
 from tests import ROOT
 from tests.raftdjango.patches.product_source import PRODUCT, is_self, last_part, module_of, sources
 
+pytestmark = pytest.mark.extended
+
 DJANGO = Path(django.__file__).parent
 DOCUMENTED = {"_base_manager", "_default_manager", "_meta", "_state"}
 STORAGE_HOOKS = {"_open", "_save"}

@@ -7,6 +7,8 @@ import pytest
 from raftdjango.ops.deploy.remote.system import quote_output
 from raftdjango.settings.missing_variables import find_variable
 
+pytestmark = pytest.mark.extended
+
 IMPORT = "import raftdjango.settings\n"
 PLAIN = "import os; os.environ['SHOP_TOKEN']"
 DJANGO_ENVIRON = "import environ; environ.Env()('SHOP_TOKEN')"

@@ -25,6 +25,8 @@ from tests.raftdjango.settings.projects import (
 )
 from tests.support.harness.ports import free_ports
 
+pytestmark = pytest.mark.extended
+
 DATA = Path("/srv/shop/data")
 WHITENOISE = "whitenoise.middleware.WhiteNoiseMiddleware"
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.harness import Cluster
+
+pytestmark = pytest.mark.extended
 
 
 def test_tests_of_a_sharded_project_pass(tmp_path: Path) -> None:

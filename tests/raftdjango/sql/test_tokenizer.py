@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.tokenizer import TokenKind, has_keyword, tokenize
 
+pytestmark = pytest.mark.extended
+
 PIECES = [
     *"'\"`[]().,?:@$#-+*/%<>=!|&~^{\\_ \t\n\v\f019aexXä€\u017f\xa0\ufeff",
     *["--", "/*", "*/", "''", "x'", "0x", "::", "1e", "'a'", '"a"', "[a]", "x'0a'", "1.5"],

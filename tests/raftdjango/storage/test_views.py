@@ -10,7 +10,7 @@ from rest_framework.request import Request
 
 from raftdjango.storage import serve, views
 
-pytestmark = pytest.mark.django_db(databases=["default", "other"])
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["default", "other"])]
 DATA = b"0123456789abcdefghij"
 
 

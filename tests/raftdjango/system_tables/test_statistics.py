@@ -23,6 +23,8 @@ from raftdjango.system_tables.statistics import OWN_TABLES
 from tests.raftdjango.applier.replica import Replica, sql
 from tests.raftdjango.ops.databases import cluster_database, rows, stock_database
 
+pytestmark = pytest.mark.extended
+
 ANALYZED_WITH_ONE_ROW = """
     CREATE TABLE raft_notice (id integer PRIMARY KEY, payload text);
     INSERT INTO raft_notice VALUES (1, '');

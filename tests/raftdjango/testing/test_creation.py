@@ -24,6 +24,8 @@ from raftdjango.testing.cluster import InProcessClient, InProcessCluster
 from tests.support.backend.helpers import elsewhere, entries, raw
 from tests.support.backend.models import Account, Tag
 
+pytestmark = pytest.mark.extended
+
 
 def names(path: str) -> list[tuple[str]]:
     with closing(sqlite3.connect(path)) as other:

@@ -35,6 +35,8 @@ from raftdjango.transaction import retry as retry_module
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account, Booking, Tag
 
+pytestmark = pytest.mark.extended
+
 pytest_plugins = ["raftdjango.testing.plugin"]
 
 

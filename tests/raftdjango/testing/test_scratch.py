@@ -16,6 +16,8 @@ from raftdjango.testing import directories, runs
 from tests import ROOT
 from tests.support.nested_pytest import NESTED_PYTEST
 
+pytestmark = pytest.mark.extended
+
 TEST = ("manage.py", "test")
 PARALLEL = (*TEST, "--parallel=2", "--exclude-tag=children")
 

@@ -13,6 +13,8 @@ from raftdjango.entries import decode_command
 from tests.support.backend.helpers import far_key, kinds, raw
 from tests.support.backend.models import Account, Booking, Tag
 
+pytestmark = pytest.mark.extended
+
 
 class TestNested(TestCase):
     @classmethod

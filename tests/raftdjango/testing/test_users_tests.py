@@ -17,6 +17,8 @@ from raftdjango.testing import directories
 from tests import ROOT
 from tests.support.nested_pytest import NESTED_PYTEST
 
+pytestmark = pytest.mark.extended
+
 PROJECT = {
     "manage.py": """
         import os, sys

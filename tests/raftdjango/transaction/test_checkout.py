@@ -25,7 +25,11 @@ from tests.support.backend.block_support import has_lock, kept_open, names
 from tests.support.backend.helpers import elsewhere
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.urls(__name__)]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.urls(__name__),
+]
 
 GUIDE = Path(__file__).parents[3] / "docs/guides/writing-code.md"
 BUYERS = 6

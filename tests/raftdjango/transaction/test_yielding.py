@@ -29,7 +29,7 @@ from tests.support.backend.helpers import elsewhere, raw, together
 from tests.support.backend.models import Account, Booking
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True, databases="__all__")]
 
 
 @pytest.fixture(autouse=True)

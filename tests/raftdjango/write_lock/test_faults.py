@@ -25,6 +25,8 @@ from tests.raftdjango.write_lock.workers import SENT_BACK, applied, is_idle, loc
 from tests.support.node.nodes import asking, command, insert, lock
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 HEARTBEAT_S = 0.1
 """Long enough for a node that was unaware of the new leader to hear from it and respond."""
 

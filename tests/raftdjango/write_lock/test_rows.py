@@ -11,6 +11,8 @@ from raftdjango.write_lock.node import RESEND_INTERVAL_S
 from tests.raftdjango.write_lock.faults import deliver, hold_back, is_lock_message, overhear
 from tests.raftdjango.write_lock.workers import SENT_BACK, applied, is_idle, locks
 
+pytestmark = pytest.mark.extended
+
 
 def test_only_writes_of_locked_rows_wait(cluster, n1, n2, n3):
     assert n2.take(b"one", 1)

@@ -23,6 +23,8 @@ from tests.support.node.nodes import command, insert, make_table, write
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 INTERVAL_S = 0.4
 """Two machines with this interval run five transactions per second in total."""
 

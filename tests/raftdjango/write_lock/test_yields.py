@@ -9,6 +9,8 @@ from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock.leader import LockManager
 
+pytestmark = pytest.mark.extended
+
 LEASES = [b"a first", b"a second"]
 
 

@@ -18,6 +18,8 @@ from tests.support.linearizability.checker import (
 )
 from tests.support.linearizability.history import Cas, Get, Operation, Put
 
+pytestmark = pytest.mark.extended
+
 
 def put(client: str, called: float, returned: float | None, value: int, key: str = "x"):
     return Operation(client, Put(key, value), called, returned)

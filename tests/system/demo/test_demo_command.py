@@ -29,6 +29,8 @@ from demo_site.supervisor import Supervisor
 from tests.support.waiting import wait_until
 from tests.system.demo.ports import free_layout
 
+pytestmark = pytest.mark.extended
+
 SLEEP = "import time; print('asleep', flush=True); time.sleep(600)"
 STUBBORN = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); " + SLEEP
 CALM = (

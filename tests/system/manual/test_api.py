@@ -17,6 +17,8 @@ import pytest
 
 from tests import ROOT
 
+pytestmark = pytest.mark.extended
+
 HERE = Path(__file__).resolve().parent
 SIGNATURE = re.compile(r"(\.?\w+)(\(.*\))?")
 

@@ -10,6 +10,8 @@ from tests.system.workloads.anomalies import find_anomalies, violations
 from tests.system.workloads.dependencies import Append, Read, Transaction
 from tests.system.workloads.history import Outcome
 
+pytestmark = pytest.mark.extended
+
 
 def transaction(name: str, text: str, outcome: str = "ok", session: str = "", **times: float):
     """Parse a transaction: `ax1 rx12` appends 1 to x, then reads [1, 2] from x.

@@ -5,12 +5,15 @@ from __future__ import annotations
 import random
 from itertools import permutations, product
 
+import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from tests.system.workloads.anomalies import find_anomalies, violations
 from tests.system.workloads.dependencies import Append, Read, Transaction
 from tests.system.workloads.history import Outcome
+
+pytestmark = pytest.mark.extended
 
 Lists = dict[str, tuple[int, ...]]
 

@@ -15,6 +15,8 @@ from tests.support.backend.block_support import change_elsewhere, fails
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account, Reading, Tag
 
+pytestmark = pytest.mark.extended
+
 TEXTS = [bytes, bytearray, lambda text: text.decode("ascii", "ignore"), lambda text: 7]
 
 

@@ -25,7 +25,7 @@ from tests.support.backend.models import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture(autouse=True)

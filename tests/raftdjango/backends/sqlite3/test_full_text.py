@@ -16,6 +16,8 @@ from tests.raftdjango.backends.sqlite3.capture.project_triggers import (
 from tests.support.backend.helpers import raw
 from tests.support.backend.models import Account
 
+pytestmark = pytest.mark.extended
+
 TRIGGERS = (
     "CREATE TRIGGER found_insert AFTER INSERT ON backend_account BEGIN"
     " INSERT INTO found (rowid, name) VALUES (NEW.id, NEW.name); END",

@@ -18,7 +18,7 @@ from tests.support.backend.blind_support import committed
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account, Booking, Tag
 
-pytestmark = committed
+pytestmark = [pytest.mark.extended, committed]
 
 
 @pytest.fixture(autouse=True)

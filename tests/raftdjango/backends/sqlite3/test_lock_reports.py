@@ -34,6 +34,8 @@ from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Tag
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 

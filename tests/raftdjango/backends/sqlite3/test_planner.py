@@ -17,7 +17,7 @@ from tests.support.backend.blind_models import NamedKey
 from tests.support.backend.blind_support import committed
 from tests.support.backend.helpers import elsewhere, entries, raw
 
-pytestmark = committed
+pytestmark = [pytest.mark.extended, committed]
 VERBS = ["INSERT", "UPDATE", "UPDATE", "UPDATE", "DELETE"]
 KINDS = [["BlindInsert"], ["BlindUpdate"], ["BlindUpdate"], ["ChangeWhere"], ["Delete"]]
 

@@ -28,7 +28,10 @@ if TYPE_CHECKING:
 
     Step = tuple[Any, ...]
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "plain"])
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.django_db(transaction=True, databases=["default", "plain"]),
+]
 BASE = far_key()
 
 keys, values = st.integers(0, 2), st.integers(0, 2)

@@ -6,6 +6,7 @@ import sys
 from contextlib import suppress
 from itertools import count
 
+import pytest
 from django.db import Error, connection, connections, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
@@ -13,6 +14,8 @@ from django.test import TransactionTestCase
 from tests.support.backend.block_support import give_way, keeper
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account
+
+pytestmark = pytest.mark.extended
 
 
 class Interrupted(Exception):

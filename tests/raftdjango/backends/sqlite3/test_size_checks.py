@@ -27,7 +27,7 @@ from tests.support.backend.helpers import raw
 from tests.support.backend.models import Account, Booking, Reading, Tag
 from tests.support.memory import allocating_less_than
 
-pytestmark = committed
+pytestmark = [pytest.mark.extended, committed]
 
 LIMIT = 64 * 1024
 NUMBERS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < %s)"

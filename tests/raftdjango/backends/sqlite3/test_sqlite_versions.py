@@ -16,6 +16,8 @@ from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, build_inserts
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.sql.values import bound_row, to_number
 
+pytestmark = pytest.mark.extended
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 

@@ -19,6 +19,8 @@ from tests.support.backend.block_support import beside, change_elsewhere, given_
 from tests.support.backend.helpers import elsewhere, far_key, raw
 from tests.support.backend.models import Account, Tag
 
+pytestmark = pytest.mark.extended
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 

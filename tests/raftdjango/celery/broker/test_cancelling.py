@@ -19,7 +19,10 @@ from raftdjango.celery.outbox import deliver
 from tests.raftdjango.celery.broker.fake_workers import Worker, put
 from tests.raftdjango.celery.broker.messages import echo, queued
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 
 State = QueuedTask.State
 

@@ -20,7 +20,7 @@ from raftdjango.celery.models import QueuedTask, WorkerLease
 from raftdjango.exceptions import CommitUncertain
 from tests.raftdjango.celery.broker.fake_workers import TASKS, Worker, World, put
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 
 State = QueuedTask.State
 LEASE_S = leases.RENEWAL_TIMEOUT_S * leases.MISSED_RENEWALS_MAX

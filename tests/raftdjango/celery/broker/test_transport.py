@@ -42,7 +42,10 @@ from raftdjango.exceptions import (
 from tests.raftdjango.celery.broker.messages import echo, queued
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+]
 
 
 def fails_once(*errors: Exception, after_writing: bool = False):

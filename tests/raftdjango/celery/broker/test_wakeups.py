@@ -23,7 +23,7 @@ from tests.raftdjango.celery.broker.fake_workers import put
 from tests.support.node.wakeups import NEVER_S, own_dispatcher
 from tests.support.waiting import TIMEOUT_S, wait_until
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture(autouse=True)

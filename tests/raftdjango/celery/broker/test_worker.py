@@ -23,7 +23,7 @@ from raftdjango.celery.models import QueuedTask
 from tests.raftdjango.celery.broker.messages import echo, queued
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 
 
 def work(

@@ -9,6 +9,8 @@ import pytest
 
 from raftdjango.init.requirements import RequirementsError, environment, plan_requirements, wheels
 
+pytestmark = pytest.mark.extended
+
 
 def publish(directory, name, version, *requirements):
     text = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"

@@ -9,6 +9,8 @@ import pytest
 from raftdjango.init.requirements import RequirementsError, environment, plan_requirements, wheels
 from raftdjango.init.requirements.__main__ import main
 
+pytestmark = pytest.mark.extended
+
 WHEEL = wheels.RAFTDJANGO.path
 
 

@@ -20,6 +20,8 @@ from raftdjango.entries import Statement, WriteSet
 from tests.support.backend.helpers import raw
 from tests.support.backend.models import Account, Booking
 
+pytestmark = pytest.mark.extended
+
 MIGRATION = importlib.import_module("django.contrib.sessions.migrations.0001_initial").Migration
 CREATE = MIGRATION.operations[0]
 """Creates `django_session`, with an index that Django adds through deferred SQL."""

@@ -39,7 +39,10 @@ from tests.support.fake_status import (
     with_health,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:Overriding setting DATABASES"),
+]
 
 
 def test_json_output_is_the_nodes_status() -> None:

@@ -20,6 +20,8 @@ from raftdjango.wire import application_pb2
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table
 from tests.support.waiting import await_until, wait_until
 
+pytestmark = pytest.mark.extended
+
 RequestFailure = application_pb2.ErrorResponse
 
 

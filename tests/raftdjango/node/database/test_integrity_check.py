@@ -26,6 +26,8 @@ from raftdjango.node.database.integrity_check import (
 from raftdjango.sql import estimates
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 NEVER_ENDS = (
     "connection.execute('WITH n(n) AS (SELECT 1 UNION ALL SELECT n FROM n) SELECT max(n) FROM n')"
 )

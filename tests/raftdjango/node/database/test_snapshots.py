@@ -16,6 +16,8 @@ from tests.support.node.nodes import GROUP
 from tests.support.node.notes import ENOUGH, Notes, await_compaction
 from tests.support.node.replicas import add_chain, compact
 
+pytestmark = pytest.mark.extended
+
 CHUNK_BYTES = 8 * 1024
 MIDDLE = 16 * CHUNK_BYTES
 

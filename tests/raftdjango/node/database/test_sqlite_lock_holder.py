@@ -16,6 +16,8 @@ from tests.support.node.nodes import member, write
 from tests.support.node.notes import await_reason
 from tests.support.simulated_nodes.clockwork import _is_event_loop, sleep
 
+pytestmark = pytest.mark.extended
+
 HOLD = """
 import sqlite3, sys
 connection = sqlite3.connect(sys.argv[1], isolation_level=None)

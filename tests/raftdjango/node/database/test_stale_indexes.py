@@ -36,6 +36,8 @@ from tests.support.simulated_nodes.cluster import running_on
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 OLD, NEW = str.upper, str.lower
 NAMES = "SELECT name FROM place ORDER BY id"
 

@@ -19,6 +19,8 @@ from tests.support.node.replicas import add_chain, write_long_note
 from tests.support.simulated_nodes.clockwork import Event
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 LARGE = 500_000
 
 

@@ -15,6 +15,8 @@ from tests.support.node.nodes import run_sql
 from tests.support.node.notes import Notes, await_reason, log_folder
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def readdress(cluster, name, nodes):
     cluster[name].move(nodes[name])

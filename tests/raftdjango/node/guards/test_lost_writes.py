@@ -26,6 +26,8 @@ from tests.support.node.members import ask, await_voters, change, wipe
 from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reason, log_folder
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("in_a_new_term", [False, True], ids=["old term", "same new term"])
 @pytest.mark.parametrize("writes", [0, 15, 4 * ENOUGH], ids=["fewer", "more", "compacted"])

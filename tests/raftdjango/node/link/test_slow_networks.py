@@ -14,6 +14,8 @@ from tests.support.peers.callers import HEARTBEAT
 from tests.support.peers.nodes import Node, make_node
 from tests.support.waiting import await_until
 
+pytestmark = pytest.mark.extended
+
 
 async def throttled(node: Node, bytes_per_s: int) -> asyncio.Server:
     """Start a proxy to `node` that limits the bandwidth."""

@@ -23,6 +23,8 @@ from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reas
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def machines():

@@ -39,6 +39,8 @@ from tests.support.node.notes import await_reason
 from tests.support.simulated_nodes.cluster import running_on
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def test_from_one_machine_to_three_and_back_while_no_write_fails():
     with formed(1) as cluster:

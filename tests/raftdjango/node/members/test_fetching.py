@@ -27,7 +27,7 @@ from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("small_logs")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("small_logs")]
 NO_SNAPSHOT_FROM_N1 = "Could not download a snapshot from n1"
 
 

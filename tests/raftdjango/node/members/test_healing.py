@@ -18,6 +18,8 @@ from tests.support.node.members import ask, await_log, await_voters, change, for
 from tests.support.node.nodes import command, insert, write
 from tests.support.simulated_nodes.clockwork import Event
 
+pytestmark = pytest.mark.extended
+
 
 def watch_applied_index(cluster):
     """Return a list that records the applied index of n2's database before each batch."""

@@ -29,6 +29,8 @@ from tests.support.node.notes import await_reason
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def test_removal_waits_until_remaining_members_form_a_majority(cluster):
     cluster.stop("n2")

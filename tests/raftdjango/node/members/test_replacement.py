@@ -34,6 +34,8 @@ from tests.support.simulated_nodes.clockwork import Event
 from tests.support.simulated_nodes.replacements import Newcomer, Step
 from tests.support.waiting import wait_until, wait_while
 
+pytestmark = pytest.mark.extended
+
 
 def lose_disk(cluster, name):
     wipe(cluster, name)

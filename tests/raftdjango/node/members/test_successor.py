@@ -23,6 +23,8 @@ from tests.support.node.nodes import GROUP, make_table, member
 from tests.support.node.notes import NOTE_BYTES, Notes, await_reason, form_with_notes, log_folder
 from tests.support.simulated_nodes.cluster import Cluster
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def notes(cluster):

@@ -11,6 +11,8 @@ import pytest
 from raftdjango.node.problems import Blocks, Problem, ProblemKind, Severity
 from tests import ROOT
 
+pytestmark = pytest.mark.extended
+
 
 def test_a_new_row_appears_in_the_status_the_metrics_and_the_admin_page():
     environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_")}

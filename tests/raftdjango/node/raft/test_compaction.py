@@ -31,7 +31,7 @@ from tests.support.simulated_nodes.clockwork import Event
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("small_logs")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("small_logs")]
 
 
 def await_held_up(cluster, by: list[str]) -> None:

@@ -21,6 +21,8 @@ from tests.support.node.replicas import add_chain, copies
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 FIRST = [(1, "note 1")]
 
 

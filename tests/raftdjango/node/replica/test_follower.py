@@ -49,6 +49,8 @@ from tests.support.node.replicas import (
 from tests.support.simulated_nodes.cluster import Cluster, running_on
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 COUNT = "SELECT CAST(text AS integer), applied_index FROM note, raftdjango_state WHERE note.id = 1"
 
 

@@ -14,6 +14,8 @@ from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
 
+pytestmark = pytest.mark.extended
+
 
 class Machines:
     """Two nodes with one clock. The test acts as their applications and as the lock's grantor."""

@@ -19,6 +19,8 @@ from tests.support.node.nodes import GROUP, member, write
 from tests.support.simulated_nodes.clockwork import Event
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def cluster(cluster):

@@ -17,6 +17,8 @@ from tests.support.advice import await_health
 from tests.support.node.members import formed, raftctl, transfer
 from tests.support.waiting import wait_while
 
+pytestmark = pytest.mark.extended
+
 
 def await_advice(cluster, machine, command):
     """Wait until a machine shows a problem with this command, and return all of its problems."""

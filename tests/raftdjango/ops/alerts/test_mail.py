@@ -14,6 +14,8 @@ from django.core.management import CommandError, call_command
 from raftdjango.checks import check_production
 from raftdjango.checks.email_settings import SMTP_BACKEND
 
+pytestmark = pytest.mark.extended
+
 CONSOLE_BACKEND = "django.core.mail.backends.console.EmailBackend"
 
 

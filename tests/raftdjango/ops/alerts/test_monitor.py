@@ -18,6 +18,8 @@ from raftdjango.ops.health import services
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.health.overview import Overview
 
+pytestmark = pytest.mark.extended
+
 HEALTHY = {"state": "healthy", "survives": 1, "summary": "Healthy.", "problems": []}
 DAY_S = 24 * 3600
 

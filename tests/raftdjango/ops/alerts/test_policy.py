@@ -16,6 +16,8 @@ from raftdjango.ops.alerts.policy import (
     decide,
 )
 
+pytestmark = pytest.mark.extended
+
 NAMES = ("n1", "n2", "n3")
 ALERT_AFTER_S = 180
 LONG_S = 500

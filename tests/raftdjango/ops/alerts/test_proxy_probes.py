@@ -16,6 +16,8 @@ from raftdjango.ops.alerts import proxy_probes
 from raftdjango.ops.alerts.proxy_probes import State, Target, probe
 from tests.support.waiting import TIMEOUT_S
 
+pytestmark = pytest.mark.extended
+
 DOMAIN = "shop.test"
 
 

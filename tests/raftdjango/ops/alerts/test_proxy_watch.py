@@ -10,6 +10,8 @@ from raftdjango.ops.alerts import monitor, proxy_watch
 from raftdjango.ops.alerts.proxy_probes import Finding, State
 from raftdjango.ops.errors import OperationAborted
 
+pytestmark = pytest.mark.extended
+
 NAMES = ("n1", "n2", "n3")
 DAY_S = 24 * 3600
 DEGRADED = "The cluster is degraded"

@@ -10,7 +10,7 @@ from raftdjango.ops.cron.jobs import Job, JobNotRun
 from raftdjango.testing.faults import inject, unavailable, uncertain
 from tests.support.backend.helpers import elsewhere, together
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 NOON = 1_800_000_000
 
 

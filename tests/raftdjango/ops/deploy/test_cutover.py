@@ -14,6 +14,8 @@ from raftdjango.ops.errors import OperationAborted, UsageError
 from tests.raftdjango.ops.deploy.fleet import CELERY, RAFTNODE, WEB, Interrupted, PowerLost
 from tests.raftdjango.ops.deploy.schema_model import migration_step
 
+pytestmark = pytest.mark.extended
+
 
 def assert_code_fits(fleet):
     for host in fleet.hosts.values():

@@ -12,6 +12,8 @@ from raftdjango.ops.deploy.environment import parse_env_file
 from raftdjango.ops.errors import OperationAborted, UsageError
 from tests.raftdjango.ops.deploy.fleet import CELERY, MEDIA, RAFTNODE, WEB, Interrupted
 
+pytestmark = pytest.mark.extended
+
 
 def variables(host):
     return parse_env_file(host.site.env_file.read_text(), "")

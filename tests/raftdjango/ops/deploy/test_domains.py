@@ -5,6 +5,8 @@ import pytest
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.deploy.proxy_model import Balancer
 
+pytestmark = pytest.mark.extended
+
 DOMAIN = "shop.invalid"
 
 

@@ -12,6 +12,8 @@ from raftdjango.ops.deploy.remote import installed, releases, system
 from raftdjango.ops.deploy.remote.layout import describe
 from tests import ROOT
 
+pytestmark = pytest.mark.extended
+
 MANAGE = """
 import os, sys
 from pathlib import Path

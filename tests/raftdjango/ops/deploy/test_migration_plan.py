@@ -10,6 +10,8 @@ from tests.support.harness import free_ports, releases
 from tests.support.postgresql import running_postgresql
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 ID = "('id', AutoField(primary_key=True))"
 CREATE = f"CreateModel('Order', [{ID}, ('total', IntegerField())])"
 ADD_NOTE = "AddField('order', 'note', TextField(null=True))"

@@ -7,6 +7,8 @@ from raftdjango.ops.deploy.remote import survey
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.deploy.fleet import Fleet
 
+pytestmark = pytest.mark.extended
+
 
 def state(user_id=None, used_ids=()):
     return {"user_id": user_id, "used_ids": list(used_ids)}

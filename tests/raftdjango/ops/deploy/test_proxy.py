@@ -8,6 +8,8 @@ from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.deploy.fleet import CELERY, RAFTNODE, WEB, Interrupted
 from tests.raftdjango.ops.deploy.proxy_model import PROXY, Balancer
 
+pytestmark = pytest.mark.extended
+
 FAULTS = [{"crashes": RAFTNODE}, {"crashes": WEB}, {"crashes": CELERY}, {"page": 500}]
 
 

@@ -6,6 +6,8 @@ from raftdjango.ops.deploy import source
 from raftdjango.ops.deploy.remote import releases
 from raftdjango.ops.deploy.remote.releases import parse_json
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("indent", [None, 2])
 @pytest.mark.parametrize("noise", ["", "Loading.\n", "{'a': 1}\n", '{"broken\n', '{"log": 1}\n'])

@@ -7,6 +7,8 @@ import pytest
 from raftdjango.ops.deploy import source
 from raftdjango.ops.errors import OperationAborted
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def checkout(tmp_path, monkeypatch):

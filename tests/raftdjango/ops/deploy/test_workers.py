@@ -14,6 +14,8 @@ from raftdjango.ops.deploy.remote.site import ownership_line
 from raftdjango.ops.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
 
+pytestmark = pytest.mark.extended
+
 SITE = Config(name="shop", nodes={"n1": "https://n1.invalid:7001"}).site("n1")
 CELERY = "shop-celery.service"
 BEAT = "shop-beat.service"

@@ -26,6 +26,8 @@ from tests.raftdjango.management.commands.calling import raftctl
 from tests.raftdjango.ops.health.fake_site import site_is
 from tests.support.fake_status import not_ready, own_facts, raftnode_says
 
+pytestmark = pytest.mark.extended
+
 ALIASES = ["default", "files", *(f"shard_{number}" for number in range(32))]
 DOWN = member("n3", state="down")
 

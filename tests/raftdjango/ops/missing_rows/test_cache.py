@@ -10,7 +10,7 @@ from tests.raftdjango.ops.missing_rows.store_database import Backup, m, sql, use
 
 __all__ = ["m"]
 
-pytestmark = uses_store
+pytestmark = [pytest.mark.extended, uses_store]
 
 
 def test_the_cache_table_is_rejected(m, tmp_path):

@@ -8,7 +8,7 @@ from tests.raftdjango.ops.missing_rows.store_database import Backup, m, uses_sto
 
 __all__ = ["m"]
 
-pytestmark = uses_store
+pytestmark = [pytest.mark.extended, uses_store]
 
 
 @pytest.mark.parametrize("name", ["RAFT_channel_message", "raftdjango.ChannelMessage"])

@@ -19,7 +19,7 @@ from tests.raftdjango.ops.missing_rows.store_database import Backup, m, sql, use
 
 __all__ = ["m"]
 
-pytestmark = uses_store
+pytestmark = [pytest.mark.extended, uses_store]
 
 LARGE = bytes(range(256)) * 40
 THEN_S = 1_700_000_000

@@ -33,9 +33,12 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from tests.raftdjango.ops.missing_rows.store_database import Backup, sql
 
-pytestmark = pytest.mark.django_db(
-    transaction=True, available_apps=["raftdjango", "tests.raftdjango.ops.ledger"]
-)
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.django_db(
+        transaction=True, available_apps=["raftdjango", "tests.raftdjango.ops.ledger"]
+    ),
+]
 CHANGE = import_module("tests.raftdjango.ops.ledger.migrations.0002_change").Migration
 KEYS = "adds or deletes rows in"
 CODE = "contain custom code"

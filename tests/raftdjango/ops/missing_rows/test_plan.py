@@ -16,7 +16,7 @@ from tests.raftdjango.ops.missing_rows.store_database import Backup, dump, m, sq
 
 __all__ = ["m"]
 
-pytestmark = uses_store
+pytestmark = [pytest.mark.extended, uses_store]
 
 
 @pytest.fixture

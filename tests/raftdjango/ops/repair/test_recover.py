@@ -19,6 +19,8 @@ from tests.support.node.nodes import GROUP
 from tests.support.node.notes import Notes, log_folder
 from tests.support.simulated_nodes.commands import run_command
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def notes(cluster):

@@ -23,6 +23,8 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text import times
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
 
+pytestmark = pytest.mark.extended
+
 
 def ms(text: str) -> int:
     return round(datetime.fromisoformat(text).timestamp() * 1000)

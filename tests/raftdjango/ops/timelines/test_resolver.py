@@ -15,6 +15,8 @@ from raftdjango.ops.timelines import local_cluster, resolver
 from raftdjango.ops.timelines.resolver import Scope, scope_for_one_database
 from tests.raftdjango.ops.timelines.archived_sites import ALIASES, restored, site
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["site"]
 
 

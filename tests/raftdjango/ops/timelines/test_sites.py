@@ -24,6 +24,8 @@ from tests.raftdjango.ops.commands import raftctl
 from tests.raftdjango.ops.databases import rows, stock_database
 from tests.raftdjango.ops.timelines.archived_sites import ALIASES, restored, site
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["site"]
 
 

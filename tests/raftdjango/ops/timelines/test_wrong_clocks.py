@@ -19,6 +19,8 @@ from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at, contents_of
 from tests.raftdjango.ops.commands import raftctl
 
+pytestmark = pytest.mark.extended
+
 HOURS = 3 * 3_600_000
 
 

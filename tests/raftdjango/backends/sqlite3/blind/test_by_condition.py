@@ -236,6 +236,7 @@ class Expressions:
         return made if rng.random() < 0.7 else made | ~self.condition(0)
 
 
+@pytest.mark.extended
 @committed
 @pytest.mark.parametrize("seed", range(4))
 def test_random_expression_sent_as_condition_matches_local_execution(proposed, seed):

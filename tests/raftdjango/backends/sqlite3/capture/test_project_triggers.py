@@ -412,6 +412,7 @@ def execute_in_savepoint(stock: sqlite3.Connection, sql: str) -> None:
 class TestAsStockSqlite(ProjectTriggers):
     """Compares random triggers and writes with stock SQLite, inside and outside transactions."""
 
+    @pytest.mark.extended
     def test_all_kinds_of_triggers_match_stock_sqlite(self) -> None:
         for seed in range(12):
             rng = random.Random(seed)

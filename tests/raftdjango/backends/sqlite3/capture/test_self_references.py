@@ -13,6 +13,8 @@ from django.test import TestCase, TransactionTestCase
 
 from tests.support.backend.helpers import elsewhere, entries, kinds, raw
 
+pytestmark = pytest.mark.extended
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 

@@ -25,6 +25,8 @@ from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Tag
 from tests.support.waiting import TIMEOUT_S, wait_until
 
+pytestmark = pytest.mark.extended
+
 with_database = pytest.mark.django_db(transaction=True)
 line_reported = threading.Event()
 

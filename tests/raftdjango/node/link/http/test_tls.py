@@ -29,6 +29,8 @@ from tests.support.peers.callers import HEARTBEAT, refusal
 from tests.support.peers.nodes import Node, make_node
 from tests.support.waiting import TIMEOUT_S, await_until
 
+pytestmark = pytest.mark.extended
+
 TOKEN = "what monitoring sends"
 
 

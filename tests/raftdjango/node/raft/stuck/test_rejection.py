@@ -21,6 +21,8 @@ from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, write
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["failing"]
 
 INSERT = "INSERT INTO \"note\" VALUES ({}, REVERSE('stuck'))"

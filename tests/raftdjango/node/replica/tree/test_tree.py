@@ -30,6 +30,8 @@ from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.replicas import Fleet, Replica
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def cluster():

@@ -5,7 +5,8 @@ SEEDS ?= 10000
 SEED ?= 1
 PY := $(VENV)/bin/python
 DEV := $(VENV)/.dev
-LOWEST := .venv-lowest
+INSTALL := $(PY) -m pip install --disable-pip-version-check --constraint constraints.txt
+TOX := TOX_UV_PATH=$(abspath $(VENV))/bin/uv $(PY) -m tox run
 OLD_SQLITE := .cache/sqlite-3.34
 EVERY_KIND_OF_WRITE := \
 	tests/system/cluster/test_everyday.py::test_every_kind_of_write_is_replicated_from_every_node
@@ -37,21 +38,11 @@ PIP_QUIET := --quiet
 $(VENV)/.demo: PIP_QUIET :=
 
 # Each stamp file records that the corresponding extra from pyproject.toml has been installed.
-$(VENV)/.demo $(VENV)/.dev $(VENV)/.dist $(VENV)/.docs: $(VENV)/.%: pyproject.toml
+$(VENV)/.demo $(VENV)/.dev $(VENV)/.dist $(VENV)/.docs: $(VENV)/.%: pyproject.toml constraints.txt
 	@echo "Installing raftdjango[$*] into $(VENV) ..."
 	@test -x $(PY) || $(PYTHON) -m venv $(VENV)
-	@$(PY) -m pip install --quiet --disable-pip-version-check --upgrade pip
-	@$(PY) -m pip install $(PIP_QUIET) --disable-pip-version-check --editable '.[$*]'
-	@touch $@
-
-$(LOWEST)/.lowest: pyproject.toml tests/support/lowest.py
-	@echo "Installing the lowest versions that pyproject.toml allows into $(LOWEST) ..."
-	@$(PYTHON) -m venv --clear $(LOWEST)
-	@$(PYTHON) -P tests/support/lowest.py > $(LOWEST)/versions.txt
-	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check \
-		--requirement $(LOWEST)/versions.txt \
-		eventlet gevent hypothesis pytest pytest-django pytest-timeout pytest-xdist pyyaml redis
-	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --editable .
+	@$(INSTALL) --quiet pip
+	@$(INSTALL) $(PIP_QUIET) --build-constraint constraints.txt --editable '.[$*]'
 	@touch $@
 
 $(OLD_SQLITE):
@@ -73,14 +64,10 @@ test-rest: $(DEV) ### Run only the tests that test-all runs in addition to test
 	$(PY) -m tests.support.runner further --seed $(SEED)
 test-slow: $(DEV) ## Run the slow tests, which take minutes each and are excluded from test-all
 	$(PY) -m pytest -m slow $(ARGS)
-test-lowest: $(LOWEST)/.lowest ### Run the Celery tests and a short suite with the oldest supported dependencies
-	$(LOWEST)/bin/python -m pytest -n 3 --dist loadfile --durations=5 -m 'not slow' \
-		tests/raftdjango/celery tests/raftdjango/api/test_views.py \
-		tests/raftdjango/management/commands/test_raftcerts.py \
-		tests/raftdjango/ops/deploy/test_tls.py \
-		tests/raftdjango/node/link/http/test_server.py tests/raftdjango/node/link/http/test_tls.py \
-		tests/system/celery --ignore=tests/system/celery/test_changes_with_faults.py \
-		tests/system/cluster/green_threads.py $(EVERY_KIND_OF_WRITE) $(ARGS)
+test-lowest: $(DEV) ### Run the Celery tests and a short suite with the oldest supported dependencies
+	$(TOX) -e lowest -- $(ARGS)
+test-newest: $(DEV) ### Run the version-dependent tests with Python 3.14 and the newest packages
+	$(TOX) -e newest -- $(ARGS)
 test-old-sqlite: $(DEV) $(OLD_SQLITE) ### Run the backend tests on the oldest supported SQLite version
 	$(PY) -m tests.support.old_sqlite $(OLD_SQLITE)/lib/libsqlite3.so.0 -n 2 --dist loadfile \
 		-m 'not (needs or slow)' $(addprefix tests/raftdjango/,$(USE_SQLITE_FEATURES)) \
@@ -96,9 +83,8 @@ test-third-party: $(DEV) ### Run the test suites of third-party applications on 
 	$(PY) -m tests.system.third_party $(APPS)
 test-hosts: $(DEV) ### Deploy to Debian hosts with real systemd, then reboot and replace them (ARGS=--brief; requires root)
 	$(PY) -m tests.system.hosts $(ARGS)
-coverage: $(DEV) ### Measure the branch coverage of raftcore's test suite
-	$(PY) -m pytest -n auto --cov=raftcore --cov-branch --cov-report=term-missing:skip-covered \
-		tests/raftcore --ignore=tests/raftcore/mutants --ignore=tests/raftcore/test_simulation.py
+coverage: $(DEV) ### Measure branch coverage, including subprocesses, in artifacts/coverage (ARGS=tests/raftcore)
+	$(TOX) -e coverage -- $(ARGS)
 
 soak: $(DEV) ### Simulate the consensus core (SEEDS=10000)
 	$(PY) -m tests.support.simulated_core $(SEEDS)
@@ -134,6 +120,10 @@ check: $(DEV) ## Run the linter and check formatting, complexity, types, generat
 	$(PY) -m mypy
 	$(PY) -m tests.support.protobuf --check
 	$(PY) manage.py makemigrations --check --dry-run
+lock: ### Update constraints.txt after a change to pyproject.toml (ARGS=--upgrade for newer versions)
+	@test -x $(VENV)/bin/uv || $(MAKE) $(DEV)
+	$(PY) -m uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate \
+		--custom-compile-command 'make lock' --output-file constraints.txt pyproject.toml $(ARGS)
 proto: $(DEV) ### Generate the protobuf modules
 	$(PY) -m tests.support.protobuf
 docs: $(VENV)/.docs ## Build the manual in docs/_build; warnings and broken links are errors
@@ -145,4 +135,4 @@ dist: $(VENV)/.dist ### Build the sdist and the wheel in dist/, and check them
 	$(PY) -m build --quiet
 	$(PY) -m twine check --strict dist/*
 clean: ## Delete caches, build output and test artifacts
-	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist ./*.egg-info artifacts docs/_build
+	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis .tox build dist ./*.egg-info artifacts docs/_build

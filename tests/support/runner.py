@@ -51,11 +51,11 @@ class Run:
         log = LOGS / f"{name}.log"
         print(f"== {name} begins at {began} s", flush=True)
         code = await _execute(shlex.split(command), log, environment)
-        verdict = f"FAILED with exit code {code}" if code else "passed"
+        result = f"FAILED with exit code {code}" if code else "passed"
         seconds = self.seconds() - began
-        print(f"\n== {name} {verdict} after {seconds} s\n$ {command}")
+        print(f"\n== {name} {result} after {seconds} s\n$ {command}")
         print(log.read_text(errors="replace"), flush=True)
-        self.summary.append(f"{name:24}{began:>8}{seconds:>9}  {verdict}")
+        self.summary.append(f"{name:24}{began:>8}{seconds:>9}  {result}")
         if code:
             self.failed.append(name)
 
@@ -91,7 +91,9 @@ def main() -> int:
     )
     options = parser.parse_args()
     if "further" in options.parts and (advice := needs.all_advice()):
-        print("This machine lacks what `make test-all` needs. Run:\n", *advice, sep="\n    ")
+        print(
+            "`make test-all` needs programs that are not installed. Run:\n", *advice, sep="\n    "
+        )
         return 2
     LOGS.mkdir(parents=True, exist_ok=True)
     print(f"The seed is {options.seed}. The stages write to {LOGS}.")
@@ -104,8 +106,8 @@ def main() -> int:
     for name in run.failed:
         print(f"\n== Why {name} failed", *_reasons(LOGS / f"{name}.log"), sep="\n")
     print(f"{'stage':24}{'began':>8}{'seconds':>9}", *run.summary, sep="\n")
-    verdict = f"Failed: {', '.join(run.failed)}" if run.failed else "All stages passed"
-    print(f"{verdict}. The run took {run.seconds()} s.")
+    result = f"Failed: {', '.join(run.failed)}" if run.failed else "All stages passed"
+    print(f"{result}. The run took {run.seconds()} s.")
     return 1 if run.failed else 0
 
 

@@ -17,6 +17,8 @@ from pathlib import Path
 from packaging.specifiers import SpecifierSet
 from packaging.version import Version
 
+from tests import ROOT
+
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "raftdjango"
 
 
@@ -25,10 +27,11 @@ def sources(name: str, versions: str) -> Path:
     prefix = f"{name.lower()}-"
     wanted = SpecifierSet(versions)
     cached = {
-        Version(directory.name.removeprefix(prefix)): directory for directory in _folders(prefix)
+        Version(directory.name.removeprefix(prefix)): directory
+        for directory in _directories(prefix)
     }
-    if fitting := [version for version in cached if version in wanted]:
-        return cached[max(fitting)]
+    if matching := [version for version in cached if version in wanted]:
+        return cached[max(matching)]
     return _fetch(name, versions)
 
 
@@ -66,14 +69,14 @@ def extract(archive: Path, directory: Path) -> None:
     subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", directory], check=True)
 
 
-def _folders(prefix: str) -> list[Path]:
+def _directories(prefix: str) -> list[Path]:
     return [directory for directory in CACHE.glob(f"{prefix}[0-9]*") if directory.is_dir()]
 
 
 def _fetch(name: str, versions: str) -> Path:
     CACHE.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=CACHE) as temporary:
-        only_sources = ["--no-deps", "--no-binary", ":all:"]
+        only_sources = ["--no-deps", "--no-binary", name]
         _pip("download", *only_sources, "--dest", temporary, f"{name}{versions}")
         (archive,) = Path(temporary).glob("*.tar.gz")
         extract(archive, Path(temporary))
@@ -95,7 +98,8 @@ def _publish(complete: Path, target: Path) -> None:
 
 def _pip(command: str, *arguments: str) -> None:
     """Run pip with this Python, and show its output only if it fails."""
-    called = [sys.executable, "-m", "pip", command, "--quiet", *arguments]
+    constraint = f"--build-constraint={ROOT / 'constraints.txt'}"
+    called = [sys.executable, "-m", "pip", command, "--quiet", constraint, *arguments]
     done = subprocess.run(called, capture_output=True, text=True, check=False)
     if done.returncode:
         sys.exit(f"{' '.join(called)} failed:\n{done.stdout}{done.stderr}")

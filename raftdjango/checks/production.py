@@ -96,7 +96,7 @@ def _check_recommendations(
             "you will lose every write made since the last backup.",
             "Pass backups='s3://BUCKET' to configure_production(), or set ARCHIVE to a directory "
             "or storage that would survive the loss of the cluster's machines. "
-            "See docs/guides/archive.md.",
+            "See docs/guides/backups.md.",
         )
     if not settings.raw.get("MONITORING_TOKEN") and not can_email_admins():
         yield warning(

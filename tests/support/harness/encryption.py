@@ -1,4 +1,4 @@
-"""Encrypts a cluster's traffic with the exact code blocks and commands of docs/guides/security.md.
+"""Encrypts a cluster's traffic with the exact code blocks and commands of the manual.
 
 Only addresses, paths and the node's name are substituted.
 """
@@ -60,7 +60,7 @@ ARGUMENTS = {
 
 def section() -> str:
     """Return the manual's section on TLS."""
-    text = (ROOT / "docs/guides/security.md").read_text()
+    text = (ROOT / "docs/guides/manual-deployment.md").read_text()
     return text.split("\n## TLS\n")[1].split("\n## ")[0]
 
 

@@ -138,7 +138,7 @@ def test_every_problem_has_an_entry_in_troubleshooting() -> None:
 def test_the_pages_that_the_code_names_exist() -> None:
     files = [file for kind in ("py", "proto", "yml") for file in ROOT.glob(f"raft*/**/*.{kind}")]
     named = {page for file in files for page in re.findall(r"docs/[\w/-]+\.md", file.read_text())}
-    assert "docs/guides/archive.md" in named
+    assert "docs/guides/backups.md" in named
     assert [page for page in named if not (ROOT / page).exists()] == []
 
 

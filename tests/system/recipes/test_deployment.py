@@ -1,4 +1,4 @@
-"""Deploy and restore a project by following docs/guides/manual-deployment.md and backups.md."""
+"""Deploy and restore a project by following manual-deployment.md, backups.md and undo.md."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 
 from tests.raftdjango.ops.databases import rows
+from tests.support.harness import encryption
 from tests.support.harness.cluster import STEADY
 from tests.support.waiting import wait_until
 from tests.system.recipes.machines import HOME, OUTSIDE, PATH, Machine, Network, Sandbox, Service
@@ -176,6 +177,38 @@ def check_partitioned_machine_is_avoided(network: Network, orders: list[str]) ->
     return sorted(orders + new_orders)
 
 
+def by_hand(command: str) -> str:
+    """Adapt a command for a deployed site to a site that was set up by hand."""
+    command = command.replace("sudo mysite-manage", "python manage.py")
+    return command.replace("/mnt/nas/backups", "/backup")
+
+
+def check_restores(page: Page, network: Network) -> None:
+    """The daily backup and a manual backup each discard a later order."""
+    backups = Page("guides/backups.md")
+    machine = network.machines[1]
+    shell(page, machine, by_hand(backups.command("sudo mysite-manage raftctl backup /")))
+    for directory in ("/mnt/nas/backups", "/srv/mysite/data/backup"):
+        assert network.request(SITE, name="undone")[0] == 200
+        restore = by_hand(backups.command(f"sudo mysite-manage raftctl restore {directory}"))
+        shell(page, machine, f"{restore} --yes --timeout 60")
+        await_site(network, {"n1", "n2", "n3"}, ["kept"])
+
+
+def check_undo(page: Page, network: Network) -> None:
+    """The manual backup brings back a deleted order, and then its overwritten name."""
+    undo = Page("guides/undo.md")
+    machine = network.machines[1]
+    delete = "python manage.py shell -c 'assert Order.objects.all().delete()[0] == 1'"
+    restore = by_hand(undo.command("sudo mysite-manage raftctl restore /"))
+    shell(page, machine, delete, f"{restore} --yes --timeout 60")
+
+    overwrite = "assert Order.objects.update(name='overwritten') == 1\n"
+    repair = undo.take("bulk_update").replace("then.sqlite3", "backup/default.sqlite3")
+    shell(page, machine, f"python manage.py shell -c {shlex.quote(overwrite + repair)}")
+    await_site(network, {"n1", "n2", "n3"}, ["kept"])
+
+
 @pytest.mark.needs("caddy", "haproxy")
 def test_deployment_checklist_works_as_written(network: Network) -> None:
     page = Page("guides/manual-deployment.md")
@@ -195,11 +228,10 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
     assert network.request(f"{SITE}static/raftdjango/cluster.css")[0] == 200
     check_forwarded_headers(network)
 
-    upgrades = Page("guides/upgrades.md")
-    second.run(upgrades.command("touch /run/"), Sandbox(writable=["/run/mysite-web"]))
+    second.run(page.command("touch /run/"), Sandbox(writable=["/run/mysite-web"]))
     await_site(network, {"n1", "n3"}, [])
     assert health(network, second) == (503, {"status": "draining"})
-    second.run(upgrades.command("rm /run/"), Sandbox(writable=["/run/mysite-web"]))
+    second.run(page.command("rm /run/"), Sandbox(writable=["/run/mysite-web"]))
 
     assert network.request(SITE, name="kept")[0] == 200
     await_site(network, {"n1", "n2", "n3"}, ["kept"])
@@ -210,26 +242,10 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
     (backup,) = second.path("/backup").glob("default-*.sqlite3")
     for file in (backup, second.path("/backup/rehearsal.sqlite3")):
         assert rows(file, "SELECT name FROM shop_order") == [("kept",)]
-    assert not page.untaken, "the page has a block that this test does not run"
+    assert page.untaken == encryption.blocks(), "the page has a block that no test runs"
 
-    backups = Page("guides/backups.md")
-    assert network.request(SITE, name="after the daily backup")[0] == 200
-    restore_daily = backups.command("python manage.py raftctl restore /backup --all")
-    shell(page, second, f"{restore_daily} --yes --timeout 60")
-    await_site(network, {"n1", "n2", "n3"}, ["kept"])
-    shell(page, second, backups.command("python manage.py raftctl backup /"))
-    assert network.request(SITE, name="undone")[0] == 200
-    restore, _, bring_back = backups.commands("python manage.py raftctl restore /backup/")
-    shell(page, second, f"{restore} --yes --timeout 60")
-    await_site(network, {"n1", "n2", "n3"}, ["kept"])
-
-    with (network.project / "mysite/settings.py").open("a") as settings:
-        settings.write(backups.take('DATABASES["backup"]'))
-    delete = "python manage.py shell -c 'assert Order.objects.all().delete()[0] == 1'"
-    shell(page, second, delete, f"{bring_back} --yes --timeout 60")
-    loading = [backups.command(f"python manage.py {name} ") for name in ("dumpdata", "loaddata")]
-    assert "Installed 1 object" in shell(page, second, delete, *loading)
-
+    check_restores(page, network)
+    check_undo(page, network)
     orders = check_partitioned_machine_is_avoided(network, ["kept"])
 
     # The load balancer excludes a machine without a raftnode, but keeps the last machine.

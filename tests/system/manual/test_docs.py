@@ -6,12 +6,13 @@ import ast
 import importlib
 import inspect
 import re
+import shlex
 from argparse import ArgumentParser
 from dataclasses import fields
 from pathlib import Path
 
 import pytest
-from django.core.management import BaseCommand
+from django.core.management import BaseCommand, get_commands, load_command_class
 
 from raftdjango import conf, exceptions
 from raftdjango.api.urls import urlpatterns
@@ -99,7 +100,7 @@ def test_every_subcommand_has_a_section_and_is_in_the_overview() -> None:
 @pytest.mark.parametrize("name", SUBCOMMANDS)
 def test_every_argument_of_a_subcommand_is_documented(name: str) -> None:
     section = sections("ref/raftctl.md", "##")[name]
-    assert f"manage.py raftctl {name}" in section, "The section has no example."
+    assert re.search(rf"manage(\.py)? raftctl {name}", section), "The section has no example."
     if name == "deploy":
         assert "](deploy.md)" in section
         section = text_below("ref/deploy.md", "Options")
@@ -133,6 +134,19 @@ def test_every_problem_has_an_entry_in_troubleshooting() -> None:
     entries = re.findall(r"^(<a .+)\n\n### ", (ROOT / page).read_text(), re.MULTILINE)
     named = [f"{page}#{name}" for name in re.findall(r'<a name="(\w+)"></a>', "".join(entries))]
     assert sorted(named) == sorted(map(manual_entry, codes))
+
+
+@pytest.mark.parametrize("page", ["troubleshooting.md", "guides/upgrades.md", "ref/raftctl.md"])
+def test_commands_for_a_deployed_site_have_valid_arguments(page: str) -> None:
+    text = (DOCS / page).read_text()
+    on_machine = re.findall(r"sudo mysite-manage ([^`\n]+)", text)
+    on_computer = re.findall(r"python manage\.py ([^`\n]+ --settings mysite\.production)", text)
+    assert on_machine
+    assert on_computer
+    for line in on_machine + on_computer:
+        name, *arguments = shlex.split(line)
+        command = load_command_class(get_commands()[name], name)
+        command.create_parser("manage.py", name).parse_args(arguments)
 
 
 def test_the_pages_that_the_code_names_exist() -> None:

@@ -1,7 +1,7 @@
 """The table of all Celery patches and Celery internals that raftdjango relies on.
 
 This is the Celery counterpart of `raftdjango/patches/table.py`. Names use the same notation, except
-that they include the top-level package. `checks.py` reports missing names, docs/ref/celery.md
+that they include the top-level package. `checks.py` reports missing names, docs/ref/django.md
 documents the patches, and tests/raftdjango/celery/test_patches.py verifies that this table and the
 documentation match the code.
 """

@@ -105,7 +105,7 @@ def _notes_about_other_data(plan: Plan) -> list[str]:
         notes.append(
             f"Only the data that {settings.module} uses on this computer is imported. If a server "
             "or a colleague uses the edited settings with other data, that data needs its own "
-            "import. See 'Update other checkouts' in the guide 'Adopt a project'."
+            "import. See 'Update other checkouts' in the guide 'Set up your project'."
         )
     if is_tracked(plan.database.path):
         name = plan.survey.project.relative(plan.database.path)

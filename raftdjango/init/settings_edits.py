@@ -315,7 +315,7 @@ class SettingsEditor:
         if self.edits:
             paragraphs.append(
                 "If you add the lines yourself, import your data as described in the guide "
-                "'Adopt a project'."
+                "'Set up your project'."
             )
         return InitError("\n\n".join(paragraphs))
 

@@ -99,7 +99,7 @@ def test_every_patch_found_in_celery_is_in_the_table() -> None:
 
 
 def test_the_manual_lists_the_patches() -> None:
-    section = (ROOT / "docs/ref/celery.md").read_text().partition("\n## Patches\n")[2]
+    section = (ROOT / "docs/ref/django.md").read_text().partition("\n## Patches to Celery\n")[2]
     assert re.findall(r"^\| (`.*?) \| (.*?) \|", section, re.MULTILINE) == [
         (", ".join(f"`{re.split('[:#]', name)[1]}`" for name in names), feature.title)
         for kind in ("patches", "instance_patches")

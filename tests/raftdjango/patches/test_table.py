@@ -236,7 +236,7 @@ def test_every_patch_found_in_django_is_in_the_table() -> None:
 
 
 def test_the_manual_lists_the_patches() -> None:
-    page = (ROOT / "docs/ref/django.md").read_text()
+    page = (ROOT / "docs/ref/django.md").read_text().partition("\n## Patches to Celery\n")[0]
     rows = re.findall(r"^\| (`.*?) \| (.*?) \|", page, re.MULTILINE)
     assert rows == [
         (", ".join(f"`{name.partition(':')[2]}`" for name in names), feature.title)

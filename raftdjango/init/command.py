@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction, Namespace
 from pathlib import Path
@@ -161,11 +162,25 @@ def _show(plan: Plan, execution: Execution, notes: list[str]) -> None:
 
 
 def _show_next_steps(plan: Plan) -> None:
-    project = plan.survey.project
     say("\nThe project is set up. Run your tests, and commit the changes.")
     if plan.production_module:
-        program = project.relative(project.manage_py) if project.manage_py else "-m raftdjango"
-        say("Then deploy it. To bring existing data along, first read 'Deploy to production'.")
-        say(f"    python {program} raftctl deploy --settings {plan.production_module}")
+        _show_first_deploy(plan)
     elif not plan.survey.is_set_up:
         say("To configure production later, run init again with --production.")
+
+
+def _show_first_deploy(plan: Plan) -> None:
+    project = plan.survey.project
+    program = project.relative(project.manage_py) if project.manage_py else "-m raftdjango"
+    development = f"--settings {plan.survey.settings.module}"
+    production = f"--settings {plan.production_module}"
+    if plan.survey.site.has_tables or plan.features.upload_directory:
+        # The backup contains all the data, so it must stay out of the repository.
+        backup = shlex.quote(str(Path.home() / f"{project.root.name}-data"))
+        say("Then deploy it with the data that is on this computer:")
+        say(f"    python {program} raftctl backup {backup} --all {development}")
+        say(f"    python {program} raftsite import {backup} {production}")
+        say("To deploy it without that data, run this command instead:")
+    else:
+        say("Then deploy it:")
+    say(f"    python {program} raftctl deploy {production}")

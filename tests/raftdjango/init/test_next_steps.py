@@ -1,0 +1,32 @@
+"""`init` ends with the commands that deploy the project without leaving its data behind."""
+
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.raftdjango.ops.databases import rows
+
+pytestmark = pytest.mark.cluster
+
+PRODUCTION = ["--domain=example.com", "--machines=a,b,c", "--backups=none", "--alerts=none"]
+DEPLOY = "python manage.py raftctl deploy --settings mysite.production"
+
+
+def test_existing_data_is_backed_up_for_the_import(site, monkeypatch, tmp_path_factory):
+    monkeypatch.setenv("HOME", str(tmp_path_factory.mktemp("home with spaces")))
+    site.sql("CREATE TABLE note (id INTEGER PRIMARY KEY); INSERT INTO note VALUES (7);")
+    output = site.init("--yes", *PRODUCTION)
+    assert output.endswith(f"without that data, run this command instead: {DEPLOY}")
+
+    (backup,) = re.findall(r"python (manage.py raftctl backup .+?) python ", output)
+    subprocess.run([sys.executable, *shlex.split(backup)], check=True)
+    (directory,) = re.findall(r"raftsite import '(.+?)' --settings mysite.production", output)
+    assert rows(Path(directory, "default.sqlite3"), "SELECT id FROM note") == [(7,)]
+
+
+def test_a_project_without_data_is_only_deployed(site):
+    assert site.init("--yes", *PRODUCTION).endswith(f"Then deploy it: {DEPLOY}")

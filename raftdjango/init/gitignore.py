@@ -1,4 +1,4 @@
-"""Adds the development databases and the raftnode's directory to `.gitignore`."""
+"""Adds the development databases, uploads and raftnode's directory to `.gitignore`."""
 
 from __future__ import annotations
 
@@ -15,12 +15,19 @@ if TYPE_CHECKING:
     from raftdjango.init.info import SettingsInfo
 
 
-def edit_gitignore(root: Path, settings: SettingsInfo) -> Edit | None:
-    """Return the edit, or None if the file already has all patterns."""
+def edit_gitignore(root: Path, settings: SettingsInfo, uploads: Path | None) -> Edit | None:
+    """Return the edit, or None if the file already has all patterns.
+
+    `uploads` is the directory that this run imports. Its files may be private, so `git add .` must
+    not add them, unless the project has chosen to track that directory.
+    """
+    patterns = list(_patterns(root, settings))
+    if uploads and root in uploads.parents and not is_tracked(uploads):
+        patterns.append(_directory_pattern(uploads.relative_to(root)))
     edit = Edit.of(root / ".gitignore")
     lines = edit.new.decode("utf-8-sig", "replace").splitlines()
     existing = {line.strip(" /") for line in lines}
-    missing = [item for item in _patterns(root, settings) if item.strip("/") not in existing]
+    missing = [item for item in patterns if item.strip("/") not in existing]
     return edit.append(["# raftdjango's local data", *missing]) if missing else None
 
 
@@ -40,10 +47,14 @@ def _patterns(root: Path, settings: SettingsInfo) -> Iterator[str]:
     ]
     data_dir = settings.data_dir or files[0].with_name("raft")
     if data_dir.is_relative_to(root):
-        yield f"/{_escape(data_dir.relative_to(root).as_posix())}/"
+        yield _directory_pattern(data_dir.relative_to(root))
     for path in files:
         if path.is_relative_to(root):
             yield from _database_patterns(path.relative_to(root))
+
+
+def _directory_pattern(path: Path) -> str:
+    return f"/{_escape(path.as_posix())}/"
 
 
 def _database_patterns(path: Path) -> list[str]:

@@ -64,7 +64,8 @@ def make_plan(survey: Survey, options: Namespace, dialog: Dialog) -> Plan:
     if requirements.manual_lines:
         raise InitError("\n".join([*requirements.manual_lines, "Then run init again."]))
     edits = [Edit(path, read_if_exists(path), new) for path, new in requirements.edits.items()]
-    if gitignore := edit_gitignore(survey.project.root, editor.development):
+    gitignore = edit_gitignore(survey.project.root, editor.development, features.upload_directory)
+    if gitignore:
         edits.append(gitignore)
     plan = Plan(survey, features, database, editor, production_module, requirements, edits)
     _reject_unwritable_files(plan)

@@ -28,6 +28,7 @@ from raftdjango.ops.backups.replay import Replay, ReplayFailed, batches, replay_
 from raftdjango.ops.history.counting import Counts, RowCounter, TableCount, count_from_growth
 from raftdjango.ops.history.terms import BOOKKEEPING_TABLES
 from raftdjango.sql.schema import fold_case, foreign_keys, names
+from raftdjango.sql.virtual_tables import virtual_tables
 from raftdjango.system_tables.schema import MEMBER
 
 if TYPE_CHECKING:
@@ -92,6 +93,8 @@ class HistoryReader:
         """Error messages that explain why entries were skipped."""
         self.parents: dict[str, set[str]] = {}
         """Maps each table seen so far to the tables that it references. Names are case-folded."""
+        self.virtual_tables: set[str] = set()
+        """The virtual tables seen so far, such as full-text indexes."""
 
     def changes(self, after: int, last: int, progress: ProgressCallback) -> Generator[Change]:
         """Yield the changes from log index `after` (exclusive) to `last` (inclusive).
@@ -186,6 +189,7 @@ class HistoryReader:
             self._machine_names_by_mark[machine_hash(member_name(member))] = member_name(member)
         for name in names(connection, "table"):
             self.parents.setdefault(fold_case(name), set())
+        self.virtual_tables |= virtual_tables(connection)
         for key in foreign_keys(connection):
             self.parents[fold_case(key.child)].add(fold_case(key.parent))
 

@@ -124,16 +124,20 @@ def summarize(
     return Summary(largest, transactions, bookkeeping_transactions, requested_tables)
 
 
-def tables_to_restore(change: Change, parents: Mapping[str, set[str]]) -> list[str]:
+def tables_to_restore(
+    change: Change, parents: Mapping[str, set[str]], virtual_tables: Collection[str]
+) -> list[str]:
     """Return the tables to pass to `restore --missing-rows` to undo a change's deletions.
 
     A table is omitted if one of its parent tables also lost rows, because the deletion may have
     cascaded from there. If this rule would omit every table, no table is omitted.
     """
+    # `restore` rejects virtual tables. Triggers normally refill them from the restored rows.
+    excluded = {*BOOKKEEPING_TABLES, *virtual_tables}
     tables = {
         fold_case(name): name
         for name, count in sorted(change.tables.items())
-        if count.deleted and count.schema != "dropped" and name not in BOOKKEEPING_TABLES
+        if count.deleted and count.schema != "dropped" and name not in excluded
     }
     roots = [
         name

@@ -13,11 +13,11 @@ from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from raftdjango.ops.backups.comparison import TableChange
     from raftdjango.ops.history.counting import TableCount
-    from raftdjango.ops.history.reading import Change
+    from raftdjango.ops.history.reading import Change, HistoryReader
     from raftdjango.ops.history.summary import Summary
     from raftdjango.ops.history.window import Window
     from raftdjango.ops.missing_rows.plan import RowPlan
@@ -233,11 +233,11 @@ def _count_cells(count: TableCount, remark: str) -> list[str]:
     return [*cells, "; ".join(remarks)]
 
 
-def format_undo_commands(change: Change, parents: Mapping[str, set[str]], **options: object) -> str:
+def format_undo_commands(change: Change, reader: HistoryReader, **options: object) -> str:
     """Format the `restore` commands that undo a change."""
     as_of = ("--as-of", change.index - 1)
     lines = [f"The change at index {change.index} deleted or overwrote the most rows."]
-    if tables := tables_to_restore(change, parents):
+    if tables := tables_to_restore(change, reader.parents, reader.virtual_tables):
         lines += [
             "To restore the deleted rows and keep all later writes, run:",
             f"    {restore_command(*as_of, '--missing-rows', *tables, **options)}",

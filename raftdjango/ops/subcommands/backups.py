@@ -571,7 +571,7 @@ class ShowHistory(Operation):
             has_several_timelines = len(archive.timeline_names()) > 1
             advice = backup_text.format_undo_commands(
                 summary.most_destructive_change,
-                reader.parents,
+                reader,
                 database=options.database,
                 archive=options.archive,
                 timeline=window.timeline.name if has_several_timelines else "",

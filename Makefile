@@ -106,12 +106,8 @@ two-hours: $(DEV) ### Run two hours of periodic tasks in two minutes while killi
 	$(PY) -m tests.system.celery.two_hours $(ARGS)
 mutants: $(DEV) ### Inject known bugs into the code and report which tests detect each bug
 	$(PY) -m tests.raftcore.mutants $(ARGS)
-bench: $(DEV) ## Benchmark full page requests on three machines against PostgreSQL and plain SQLite
-	$(PY) -m benchmarks.pages $(ARGS)
-bench-rows: $(DEV) ### Benchmark single writes against PostgreSQL and SQLite, without HTTP or added latency
-	$(PY) -m benchmarks $(ARGS)
-bench-core: $(DEV) ### Benchmark the consensus core and its log against PySyncObj
-	$(PY) -m benchmarks.core $(ARGS)
+bench: $(DEV) ## List the benchmarks, or run one of them (ARGS=pages)
+	@$(PY) -m benchmarks $(ARGS)
 
 check: $(DEV) ## Run the linter and check formatting, complexity, types, generated code and migrations
 	$(PY) -m ruff check .

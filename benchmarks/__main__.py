@@ -1,77 +1,93 @@
-"""`python -m benchmarks` runs every workload on every system in turn, and prints the medians."""
+"""List the benchmarks, or run the benchmark that the first argument names."""
 
 from __future__ import annotations
 
 import argparse
-import contextlib
-import json
-import shutil
+import importlib
+import os
+import shlex
 import sys
-import tempfile
-from pathlib import Path
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from benchmarks.report import table
-from benchmarks.run import Case, Measurement, measure
-from benchmarks.systems import SYSTEMS, PostgreSQL, System
-from benchmarks.workloads import WORKLOADS
+from benchmarks.common.conditions import hardware_and_versions
 
-
-def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    names = [system.name for system in SYSTEMS]
-    parser.add_argument("--systems", nargs="+", choices=names, default=names)
-    parser.add_argument("--workloads", nargs="+", choices=list(WORKLOADS), default=list(WORKLOADS))
-    parser.add_argument("--writers", nargs="+", type=int, default=[1, 8, 32])
-    parser.add_argument("--placements", nargs="+", default=["leader", "follower", "spread"])
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each measurement")
-    parser.add_argument("--json", type=Path, help="write every measurement to this file")
-    return parser.parse_args()
+PROGRAM = "python -m benchmarks"
 
 
-def cases(options: argparse.Namespace, system: System) -> list[Case]:
-    """Return the cases to measure on one system."""
-    return [
-        Case(workload, placement, writers)
-        for workload in options.workloads
-        for writers in options.writers
-        for placement in system.placements
-        if placement in ("", *options.placements)
-        # In the remaining cases, varying the writers' placement shows nothing new.
-        if placement in ("", "leader") or (workload in {"create", "atomic"} and writers <= 8)
-    ]
+class Benchmark(NamedTuple):
+    name: str
+    module: str
+    question: str
 
 
-def main() -> None:
-    options = arguments()
-    chosen = [system for system in SYSTEMS if system.name in options.systems]
-    if PostgreSQL in chosen and PostgreSQL.programs() is None:
-        print("PostgreSQL's programs are not installed: measured without it.", file=sys.stderr)
-        chosen.remove(PostgreSQL)
-    directory = Path(tempfile.mkdtemp(prefix="raftdjango-bench-"))
-    directory.chmod(0o755)
-    measurements: list[Measurement] = []
-    with contextlib.ExitStack() as stack:
-        stack.callback(shutil.rmtree, directory, ignore_errors=True)
-        systems = []
-        for kind in chosen:
-            print(f"starting {kind.name} ...", file=sys.stderr)
-            system = kind(directory)
-            stack.callback(system.stop)
-            system.start()
-            systems.append(system)
-        for workload in options.workloads:
-            for writers in options.writers:
-                for _ in range(options.rounds):
-                    for system in systems:
-                        for case in cases(options, system):
-                            if (case.workload, case.writers) == (workload, writers):
-                                measurements.append(measure(system, case, options.seconds))
-                                print(measurements[-1].line(), file=sys.stderr)
-    print(table(measurements))
-    if options.json:
-        options.json.write_text(json.dumps([m.as_dict() for m in measurements], indent=1))
+SUBJECTS = {
+    "Web requests": [
+        Benchmark("pages", "pages.benchmark", "How fast is a site, compared with PostgreSQL?"),
+        Benchmark("waiting", "pages.waiting", "What does waiting inside a transaction cost?"),
+        Benchmark("web", "web.benchmark", "What do the proxy, slow visitors and threads cost?"),
+    ],
+    "Writes": [
+        Benchmark("rows", "writes.rows", "How many rows can the ORM write per second?"),
+        Benchmark("failover", "writes.failover", "How long do writes wait if the leader fails?"),
+    ],
+    "Operations": [
+        Benchmark("backups", "operations.backups", "How long do backups, restores and joins take?"),
+        Benchmark(
+            "migrations",
+            "operations.migrating.benchmark",
+            "How long does a large migration block writes?",
+        ),
+        Benchmark("deploys", "operations.deploys", "How long does a deploy take?"),
+    ],
+    "Services": [
+        Benchmark("cache", "services.cache", "How fast is the cache, compared with Redis?"),
+        Benchmark("tasks", "services.tasks", "How fast is the Celery broker, compared with Redis?"),
+        Benchmark(
+            "channels",
+            "services.channel_layer",
+            "How fast is the channel layer, compared with Redis?",
+        ),
+        Benchmark("uploads", "services.uploads", "How long does it take to save and read a file?"),
+    ],
+}
+BENCHMARKS = {benchmark.name: benchmark for group in SUBJECTS.values() for benchmark in group}
+
+
+def listing() -> str:
+    lines = [f"usage: {PROGRAM} NAME [--help] [OPTION ...]"]
+    for subject, group in SUBJECTS.items():
+        lines.append(f"\n{subject}:")
+        lines.extend(f"  {benchmark.name:12}{benchmark.question}" for benchmark in group)
+    return "\n".join(lines)
+
+
+def parse(arguments: Sequence[str]) -> argparse.Namespace:
+    """Return a benchmark's options, together with its `main` function and its `command` line."""
+    name, *options = arguments
+    if name not in BENCHMARKS:
+        sys.exit(f"There is no benchmark named {name!r}.\n\n{listing()}")
+    module = importlib.import_module(f"benchmarks.{BENCHMARKS[name].module}")
+    parser = argparse.ArgumentParser(
+        prog=f"{PROGRAM} {name}",
+        description=module.__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.set_defaults(main=module.main, command=f"{PROGRAM} {shlex.join(arguments)}")
+    module.add_arguments(parser)
+    return parser.parse_args(options)
+
+
+def main(arguments: Sequence[str]) -> None:
+    if not arguments or arguments[0] in ("-h", "--help"):
+        print(listing())
+        return
+    options = parse(arguments)
+    print(options.command)
+    print(hardware_and_versions())
+    print(f"The load average is {os.getloadavg()[0]:.1f}.\n", flush=True)
+    options.main(options)
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:])

@@ -1,4 +1,4 @@
-"""Put the results of a whole run into the manual, its plot and the README."""
+"""Copy the results of `python -m benchmarks pages` into the manual and the README."""
 
 from __future__ import annotations
 
@@ -6,12 +6,11 @@ import argparse
 import re
 from pathlib import Path
 
-from benchmarks.pages.plot import TITLE, plot
-from benchmarks.pages.report import OURS, RESULTS, ROOT, figure, markdown, tables
+from benchmarks.common.tables import figure, markdown
+from benchmarks.pages.report import OURS, RESULTS, ROOT, tables
 from benchmarks.pages.results import FIRST, OTHERS, Results, Run, rate, time_ms
 
 PAGES = ("README.md", "docs/ref/benchmarks.md")
-PLOT = "docs/images/pages.svg"
 SYSTEMS = {
     OURS: "raftdjango",
     "postgresql": "PostgreSQL",
@@ -82,10 +81,8 @@ def fill_in(text: str, parts: dict[str, str]) -> str:
 
 def files(results: Results) -> dict[str, str]:
     """Return the new text of each file, by its path in the repository."""
-    image = f"![{TITLE}](../{PLOT.removeprefix('docs/')})"
-    parts = tables(results) | {"headline": headline(results), "plot": image}
-    pages = {page: fill_in((ROOT / page).read_text(), parts) for page in PAGES}
-    return pages | {PLOT: plot(results)}
+    parts = tables(results) | {"headline": headline(results)}
+    return {page: fill_in((ROOT / page).read_text(), parts) for page in PAGES}
 
 
 def main() -> None:
@@ -94,10 +91,12 @@ def main() -> None:
     results = Results.read(parser.parse_args().results)
     if not (
         set(SYSTEMS) <= set(results.systems)
-        and {1, 20} <= set(results.round_trips_ms)
+        and HEADLINE_ROUND_TRIP_MS in results.round_trips_ms
         and {("list", 1), ("checkout", 1), ("mix", 6)} <= set(results.workloads)
     ):
-        parser.error("These results lack figures that the manual has. Run `make bench` whole.")
+        parser.error(
+            "The results are incomplete. Run `python -m benchmarks pages` without options."
+        )
     for path, text in files(results).items():
         (ROOT / path).write_text(text)
         print(f"wrote {path}")

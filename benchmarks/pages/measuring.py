@@ -12,9 +12,9 @@ from benchmarks.pages.results import Run
 from benchmarks.pages.sites import MACHINES, Site
 from benchmarks.pages.users import PAGES, Page, User, Visit
 
-ALONE = ("product", "list", "create", "admin", "checkout")
+SINGLE_USER_PAGES = ("product", "list", "create", "admin", "checkout")
 """The pages that a single user requests on each machine."""
-CROWDS = {
+CONCURRENT_WORKLOADS = {
     "checkouts": ["checkout"],
     "hot": ["hot"],
     "creates": ["create"],
@@ -22,7 +22,7 @@ CROWDS = {
 }
 """The pages that each user cycles through in each concurrent workload."""
 RAMP_MAX_S = 4.0
-"""Stock SQLite can starve a user, so the measurement does not wait for the last one forever."""
+"""Plain SQLite can starve a user, so the measurement does not wait for the last one forever."""
 CATCH_UP_MAX_S = 30.0
 
 
@@ -36,10 +36,10 @@ class Customers:
     def __init__(self, site: Site, *, logged_in: bool = True) -> None:
         self.site = site
         session = site.session if logged_in else ""
-        places = itertools.product(range(site.setup.workers), MACHINES)
+        slots = itertools.product(range(site.setup.workers), MACHINES)
         self.users = [
             User(machine, site.socket(machine, worker), session, product)
-            for product, (worker, machine) in enumerate(places, 1)
+            for product, (worker, machine) in enumerate(slots, 1)
         ]
         self._first_totals: dict[str, int] = {}
 
@@ -53,7 +53,7 @@ class Customers:
             visits = await asyncio.gather(*(user.visit(PAGES[name]) for user in users))
             assert all(visit.ok for visit in visits), self.site.log()
 
-    async def alone(self, page: str, machine: str, seconds: float) -> Run:
+    async def run_single_user(self, page: str, machine: str, seconds: float) -> Run:
         """Request a page repeatedly as a single user, at least once."""
         user = self.users[MACHINES.index(machine)]
         visits = [await user.visit(PAGES[page])]
@@ -61,12 +61,12 @@ class Customers:
             visits.append(await user.visit(PAGES[page]))
         return self._run(page, [(user, visits)], visits[0].began_s, visits[-1].ended_s)
 
-    async def crowd(
+    async def run_concurrently(
         self, workload: str, count: int, seconds: float, pages: Sequence[Page] = ()
     ) -> Run:
         """Request pages nonstop as `count` users. Timing starts once all have had a response."""
         users: list[tuple[User, list[Visit]]] = [(user, []) for user in self.users[:count]]
-        pages = pages or [PAGES[name] for name in CROWDS[workload]]
+        pages = pages or [PAGES[name] for name in CONCURRENT_WORKLOADS[workload]]
         latest_s = time.perf_counter() + RAMP_MAX_S
         began_s = math.inf
 
@@ -94,17 +94,17 @@ class Customers:
                     raise WrongData(f"{self.site.name} on {user.machine}: {problem}")
                 await asyncio.sleep(0.02)
 
-    def _problem(self, totals: dict[str, int] | None) -> str:
+    def _problem(self, totals: dict[str, int] | None) -> str | None:
         if totals is None:
             return f"the totals cannot be read. {self.site.log()}"
         for name, first in self._first_totals.items():
             certain = first + sum(user.added[name] for user in self.users)
-            possible = certain + sum(user.perhaps_added[name] for user in self.users)
+            possible = certain + sum(user.possibly_added[name] for user in self.users)
             if totals[name] is None or not (
                 min(certain, possible) <= totals[name] <= max(certain, possible)
             ):
-                return f"`{name}` is {totals[name]}, but the answered pages make it {certain}."
-        return ""
+                return f"`{name}` is {totals[name]}, but the responses imply {certain}."
+        return None
 
     def _run(
         self, workload: str, users: Sequence[tuple[User, list[Visit]]], from_s: float, to_s: float

@@ -30,21 +30,21 @@ class Network:
             text=True,
             process_group=0,  # Survive Ctrl-C, because the systems need the relay to shut down.
         )
-        self._telling = threading.Lock()
+        self._command_lock = threading.Lock()
         with socket.create_server((HOST, 0)) as server:
             self._near = socket.create_connection((HOST, self.route(server.getsockname()[1])))
             self._far, _ = server.accept()
 
     def route(self, port: int) -> int:
         """Return the port through which another machine reaches `port`."""
-        return int(self._tell(f"route {port}"))
+        return int(self._send_command(f"route {port}"))
 
     def set_round_trip(self, milliseconds: float) -> float:
         """Set the round-trip time, including relay overhead. Return the measured time in ms."""
         wanted_s = milliseconds / 1000
-        self._tell(f"delay {wanted_s / 2}")
+        self._send_command(f"delay {wanted_s / 2}")
         excess_s = self._ping(wanted_s) - wanted_s
-        self._tell(f"delay {max(0, wanted_s - excess_s) / 2}")
+        self._send_command(f"delay {max(0, wanted_s - excess_s) / 2}")
         return self._ping(wanted_s) * 1000
 
     def close(self) -> None:
@@ -62,9 +62,9 @@ class Network:
             times_s.append(time.perf_counter() - began)
         return median(times_s)
 
-    def _tell(self, command: str) -> str:
+    def _send_command(self, command: str) -> str:
         assert self._relay.stdin and self._relay.stdout
-        with self._telling:
+        with self._command_lock:
             print(command, file=self._relay.stdin, flush=True)
             return self._relay.stdout.readline()
 
@@ -78,7 +78,7 @@ class Relay:
         """The port to which each listening socket forwards."""
         self._partners: dict[socket.socket, socket.socket] = {}
         """Maps each open connection to the connection that receives its data."""
-        self._under_way: deque[tuple[float, socket.socket, bytes]] = deque()
+        self._in_transit: deque[tuple[float, socket.socket, bytes]] = deque()
         """Data in transit, as (due time, receiver, data). Empty data marks the end of a stream."""
         self._unsent: dict[socket.socket, bytes] = {}
         """Data that is due but did not fit into the receiver's buffer."""
@@ -86,7 +86,7 @@ class Relay:
     def run(self) -> None:
         """Relay until the input ends."""
         while True:
-            wait_s = max(0, self._under_way[0][0] - time.monotonic()) if self._under_way else None
+            wait_s = max(0, self._in_transit[0][0] - time.monotonic()) if self._in_transit else None
             sources = [sys.stdin, *self._targets, *self._partners]
             readable, writable, _ = select.select(sources, list(self._unsent), [], wait_s)
             for source in readable:
@@ -95,15 +95,15 @@ class Relay:
                 elif source in self._targets:
                     self._accept(source)
                 elif line := sys.stdin.readline():
-                    print(self._obey(*line.split()), flush=True)
+                    print(self._execute(*line.split()), flush=True)
                 else:
                     return
             for receiver in writable:
                 self._send(receiver, b"")
-            while self._under_way and self._under_way[0][0] <= time.monotonic():
-                self._send(*self._under_way.popleft()[1:])
+            while self._in_transit and self._in_transit[0][0] <= time.monotonic():
+                self._send(*self._in_transit.popleft()[1:])
 
-    def _obey(self, command: str, argument: str) -> object:
+    def _execute(self, command: str, argument: str) -> object:
         if command == "delay":
             self._delay_s = float(argument)
             return "done"
@@ -128,7 +128,7 @@ class Relay:
             data = source.recv(65536)
         except OSError:
             data = b""
-        self._under_way.append((time.monotonic() + self._delay_s, self._partners[source], data))
+        self._in_transit.append((time.monotonic() + self._delay_s, self._partners[source], data))
         if not data:
             del self._partners[source]  # A socket closes once nothing refers to it.
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
 from pathlib import Path
 from statistics import median
 
+from benchmarks.common.tables import figure, markdown, ratio
 from benchmarks.pages.results import FIRST, OTHERS, Results, rate, time_ms
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -19,22 +19,6 @@ def reference(results: Results) -> str:
     return "postgresql" if "postgresql" in others or not others else others[-1]
 
 
-def figure(value: float | None) -> str:
-    """Format a number with one decimal place, or with none if it rounds to 100 or more."""
-    if value is None:
-        return ""
-    return f"{value:,.0f}" if value >= 99.95 else f"{value:.1f}"
-
-
-def ratio(ours: float | None, theirs: float | None) -> str:
-    return f"{ours / theirs:.2f}" if ours is not None and theirs else ""
-
-
-def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = [f"| {' | '.join(row)} |" for row in (head, *rows)]
-    return "\n".join([lines[0], "|---" * len(head) + "|", *lines[1:]])
-
-
 def one_user(results: Results, machines: tuple[str, ...]) -> str:
     """Return the table of single-user page latencies on these machines."""
     rows = []
@@ -44,9 +28,9 @@ def one_user(results: Results, machines: tuple[str, ...]) -> str:
                 system: time_ms(results.select(system, page, users, delay), machines)
                 for system in results.systems
             }
-            part = ratio(times.get(OURS), times.get(reference(results)))
-            rows.append([f"`{page}`", f"{delay:g}", *map(figure, times.values()), part])
-    location = "the first machine" if machines == FIRST else "another machine"
+            relative = ratio(times.get(OURS), times.get(reference(results)))
+            rows.append([f"`{page}`", f"{delay:g}", *map(figure, times.values()), relative])
+    location = "the leader's machine" if machines == FIRST else "another machine"
     head = [f"Latency on {location} (ms)", "Round trip (ms)", *results.systems]
     head.append(f"Ratio to {reference(results)}")
     return markdown(head, rows) if rows else ""
@@ -61,14 +45,14 @@ def many_users(results: Results) -> str:
             cells = [f"{figure(rate(r))} ({figure(time_ms(r, OTHERS))})" for r in runs.values()]
             ours = runs.get(OURS, [])
             theirs = runs.get(reference(results), [])
-            parts = [
+            ratios = [
                 mine.pages_per_s / other.pages_per_s
                 for mine, other in zip(ours, theirs, strict=False)
                 if other.pages_per_s
             ]
-            spread = f" ({min(parts):.2f} to {max(parts):.2f})" if parts else ""
-            part = ratio(rate(ours), rate(theirs)) + spread
-            rows.append([f"`{workload}`", str(users), f"{delay:g}", *cells, part])
+            spread = f" ({min(ratios):.2f} to {max(ratios):.2f})" if ratios else ""
+            relative = ratio(rate(ours), rate(theirs)) + spread
+            rows.append([f"`{workload}`", str(users), f"{delay:g}", *cells, relative])
     head = [
         "Pages per second (latency in ms)",
         "Users",
@@ -85,13 +69,22 @@ def shards(results: Results) -> str:
     rows = []
     for workload, users in results.workloads if system and OURS in results.systems else []:
         for delay in results.round_trips_ms if users > 1 else []:
-            one, many = (results.select(name, workload, users, delay) for name in (OURS, system))
-            cells = [f"{figure(rate(r))} ({median(x.busy for x in r):.0%})" for r in (one, many)]
-            rows.append(
-                [f"`{workload}`", str(users), f"{delay:g}", *cells, ratio(rate(many), rate(one))]
-            )
-    head = ["pages a second (processors busy)", "users", "round trip, ms", "one database", system]
-    return markdown([*head, "times"], rows) if rows else ""
+            unsharded = results.select(OURS, workload, users, delay)
+            sharded = results.select(system, workload, users, delay)
+            cells = [
+                f"{figure(rate(runs))} ({median(run.busy for run in runs):.0%})"
+                for runs in (unsharded, sharded)
+            ]
+            relative = ratio(rate(sharded), rate(unsharded))
+            rows.append([f"`{workload}`", str(users), f"{delay:g}", *cells, relative])
+    head = [
+        "Pages per second (CPU utilization)",
+        "Users",
+        "Round trip (ms)",
+        "One database",
+        system,
+    ]
+    return markdown([*head, "Ratio"], rows) if rows else ""
 
 
 def conditions(results: Results) -> str:
@@ -107,7 +100,7 @@ def conditions(results: Results) -> str:
     failed = ", ".join(f"{count} on {system}" for system, count in errors.items() if count)
     return (
         f"These figures come from `{results.command}`, with {results.versions}. "
-        f"The measured round-trip times were {pings} ms. "
+        f"The measured round trip was {pings} ms. "
         + (f"The load average before the run was {results.load:.1f}. " if results.load > 1 else "")
         + (f"**Pages failed: {failed}.**" if failed else "No page failed.")
     )

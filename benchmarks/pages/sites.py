@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks import systems
+from benchmarks.common import systems
 from benchmarks.pages.network import HOST, Network
 from tests.support.harness import ROOT, Cluster
 from tests.support.harness.releases import unpack
@@ -70,12 +70,12 @@ class Site(ABC):
     def settings(self, machine: str) -> dict[str, Any]:
         """Return `DATABASES`, and `DATABASE_ROUTERS` if the machine has any."""
 
-    def rearrange(self) -> bool:
+    def restore_leader(self) -> bool:
         """Make the first machine the leader again. Return whether it had lost leadership."""
         return False
 
-    def compare_copies(self) -> None:  # noqa: B027
-        """Raise an error if the machines' copies differ in any row."""
+    def compare_databases(self) -> None:  # noqa: B027
+        """Raise an error if the machines' databases differ in any row."""
 
     def start(self) -> None:
         self.start_database()
@@ -125,13 +125,13 @@ class Site(ABC):
         return server
 
 
-class StockSQLite(Site):
-    """All three gunicorns on one stock SQLite file. Nothing is replicated."""
+class PlainSQLite(Site):
+    """All three gunicorns on one plain SQLite file. Nothing is replicated."""
 
     has_network = False
 
     def start_database(self) -> None:
-        self._file = systems.StockSQLite(self.directory)
+        self._file = systems.PlainSQLite(self.directory)
 
     def settings(self, machine: str) -> dict[str, Any]:
         return {"DATABASES": {"default": self._file.database(machine)}}
@@ -177,7 +177,7 @@ class RaftDjango(Site):
             cluster.listen[machine] = f"{HOST}:{port}"
             cluster.urls[machine] = f"http://{HOST}:{self.setup.network.route(int(port))}"
         cluster.start()
-        self.rearrange()
+        self.restore_leader()
 
     def settings(self, machine: str) -> dict[str, Any]:
         path = str(self.cluster.database(machine))
@@ -186,7 +186,7 @@ class RaftDjango(Site):
     def environment(self, machine: str) -> dict[str, str]:
         return self.cluster.environment(machine)
 
-    def rearrange(self) -> bool:
+    def restore_leader(self) -> bool:
         if self.cluster.leader() == MACHINES[0]:
             return False
         for machine in MACHINES:
@@ -194,7 +194,7 @@ class RaftDjango(Site):
         self.cluster.raftctl(MACHINES[0], "transfer", MACHINES[0])
         return True
 
-    def compare_copies(self) -> None:
+    def compare_databases(self) -> None:
         self.cluster.assert_equal()
 
 
@@ -221,7 +221,7 @@ class _ShopCluster(Cluster):
 
 
 SITES: dict[str, type[Site]] = {
-    "sqlite": StockSQLite,
+    "sqlite": PlainSQLite,
     "postgresql": PostgreSQL,
     "postgresql-local": PostgreSQLWithLocalReads,
     "raftdjango": RaftDjango,

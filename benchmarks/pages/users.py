@@ -56,7 +56,7 @@ class User:
         )
         self.added: Counter[str] = Counter()
         """The amounts that successful requests have added to the totals."""
-        self.perhaps_added: Counter[str] = Counter()
+        self.possibly_added: Counter[str] = Counter()
         """The amounts that failed requests may have added."""
 
     async def visit(self, page: Page) -> Visit:
@@ -65,7 +65,7 @@ class User:
         head, body = await self._request(page.path.format(self._product), form)
         # A successful form submission redirects, but so does a page that requires a login.
         ok = head[9:12] == (b"200" if form is None else b"302") and b"/login/" not in head
-        (self.added if ok else self.perhaps_added).update(page.adds)
+        (self.added if ok else self.possibly_added).update(page.adds)
         return Visit(began_s, time.perf_counter(), ok, body)
 
     async def totals(self) -> dict[str, int] | None:
@@ -80,7 +80,7 @@ class User:
             head = f"{method} {path} HTTP/1.0\r\n{self._headers}Content-Length: {len(body)}"
             writer.write(f"{head}\r\n\r\n{body}".encode())
             # The worker closes the socket after Django has closed or kept its connection.
-            answer, _, content = (await reader.read()).partition(b"\r\n\r\n")
+            response_head, _, content = (await reader.read()).partition(b"\r\n\r\n")
         finally:
             writer.close()
-        return answer, content
+        return response_head, content

@@ -23,5 +23,5 @@ if DATABASES["default"]["ENGINE"].startswith("raftdjango."):
     INSTALLED_APPS.append("raftdjango")
 RAFTDJANGO = _node.get("raftdjango", {})
 LOGGING_CONFIG = None
-SCRIPTS = os.environ.get("BENCH_SCRIPTS", "benchmarks.encryption")
+SCRIPTS = os.environ.get("BENCH_SCRIPTS")
 """The module whose functions the harness can call in a worker."""

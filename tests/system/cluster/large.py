@@ -1,4 +1,4 @@
-"""Scripts that run many kinds of large transactions, for tests and benchmarks.
+"""Scripts that run many kinds of large transactions.
 
 Each kind is a generator that prepares its rows, yields, and then runs the transaction.
 """

@@ -1,14 +1,12 @@
-"""`make bench` runs, detects incorrect data, and generates the manual's tables."""
+"""The `pages` benchmark runs, detects incorrect data, and generates the manual's tables."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import pkgutil
 import sqlite3
 import subprocess
 import sys
-import xml.etree.ElementTree as ET
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -17,10 +15,9 @@ from unittest import mock
 
 import pytest
 
-from benchmarks.pages import handover, manual, measuring
-from benchmarks.pages.project.shop.tracing import TRACED_METHODS
+from benchmarks.pages import manual, measuring
 from benchmarks.pages.results import Results, Run
-from benchmarks.pages.sites import MACHINES, Setup, StockSQLite
+from benchmarks.pages.sites import MACHINES, PlainSQLite, Setup
 from tests.support.harness import ROOT
 
 
@@ -30,18 +27,21 @@ def test_short_benchmark_run_has_no_failed_pages(tmp_path: Path) -> None:
         "--systems postgresql-local raftdjango --workloads admin create mix:3 "
         "--delays 1 --rounds 1 --seconds 0.2 --settings COMMIT_TIMEOUT_S=60"
     )
-    command = ["-m", "benchmarks.pages", *options.split(), f"--output={tmp_path}/results"]
+    command = ["-m", "benchmarks", "pages", *options.split(), f"--output={tmp_path}/results"]
     printed = subprocess.check_output([sys.executable, *command], cwd=ROOT, text=True)
     assert "No page failed." in printed
     runs = Results.read(tmp_path / "results").runs
-    assert sum(run.system == "raftdjango" for run in runs) == 3 + 3 + 1
+    assert sum(run.system == "raftdjango" for run in runs) == 2 + 2 + 1
     assert all(run.pages_per_s > 0 for run in runs)
 
 
 @pytest.mark.slow
 def test_short_run_of_waiting_transactions_has_no_errors() -> None:
-    options = "--no-postgresql --users 2 --delays 1 --seconds 0.2 --settings COMMIT_TIMEOUT_S=60"
-    command = [sys.executable, "-m", "benchmarks.waiting", *options.split()]
+    options = (
+        "--no-postgresql --workloads pay login short --variants default yield_lock deferred "
+        "--users 2 --rounds 1 --seconds 0.2 --settings COMMIT_TIMEOUT_S=60"
+    )
+    command = [sys.executable, "-m", "benchmarks", "waiting", *options.split()]
     printed = subprocess.check_output(command, cwd=ROOT, text=True)
     rows = [line for line in printed.splitlines() if line.startswith("| `")]
     assert {row.split("`")[1] for row in rows} == {"pay", "login", "short"}
@@ -49,9 +49,9 @@ def test_short_run_of_waiting_transactions_has_no_errors() -> None:
 
 
 @pytest.fixture
-def stock() -> Iterator[StockSQLite]:
+def plain_site() -> Iterator[PlainSQLite]:
     with TemporaryDirectory() as directory:  # The path of a socket must be short.
-        site = StockSQLite("sqlite", Setup(Path(directory), mock.Mock(), 1, None))
+        site = PlainSQLite("sqlite", Setup(Path(directory), mock.Mock(), 1, None))
         try:
             site.start()
             yield site
@@ -60,16 +60,16 @@ def stock() -> Iterator[StockSQLite]:
 
 
 def test_failed_pages_and_a_lost_write_are_detected(
-    stock: StockSQLite, monkeypatch: pytest.MonkeyPatch
+    plain_site: PlainSQLite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(measuring, "CATCH_UP_MAX_S", 0)
-    customers = measuring.Customers(stock)
+    customers = measuring.Customers(plain_site)
     asyncio.run(customers.warm_up({"checkout"}))
     asyncio.run(customers.check_data())
-    path = stock.settings("n1")["DATABASES"]["default"]["NAME"]
+    path = plain_site.settings("n1")["DATABASES"]["default"]["NAME"]
     with closing(sqlite3.connect(path, isolation_level=None)) as database:
         database.execute("UPDATE django_session SET expire_date = '2000-01-01'")
-        run = asyncio.run(customers.alone("checkout", "n1", 0))
+        run = asyncio.run(customers.run_single_user("checkout", "n1", 0))
         assert (run.errors, run.pages_per_s) == (1, 0)
         database.execute("UPDATE shop_product SET stock = stock + 3 WHERE id = 1")
     with pytest.raises(measuring.WrongData, match="`stock` is"):
@@ -88,7 +88,6 @@ def test_the_manual_gets_every_table() -> None:
     assert files["docs/ref/benchmarks.md"].count("| `list` | 20 | 5.0 | 5.0 | 5.0 | 1.00 |") == 2
     assert "| `mix` | 6 | 20 | 7.0 (5.0) | 100 (5.0) |" in files["docs/ref/benchmarks.md"]
     assert "`the command`" in files["docs/ref/benchmarks.md"]
-    assert ET.fromstring(files[manual.PLOT]).tag.endswith("svg")
 
 
 def test_the_headline_shows_both_kinds_of_machine_and_the_worst_throughput_at_1_ms() -> None:
@@ -108,35 +107,3 @@ def test_the_headline_shows_both_kinds_of_machine_and_the_worst_throughput_at_1_
     last_row = table.splitlines()[-1]
     assert "different products, 6 users (raftdjango's worst" in last_row
     assert last_row.endswith("| 70.0 pages/s | 100 pages/s | 100 pages/s |")
-
-
-def test_every_step_of_a_handover_is_recorded_by_a_method_that_exists() -> None:
-    recorded = set()
-    for class_path, method_name, *event_names in TRACED_METHODS:
-        assert callable(getattr(pkgutil.resolve_name(class_path), method_name))
-        recorded.update(event_names)
-    assert recorded - {None} == {name for _, name, _ in handover.STEPS}
-
-
-def test_handover_ignores_other_machines_and_the_previous_transaction() -> None:
-    events = [
-        handover.Event(time_s, name, processor_s=time_s / 2, machine=machine)
-        for time_s, name, machine in [
-            (10, "granted", "n2"),
-            (11, "synced", "n3"),  # This sync is for the previous transaction's entry.
-            (14, "commit", "n2"),
-            (15, "appended", "n1"),
-            (16, "synced", "n2"),
-            (17, "synced", "n3"),
-            (19, "granted", "n3"),
-        ]
-    ]
-    (only_handover,) = handover.handovers(events)
-    assert handover.durations_s(only_handover) == {
-        "The holder begins its commit": 4,
-        "The leader appends the entry": 5,
-        "The next holder's node has synced its log": 7,
-        "The next holder has the lock": 9,
-        "Commit and handover together": 5,
-        "The holder's processor time before its commit": 2,
-    }

@@ -1,7 +1,4 @@
-"""Large transactions are committed, or rejected if over the limit, without using much memory.
-
-`python -m benchmarks.limits` runs the same transactions against the default limit.
-"""
+"""Large transactions are committed, or rejected if over the limit, without using much memory."""
 
 from __future__ import annotations
 

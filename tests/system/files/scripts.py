@@ -3,12 +3,11 @@
 import hashlib
 import random
 import resource
-import tempfile
 import time
 from pathlib import Path
 
 from django.core.files import File
-from django.core.files.storage import FileSystemStorage, default_storage
+from django.core.files.storage import default_storage
 from django.db import connections
 from django.test import RequestFactory
 
@@ -68,20 +67,3 @@ def clear_an_hour_later():
 
 def peak_mebibytes():
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
-
-
-def time_both(size, directory):
-    """Return the seconds taken to save and read a file, in a directory and in the cluster."""
-    saves = []
-    reads = []
-    with tempfile.TemporaryFile() as source:
-        for start in range(0, size, MIB):
-            source.write(random.randbytes(min(MIB, size - start)))
-        for storage in (FileSystemStorage(directory), default_storage):
-            began = time.perf_counter()
-            name = storage.save("timed", File(source))
-            saves.append((saved := time.perf_counter()) - began)
-            with storage.open(name) as file:
-                assert sum(map(len, file.chunks())) == size
-            reads.append(time.perf_counter() - saved)
-    return saves + reads

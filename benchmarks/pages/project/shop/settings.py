@@ -65,6 +65,3 @@ PAYMENT_MS = _given.get("PAYMENT_MS")
 if PAYMENT_MS is not None:
     ROOT_URLCONF = "shop.waiting"
     DATABASES["default"]["ATOMIC_REQUESTS"] = True
-TRACE_PREFIX = _given.get("TRACE_PREFIX")
-if TRACE_PREFIX:
-    INSTALLED_APPS[INSTALLED_APPS.index("shop")] = "shop.tracing.TracedShopConfig"

@@ -1,4 +1,4 @@
-"""The pages of `benchmarks.waiting`, which runs the shop with `ATOMIC_REQUESTS`.
+"""The pages of the `waiting` benchmark, which runs the shop with `ATOMIC_REQUESTS`.
 
 Only the login relies on that setting. The other views manage their own transactions. They don't
 read a session, because those queries would slow PostgreSQL down for an unrelated reason.

@@ -1,1 +1,0 @@
-"""`python -m benchmarks.migrating` measures a large migration's write pause and memory usage."""

@@ -1,0 +1,1 @@
+"""Benchmarks of backups, restores, migrations and deploys."""

@@ -1,0 +1,1 @@
+"""The benchmark of migrations, and the Django app whose migrations it runs."""

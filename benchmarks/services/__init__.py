@@ -1,0 +1,1 @@
+"""Benchmarks of the cache, the Celery broker, the channel layer and the file storage."""

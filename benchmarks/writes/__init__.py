@@ -1,0 +1,1 @@
+"""Benchmarks whose processes write through the ORM, without HTTP or network delay."""

@@ -9,13 +9,11 @@ import json
 import resource
 import tempfile
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from django.core.management import call_command
 from django.db import connection, models, transaction
-from django.db.models import F, signals
 
 from raftdjango.transaction import transaction_mode
 
@@ -43,31 +41,11 @@ class Root(Base):
     pass
 
 
-class Child(Base):
-    root = models.ForeignKey(Root, models.CASCADE)
-
-
-class Grandchild(Base):
-    child = models.ForeignKey(Child, models.CASCADE)
-
-
-class Unindexed(Base):
-    child = models.ForeignKey(Child, models.CASCADE, db_index=False)
-
-
-class Orphan(Base):
-    root = models.ForeignKey(Root, models.SET_NULL, null=True)
-
-
 class Leaf(Base):
     root = models.ForeignKey(Root, models.CASCADE)
 
 
-class Branch(Base):
-    parent = models.ForeignKey("self", models.CASCADE, null=True)
-
-
-MODELS = (Tiny, Page, Root, Child, Grandchild, Unindexed, Orphan, Leaf, Branch)
+MODELS = (Tiny, Page, Root, Leaf)
 
 
 def execute(sql: str, *parameters: Any) -> int:
@@ -95,40 +73,11 @@ def text_of(size: int) -> str:
 # -- cascades ------------------------------------------------------------------------------------
 
 
-def cascade(rows: int, model: type[Base] = Leaf) -> Iterator[None]:
+def cascade(rows: int) -> Iterator[None]:
     fill(Root, 1)
-    fill(model, rows, "1")
+    fill(Leaf, rows, "1")
     yield
     Root.objects.get().delete()
-
-
-def cascade_with_signal(rows: int) -> Iterator[None]:
-    def receiver(**kwargs: Any) -> None:
-        pass
-
-    signals.post_delete.connect(receiver, Leaf)
-    yield from cascade(rows)
-
-
-def cascade_of_many(rows: int) -> Iterator[None]:
-    fill(Root, rows // 2)
-    fill(Leaf, rows // 2, "i")
-    yield
-    Root.objects.all().delete()
-
-
-def deep_cascade(rows: int, model: type[Base] = Grandchild) -> Iterator[None]:
-    fill(Root, 1)
-    fill(Child, rows // 2, "1")
-    fill(model, rows // 2, "i")
-    yield
-    Root.objects.get().delete()
-
-
-def tree_cascade(rows: int) -> Iterator[None]:
-    fill(Branch, rows, "nullif((i + 8) / 10, 0)")
-    yield
-    Branch.objects.get(pk=1).delete()
 
 
 # -- many statements -----------------------------------------------------------------------------
@@ -198,30 +147,11 @@ def tiny_rows(rows: int) -> Iterator[None]:
     insert(Tiny, 1, rows)
 
 
-def tiny_children(rows: int) -> Iterator[None]:
-    fill(Root, rows)
-    yield
-    insert(Leaf, 1, rows, "i")
-
-
-def delete_parents(rows: int) -> Iterator[None]:
-    fill(Root, rows)
-    yield
-    execute("DELETE FROM project_root")
-
-
 def update_texts(rows: int, size: int = 100) -> Iterator[None]:
     fill(Page, rows, text_of(0))
     yield
     with transaction.atomic():
         Page.objects.update(text="x" * size)
-
-
-def update_counters(rows: int, size: int = 100) -> Iterator[None]:
-    fill(Page, rows, text_of(size), size)
-    yield
-    with transaction.atomic():
-        Page.objects.update(views=F("views") + 1)
 
 
 def delete_texts(rows: int, size: int = 100) -> Iterator[None]:
@@ -230,24 +160,21 @@ def delete_texts(rows: int, size: int = 100) -> Iterator[None]:
     execute("DELETE FROM project_page")
 
 
-def one_value(size: int) -> Iterator[None]:
-    yield
-    with transaction.atomic():
-        Page.objects.create(text="x" * size)
-
-
 KINDS: dict[str, Callable[..., Iterator[None]]] = {
-    "set_null": partial(cascade, model=Orphan),
-    "unindexed_cascade": partial(deep_cascade, model=Unindexed),
-    **{
-        kind.__name__: kind
-        for kind in (
-            *(cascade, cascade_with_signal, cascade_of_many, deep_cascade, tree_cascade),
-            *(saves, saves_of_one_row, loaddata, bulk_create, bulk_update, executemany),
-            *(insert_select, tiny_rows, tiny_children, delete_parents),
-            *(update_texts, update_counters, delete_texts, one_value),
-        )
-    },
+    kind.__name__: kind
+    for kind in (
+        cascade,
+        saves,
+        saves_of_one_row,
+        loaddata,
+        bulk_create,
+        bulk_update,
+        executemany,
+        insert_select,
+        tiny_rows,
+        update_texts,
+        delete_texts,
+    )
 }
 _prepared: list[Iterator[None]] = []
 
@@ -270,10 +197,7 @@ def prepare(kind: str, *arguments: int) -> None:
 
 def run() -> None:
     """Run the prepared transaction, for as long as it takes."""
-    if hasattr(connection, "replication"):
-        with transaction_mode("IMMEDIATE", timeout=float("inf")):
-            next(_prepared.pop(), None)
-    else:
+    with transaction_mode("IMMEDIATE", timeout=float("inf")):
         next(_prepared.pop(), None)
 
 

@@ -11,6 +11,7 @@
     corruption_report.py   asks the raftnode to check its database for corruption
     divergence_marker.py   records that a database has diverged or may have diverged
     known_addresses.py     records the last known addresses and marks a cloned directory
+    set_aside_marker.py    records that `raftctl set-aside` has not finished
     errors.py              the errors raised when the directory cannot be used
 
 Application processes, the raftnode and `raftctl` all use this package, so it must not import

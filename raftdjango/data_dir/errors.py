@@ -43,6 +43,6 @@ class LogLost(SnapshotNeeded):
                 "snapshot, so this node's files were left unchanged. If the cluster has other "
                 "members, add them to RAFTDJANGO['NODES']. Otherwise, to continue with the data "
                 f"on this machine, run '{MANAGE} raftctl recover'. If that command cannot read "
-                f"the log, move {group_dir / layout.LOG_DIR} elsewhere and try again."
+                f"the log in {group_dir / layout.LOG_DIR}, it explains how to continue without it."
             ),
         )

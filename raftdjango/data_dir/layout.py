@@ -30,7 +30,7 @@ KNOWN_ADDRESSES = "whereabouts.json"
 # Prevents the raftnode from starting on a cloned disk or after an interrupted `raftctl clone`.
 CLONE_MARKER = "copy"
 
-# The next three names begin with an underscore so that they cannot clash with a group name, which
+# The next five names begin with an underscore so that they cannot clash with a group name, which
 # must begin with a letter or a digit.
 
 # Marks the directory as belonging to a replica. See data_dir/replica_marker.py.
@@ -39,6 +39,10 @@ REPLICA_MARKER = "_replica"
 CLONE_WORK_DIR = "_cloning"
 # Holds the files that `raftctl clone` replaced. The placeholder is a timestamp.
 BEFORE_CLONE_DIR = "_before-clone-{}"
+# Exists until `raftctl set-aside` has moved all files. See data_dir/set_aside_marker.py.
+SET_ASIDE_MARKER = "_setting-aside"
+# Holds the files that `raftctl set-aside` moved. The placeholder is a timestamp.
+SET_ASIDE_DIR = "_set-aside-{}"
 
 # In the next three names, the first placeholder is the group name.
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.fileio import durable
-from raftdjango.wire.advice import MANAGE
+from raftdjango.wire.advice import MANAGE, SET_ASIDE_ALL
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -33,6 +33,5 @@ def check_not_replica(data_dir: Path) -> None:
     if is_replica(data_dir):
         raise StartupError(
             f"{data_dir} is the DATA_DIR of a replica. Start the replica with '{MANAGE} raftnode "
-            "--follow URL'. To make this machine a member instead, move DATA_DIR and the database "
-            "files elsewhere."
+            f"--follow URL'. To make this machine a member instead, run '{SET_ASIDE_ALL}'."
         )

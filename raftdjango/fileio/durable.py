@@ -116,6 +116,19 @@ def link(path: Path, destination: Path) -> None:
     sync_directory(destination.parent)
 
 
+def link_or_copy(path: Path, destination: Path) -> None:
+    """Sync a file and give it a second name, or copy it if hard links are not supported."""
+    sync_file(path)
+    try:
+        os.link(path, destination)
+    except FileExistsError:
+        if not destination.samefile(path):
+            raise
+    except OSError:
+        _copy_file(str(path), str(destination))
+    sync_directory(destination.parent)
+
+
 def rename(path: Path, destination: Path) -> None:
     """Rename a file or directory, replacing any file at `destination`. Contents are not synced."""
     path.replace(destination)
@@ -136,6 +149,13 @@ def rename_exclusively(path: Path, destination: Path) -> None:
             ) from None
         path.rename(destination)  # The file system does not support hard links.
     remove(path)
+
+
+def move(path: Path, destination: Path) -> None:
+    """Move a file, even to another file system, replacing any partial copy at `destination`."""
+    shutil.move(path, destination, copy_function=_copy_file)
+    sync_directory(destination.parent)
+    sync_directory(path.parent)
 
 
 def move_into(path: Path, directory: Path) -> None:

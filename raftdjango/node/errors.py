@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftdjango.conf import raftctl
 from raftdjango.data_dir.errors import LogLost, SnapshotNeeded, StartupError
 from raftdjango.wire.legacy_texts import corruption_clause
 
@@ -56,7 +57,8 @@ class DatabaseCorrupt(SnapshotNeeded):
         """Return the recovery instructions for a node that is the only member of its cluster."""
         return (
             f"No other member is available to provide a snapshot, so {database} was left "
-            "unchanged. Stop the raftnode and the application processes, move that file and its "
-            "-wal and -shm files elsewhere, and start the raftnode. The raftnode will then rebuild "
-            "the database from the log or explain how to restore a backup."
+            "unchanged. Stop the raftnode and the application processes, run "
+            f"'{raftctl('set-aside --only database', database)}', and start them again. The "
+            "raftnode will then rebuild the database from the log or explain how to restore a "
+            "backup."
         )

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from raftdjango.data_dir.database_lock import check_not_in_use
 from raftdjango.data_dir.known_addresses import BEING_CLONED, clone_reason
 from raftdjango.data_dir.lock import DataDirLock
+from raftdjango.data_dir.set_aside_marker import SetAsideMarker
 from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
 from raftdjango.node.context import Process
 from raftdjango.node.errors import StartupError
@@ -98,6 +99,8 @@ class Node(Process, ABC, Generic[LifeCycleT]):
         self._lock.acquire()
         if reason := clone_reason(settings.data_dir, BEING_CLONED):
             raise StartupError(reason)
+        if unfinished := SetAsideMarker.read(settings.data_dir):
+            raise StartupError(unfinished.advice)
         self._lock.add_databases(settings.node_id, self.databases.values())
 
     def _start_groups(self) -> None:

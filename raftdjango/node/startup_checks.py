@@ -125,16 +125,17 @@ def check_applied_state(
     """Raise `StartupError` if the database does not match the data directory's identity and log."""
     check_database_owner(path, state, identity, group_dir)
     index = state.applied_index
+    set_aside = raftctl("set-aside", identity.group)
     stop_index = _read_stop_index(group_dir)
     if 0 < index < stop_index:
         raise StartupError(
             f"Database file {path} has been replaced with an older copy: it is at log index "
             f"{index}, but it was at index {stop_index} when this node stopped. To restore the "
-            "whole cluster to that copy, move the file elsewhere, start the raftnodes, and run "
-            f"'{raftctl('restore', identity.group)} FILE'. If only this machine's database was "
-            "lost, remove the copy, and the node will rebuild the database from the log or "
-            "download it from another node. To apply the log to the copy instead, remove "
-            f"{group_dir / layout.STOP_INDEX}."
+            f"whole cluster to that copy, run '{set_aside} --only database', start the raftnodes, "
+            f"and run '{raftctl('restore', identity.group)} FILE' with the copy's new path. If "
+            "only this machine's database was lost, omit the restore, and the node will rebuild "
+            "the database from the log or download it from another node. To apply the log to the "
+            f"copy instead, remove {group_dir / layout.STOP_INDEX}."
         )
     index_min = log.first_index - 1
     if index < index_min:
@@ -145,8 +146,8 @@ def check_applied_state(
             f"Database file {path} is at log index {index}, but the log begins at index "
             f"{log.first_index}, so the entries in between are missing. Replace the file with a "
             f"copy made at index {index_min} or later and restart the raftnode, which will apply "
-            "the remaining entries. If you only have a backup made by raftctl backup, move the "
-            f"database file and {group_dir} elsewhere, restart the raftnode, and run "
+            "the remaining entries. If you only have a backup made by raftctl backup, run "
+            f"'{set_aside}', restart the raftnode, and run "
             f"'{raftctl('adopt', identity.group)} FILE'. If the cluster has other members, add "
             "them to RAFTDJANGO['NODES'] instead, and this node will download a snapshot from "
             "them.",
@@ -158,10 +159,9 @@ def check_applied_state(
             f"{log.last_index}. {group_dir} is new, so either the log was lost or DATA_DIR points "
             "to the wrong directory. Restore the log if you can. If it is permanently lost and no "
             f"other machine has the data, recover from the database file with '{MANAGE} raftctl "
-            f"recover'. If other members have the data, move {path} and {group_dir} elsewhere and "
-            f"run '{MANAGE} raftnode --join'. If the file was merely copied from another machine, "
-            "such as a development machine, move the file and the directory elsewhere and restart "
-            "the raftnode."
+            f"recover'. If other members have the data, run '{set_aside}' and then "
+            f"'{MANAGE} raftnode --join'. If the file was merely copied from another machine, "
+            "such as a development machine, set it aside in the same way and restart the raftnode."
         )
     _check_log_covers_database(state, log, group_dir)
 

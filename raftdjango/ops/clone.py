@@ -62,6 +62,7 @@ from raftdjango.ops.repair.recover import (
     apply_whole_log,
     start_new_cluster,
 )
+from raftdjango.ops.repair.set_aside import site_paths
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.sql.schema import has_table
 from raftdjango.wire.advice import MANAGE
@@ -154,7 +155,7 @@ def check_site_is_separate(
 def _check_running_nodes(old_cluster_ids: set[bytes | None], *, is_first: bool) -> None:
     """Raise `OperationAborted` if a machine in `NODES` is running as a member of another site."""
     for name, url in get_settings().nodes.items():
-        cluster_id = _probe_cluster_id(name, url)
+        cluster_id = probe_cluster_id(name, url, group_of(replicated_aliases()[0]))
         # The first machine may already be running the new site, so the other machines reject only
         # the original site's cluster ids.
         if cluster_id and (is_first or cluster_id in old_cluster_ids):
@@ -166,10 +167,9 @@ def _check_running_nodes(old_cluster_ids: set[bytes | None], *, is_first: bool) 
             )
 
 
-def _probe_cluster_id(name: str, url: str) -> bytes | None:
+def probe_cluster_id(name: str, url: str, group: str) -> bytes | None:
     """Return the cluster id that a machine in `NODES` reports, or None if the request fails."""
     settings = get_settings()
-    group = group_of(replicated_aliases()[0])
     caller = Caller.of_machine(settings, group, Identity(group, settings.node_id, bytes(16)))
     with suppress(OSError), caller.at(name, [url], PROBE_TIMEOUT_S) as remote:
         return remote.call_blocking(CompareClusters(ClusterInfo())).id
@@ -277,7 +277,7 @@ def replace_files(new_databases: Mapping[str, Path]) -> list[Path]:
     data_dir = settings.data_dir
     aliases = replicated_aliases()
     is_member = settings.node_id in settings.nodes
-    old_paths = _old_site_paths(is_member=is_member)
+    old_paths = site_paths(is_member=is_member)
 
     known_addresses.mark_as_clone(data_dir, known_addresses.BEING_CLONED, INTERRUPTED_MESSAGE)
     quarantined_paths = [_quarantine_paths(old_paths, timestamp)]
@@ -291,18 +291,6 @@ def replace_files(new_databases: Mapping[str, Path]) -> list[Path]:
         quarantined_paths.append(old_database)
     durable.remove(data_dir / layout.CLONE_MARKER)
     return [path for path in quarantined_paths if path is not None]
-
-
-def _old_site_paths(*, is_member: bool) -> set[Path]:
-    """Return the paths in `DATA_DIR` that may tie this machine to the original site."""
-    settings = get_settings()
-    data_dir = settings.data_dir
-    paths = {settings.group_dir(group_of(alias)) for alias in replicated_aliases()}
-    paths |= {identity_file.parent for identity_file in data_dir.glob(f"*/{layout.IDENTITY}")}
-    paths.add(data_dir / layout.KNOWN_ADDRESSES)
-    if is_member:
-        paths.add(data_dir / layout.REPLICA_MARKER)
-    return paths
 
 
 def _quarantine_paths(paths: set[Path], timestamp: str) -> Path | None:

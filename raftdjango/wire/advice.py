@@ -34,6 +34,20 @@ def find_commands() -> tuple[str, str]:
 
 
 MANAGE, START_RAFTNODE = find_commands()
+SET_ASIDE_ALL = f"{MANAGE} raftctl set-aside --all"
+
+
+def stop_services_advice() -> str:
+    """Return instructions for repeating a command while nothing uses this machine's databases."""
+    service = os.environ.get(SERVICE_VARIABLE, "")
+    if not service.endswith("-raftnode"):
+        return "Stop the raftnode and the application processes, and run this command again."
+    systemctl = "sudo systemctl" if shutil.which("sudo") else "systemctl"
+    return (
+        "Stop the site's services on this machine, and run this command again.\n"
+        f"To stop them: {systemctl} stop '{service.removesuffix('raftnode')}*'\n"
+        f"To start them afterward: {systemctl} start multi-user.target timers.target"
+    )
 
 
 def quoted_start_command() -> str:

@@ -13,11 +13,14 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import remove_database
 from raftdjango.fileio import unsynced
-from raftdjango.fileio.durable import sync_directory
+from raftdjango.fileio.durable import link_or_copy, sync_directory, sync_file
 from raftdjango.fileio.modes import PRIVATE_MODE, copy_permissions
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+JOURNAL_SUFFIXES = ("-wal", "-journal")
+"""The suffixes of the files without which a database may be incomplete."""
 
 
 def is_lost(database: Path) -> bool:
@@ -26,6 +29,11 @@ def is_lost(database: Path) -> bool:
     An empty file counts as lost because connecting to a missing database creates an empty file.
     """
     return not _file_size(database)
+
+
+def has_data(database: Path) -> bool:
+    """Return whether the database file or its `-wal` file is nonempty."""
+    return bool(_file_size(database) or _file_size(_add_suffix(database, "-wal")))
 
 
 def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
@@ -38,10 +46,26 @@ def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
     that has been moved.
     """
     database = database.resolve()
+    destination = _prepare_destination(database, label) if has_data(database) else None
+    _move_files(database, destination)
+    return destination
+
+
+def move_database(database: Path, destination: Path) -> None:
+    """Move a closed database within its directory, so that it is complete at every moment."""
+    # Link the journals first. If this process were killed right after it had moved the database,
+    # the next connection to the old path would delete them.
+    for suffix in JOURNAL_SUFFIXES:
+        journal = _add_suffix(database, suffix)
+        if journal.exists():
+            link_or_copy(journal, _add_suffix(destination, suffix))
+    if _file_size(database):
+        sync_file(database)
+    _move_files(database, destination)
+
+
+def _move_files(database: Path, destination: Path | None) -> None:
     wal = _add_suffix(database, "-wal")
-    destination = None
-    if _file_size(database) or _file_size(wal):
-        destination = _prepare_destination(database, label)
     # Move the database first. Without its `-wal` file, it could be mistaken for an intact but
     # older database. Sync only at the end, because a connection that is opened between the two
     # renames would delete the `-wal` file.
@@ -57,7 +81,6 @@ def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
     if destination is not None:
         _transfer_permissions(destination, database)
     sync_directory(database.parent)
-    return destination
 
 
 def _prepare_destination(database: Path, label: str) -> Path:

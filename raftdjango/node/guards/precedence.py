@@ -117,7 +117,7 @@ def describe_conflict(staying: ClusterInfo, yielding: ClusterInfo, group: str) -
         sentences.append(f"Cluster {yielding_id} has no tables, so nothing is lost by removing it.")
     sentences.append(
         f"To resolve the conflict, stop all raftnodes of cluster {yielding_id}. On each of their "
-        f"machines, move DATA_DIR/{group} and the database file elsewhere, and then restart the "
+        f"machines, run '{raftctl('set-aside', group)}', and then restart the "
         "raftnode. If the clusters are meant to be separate, correct NODES and give each cluster "
         "its own SECRET."
     )

@@ -39,7 +39,7 @@ from raftdjango.entries import FormCluster, MemberRole, member_id, member_name
 from raftdjango.fileio.durable import write_atomically
 from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.system_tables.members import MemberRow
-from raftdjango.wire.advice import MANAGE
+from raftdjango.wire.advice import MANAGE, SET_ASIDE_ALL
 from raftdjango.wire.legacy_texts import EXPECTED_REJECTION_SUFFIX
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ LEADERSHIP_MESSAGES = (PreVote, RequestVote, AppendEntries, Heartbeat, TimeoutNo
 """The types of messages that candidates and leaders send. The sender must know the cluster id."""
 
 REJOIN_ADVICE = (
-    "To add this machine as a new member, move its DATA_DIR and database file elsewhere and start "
+    f"To add this machine as a new member, run '{SET_ASIDE_ALL}' on it and start "
     f"it with '{MANAGE} raftnode --join'."
 )
 

@@ -60,7 +60,7 @@ from typing import TYPE_CHECKING
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, MemberRole, member_id, member_name
 from raftdjango.node.link.roster import REJOIN_ADVICE
 from raftdjango.node.problems import CLONE_ADVICE
-from raftdjango.wire.advice import MANAGE
+from raftdjango.wire.advice import MANAGE, SET_ASIDE_ALL
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -328,15 +328,15 @@ RULES = (
         "incarnation_removed",
         lambda case: case.applicant.member_id in case.cluster.removed_ids,
         AdmissionOutcome.REJECT,
-        "This machine ({name}) was removed from the cluster. Move its DATA_DIR elsewhere so that "
-        "the machine can join as a new member.",
+        "This machine ({name}) was removed from the cluster. To let it join as a new member, "
+        f"run '{SET_ASIDE_ALL}' on it.",
     ),
     Rule(
         "voter_without_log",
         lambda case: case.applicant.member_id in case.cluster.voter_ids,
         AdmissionOutcome.REJECT,
-        "Node {name} is a voting member but has lost its log and the record of its votes. Move "
-        "its DATA_DIR and database file elsewhere so that the machine can join as a new member.",
+        "Node {name} is a voting member but has lost its log and the record of its votes. To let "
+        f"the machine join as a new member, run '{SET_ASIDE_ALL}' on it.",
     ),
     # A running member is never replaced, even if an operator has announced a replacement.
     Rule(

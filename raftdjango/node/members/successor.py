@@ -20,6 +20,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from raftdjango.conf import raftctl
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.entries import MemberRole, member_name
@@ -95,9 +96,9 @@ class Successor:
             if row is None or not row.incarnation or applied.group_name != context.name:
                 raise StartupError(
                     f"This node cannot start. {error.reason} The node's former identity cannot be "
-                    f"determined from {context.database}. Move that file and {context.directory} "
-                    f"elsewhere, and then join the cluster again by running '{MANAGE} raftnode "
-                    "--join'."
+                    f"determined from {context.database}. Run "
+                    f"'{raftctl('set-aside', context.name)}', and then join the cluster again by "
+                    f"running '{MANAGE} raftnode --join'."
                 ) from error
             return row.incarnation, applied.cluster_id or b""
         check_database_owner(context.database, applied, identity, context.directory)

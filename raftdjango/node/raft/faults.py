@@ -55,9 +55,9 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
         # The database was lost, and the log does not contain the file that was restored or adopted.
         state.problems[ProblemKind.DAMAGED] = (
             f"The database cannot be rebuilt from the log because entry {error.index} restores a "
-            f"file that no longer exists. Stop the raftnode, move {state.database} and "
-            f"{state.directory} elsewhere, and start the raftnode again. Then load a backup with "
-            f"'{raftctl('adopt', state.name)} FILE'."
+            "file that no longer exists. Stop the raftnode, run "
+            f"'{raftctl('set-aside', state.name)}', and start the raftnode again. Then load a "
+            f"backup with '{raftctl('adopt', state.name)} FILE'."
         )
     else:
         logger.critical(

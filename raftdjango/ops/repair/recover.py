@@ -22,13 +22,14 @@ from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, open_database
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
+from raftdjango.conf import database_path, get_settings, group_of, raftctl, replicated_aliases
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.cluster_id import recovered_id
 from raftdjango.data_dir.database_lock import DatabaseInUse
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.identity import Identity, open_identity, with_cluster, write_identity
 from raftdjango.data_dir.lock import DataDirLock
+from raftdjango.data_dir.set_aside_marker import SetAsideMarker
 from raftdjango.entries import member_name
 from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.progress import ProgressCallback, no_progress
@@ -82,7 +83,7 @@ def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -
     log_dir = settings.group_dir(group_of(alias)) / layout.LOG_DIR
     last_term = state.applied_term
     last_index = state.applied_index
-    if log_dir.exists():
+    if _has_files(log_dir):
         with closing(_open_log(log_dir)) as log:
             if state.applied_index < log.first_index - 1:
                 raise OperationAborted(
@@ -107,6 +108,13 @@ def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -
     )
 
 
+def _has_files(log_dir: Path) -> bool:
+    try:
+        return any(log_dir.iterdir())
+    except OSError:
+        return log_dir.exists()  # Opening the log reports the error.
+
+
 def _last_commit_time(database: Path) -> datetime:
     """Return the time of the last commit, based on the modification times of the database files.
 
@@ -129,7 +137,7 @@ def check_others_are_down(surviving: Sequence[SurvivingState]) -> None:
                     "Node %(name)s is still responding at %(address)s. If you can restart a "
                     "majority of the members, do that instead of recovering. Otherwise, stop the "
                     "raftnode on %(name)s and keep it stopped. That machine can join the new "
-                    "cluster later with an empty DATA_DIR."
+                    "cluster after you have run 'manage.py raftctl set-aside --all' there."
                 )
                 % {"name": name, "address": address}
             )
@@ -163,6 +171,15 @@ def _is_raftnode_running(name: str, address: str) -> bool:
 
 @contextmanager
 def node_stopped(error_message: str | None = None) -> Iterator[None]:
+    """Lock the node's files as `files_locked()` does, and check that they are complete."""
+    with files_locked(error_message):
+        if unfinished := SetAsideMarker.read(get_settings().data_dir):
+            raise OperationAborted(f"Nothing was changed. {unfinished.advice}")
+        yield
+
+
+@contextmanager
+def files_locked(error_message: str | None) -> Iterator[None]:
     """Lock the data directory so that no raftnode can start during the `with` block.
 
     Raise `OperationAborted` if a raftnode is running. `error_message` replaces the default message.
@@ -257,12 +274,16 @@ def _corruption_error(database: Path, corruption: str) -> OperationAborted:
     return OperationAborted(
         gettext(
             "Nothing was changed, because %(path)s is corrupt: %(corruption)s. Run this command on "
-            "another machine. Alternatively, move this file and its -wal and -shm files elsewhere, "
-            "and replace them with another member's database. If no other member's database is "
-            "available, keep a copy of this file, start the raftnodes with empty disks, and "
-            "restore from a backup or the archive."
+            "another machine. Alternatively, run '%(set_aside)s', and copy another member's "
+            "database to that path. If no other member's database is available, run 'manage.py "
+            "raftctl set-aside --all' on every machine, start the raftnodes, and restore from a "
+            "backup or the archive."
         )
-        % {"path": database, "corruption": corruption}
+        % {
+            "path": database,
+            "corruption": corruption,
+            "set_aside": raftctl("set-aside --only database", database),
+        }
     )
 
 
@@ -273,10 +294,14 @@ def _open_log(directory: Path) -> WriteAheadLog:
         raise OperationAborted(
             gettext(
                 "The log in %(path)s is corrupt: %(corruption)s. To recover from the database "
-                "alone, move that directory elsewhere and run this command again. Any entries that "
+                "alone, run '%(set_aside)s' and then this command again. Any entries that "
                 "exist only in this log will be lost."
             )
-            % {"path": directory, "corruption": error.what}
+            % {
+                "path": directory,
+                "corruption": error.what,
+                "set_aside": raftctl("set-aside --only log", directory.parent.name),
+            }
         ) from error
     except (StorageError, OSError) as error:
         raise OperationAborted(
@@ -293,7 +318,7 @@ def apply_whole_log(
     Without a majority, this machine cannot determine which entries were committed, and any entry
     could be an acknowledged write.
     """
-    if not (group_dir / layout.LOG_DIR).exists():
+    if not _has_files(group_dir / layout.LOG_DIR):
         return
     with (
         closing(_open_log(group_dir / layout.LOG_DIR)) as log,

@@ -19,6 +19,7 @@ from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.repairs import Recover, Reject, Resync, Verify
 from raftdjango.ops.subcommands.restoring import Adopt, Restore
 from raftdjango.ops.subcommands.services import Alerts, AutoBackup
+from raftdjango.ops.subcommands.setting_aside import SetAside
 
 OPERATIONS: tuple[type[Operation], ...] = (
     ShowStatus,
@@ -40,6 +41,7 @@ OPERATIONS: tuple[type[Operation], ...] = (
     Reject,
     Vacuum,
     Recover,
+    SetAside,
     Deploy,
     Systemd,
 )

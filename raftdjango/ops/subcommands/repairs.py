@@ -32,7 +32,7 @@ from raftdjango.ops.subcommands.operation import (
     Field,
     Operation,
 )
-from raftdjango.wire.advice import MANAGE, START_RAFTNODE
+from raftdjango.wire.advice import MANAGE, SET_ASIDE_ALL, START_RAFTNODE
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
@@ -291,9 +291,9 @@ class Recover(Operation):
                 f"The old log was moved to {path}. Delete it once you have verified the recovery."
             )
         self.dialog.say(
-            f"Now start the raftnode with '{START_RAFTNODE}'. To add another machine, make sure "
-            f"that it has an empty DATA_DIR and no database file, and run '{MANAGE} raftnode "
-            "--join' on that machine."
+            f"Now start the raftnode with '{START_RAFTNODE}'. On every other surviving machine, "
+            f"run '{SET_ASIDE_ALL}' before its raftnode starts again. Then deploy, or run "
+            f"'{MANAGE} raftnode --join' on each empty machine."
         )
 
     def _read_states(self) -> tuple[list[SurvivingState], list[str]]:

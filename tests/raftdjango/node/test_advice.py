@@ -8,7 +8,6 @@ topology, has a test that `carries_out` its advice instead.
 from __future__ import annotations
 
 import re
-import shutil
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
@@ -47,6 +46,7 @@ from tests.support.simulated_nodes.clockwork import Event
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.simulated_nodes.network import SimulatedLink
+from tests.support.simulated_nodes.set_aside import set_aside
 from tests.support.waiting import wait_until, wait_while
 
 pytestmark = pytest.mark.extended
@@ -191,9 +191,9 @@ def a_machine_has_run_alone(cluster, patch):
     cluster.add("n4")
     run_alone(cluster, "n4")
     cluster.start("n4")
-    yield "n4", "and the database file elsewhere, and then restart the raftnode"
+    yield "n4", "raftctl set-aside', and then restart the raftnode"
     cluster.stop("n4")
-    cluster.lose_disk("n4")
+    set_aside(cluster["n4"], "")
     cluster.start("n4")
 
 
@@ -410,12 +410,11 @@ def test_the_only_node_adopts_the_backup_as_it_advises(tmp_path):
 
         def advised():
             summary = site.status("n1").get("health", {}).get("summary", "")
-            return re.search(r"move (\S+) and (\S+) elsewhere.*raftctl (adopt) FILE", summary)
+            return re.search(r"raftctl (set-aside)'.*raftctl (adopt) FILE", summary)
 
-        *paths, verb = wait_until(advised, "the advice").groups()
+        first_step, verb = wait_until(advised, "the advice").groups()
         assert site.stop("n1") == 0
-        for path in paths:
-            shutil.move(path, tmp_path)
+        site.raftctl("n1", first_step, "--yes")
         site.start()
         site.await_status("n1")
         site.raftctl("n1", verb, f"{backup}", "--yes")

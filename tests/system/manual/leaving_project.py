@@ -44,7 +44,8 @@ from pathlib import Path
 BASE_DIR = Path(__file__).parent
 SECRET_KEY = "only for the tests"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "shop"]
+INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions", "shop"]
+SESSION_ENGINE = "django.contrib.sessions.backends.cached_db"
 MEDIA_ROOT = BASE_DIR / "export/media"
 
 def sqlite(name):
@@ -65,12 +66,45 @@ EXPORTED_SQLITE = (
 SHARDS_AND_BROKER = """
 from raftdjango.shards import shard_databases
 
+configure(globals(), cache=True, channels=True)
 DATABASES |= shard_databases(2, BASE_DIR, apps=["shop"])
 DATABASE_ROUTERS = ["raftdjango.shards.ShardRouter"]
 INSTALLED_APPS += ["raftdjango.shards", "raftdjango.celery"]
 CELERY_BROKER_URL = "raftdjango://"
 """
 
+MIGRATE = """
+from importlib import invalidate_caches
+from django.core.management import call_command
+
+call_command("makemigrations", "shop")
+invalidate_caches()
+call_command("migrate")
+"""
+USE_CACHE_AND_CHANNELS = """
+from asgiref.sync import async_to_sync
+from channels.layers import get_channel_layer
+from django.core.cache import cache
+
+with cache.lock("lock"):
+    assert cache.set("page:1", 1, None, nx=True)
+assert cache.ttl("page:1") is None
+assert cache.delete_pattern("page:*") == 1
+async_to_sync(get_channel_layer().send)("news", {"type": "hello"})
+assert async_to_sync(get_channel_layer().receive)("news") == {"type": "hello"}
+"""
+SAVE_SESSION = """
+from django.contrib.sessions.backends.cached_db import SessionStore
+
+session = SessionStore()
+session["user"] = "ada"
+session.save()
+"""
+CHECK_SESSION = """
+from django.contrib.sessions.backends.cached_db import SessionStore
+
+assert SessionStore(Session.objects.get().pk)["user"] == "ada"
+"""
 ADD_TRIGGER = """
 from django.db import connection
 

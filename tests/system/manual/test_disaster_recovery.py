@@ -1,4 +1,4 @@
-"""Runs the commands of the disaster recovery page, adding `--yes` to skip confirmation.
+"""Runs the manual's command that restores a site after all its disks are lost.
 
 One site is lost twice, so the second recovery finds two earlier sites in the archive.
 """
@@ -6,7 +6,6 @@ One site is lost twice, so the second recovery finds two earlier sites in the ar
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -17,12 +16,14 @@ from raftdjango.archive import Archive
 from raftdjango.fileio.locations import StorageLocation
 from tests.raftdjango.ops.databases import rows, stock_database
 from tests.support.archive.s3 import S3Server
-from tests.support.harness import ROOT, STEADY, Cluster
+from tests.support.harness import STEADY, Cluster
 from tests.support.waiting import wait_until
+from tests.system.recipes.page import Page
 
 pytestmark = pytest.mark.cluster
 
-PAGE = (ROOT / "docs/guides/disaster-recovery.md").read_text()
+RESTORE = Page("guides/manual-deployment.md").command("python manage.py raftctl restore --all --as")
+ARGUMENTS = [*RESTORE.split()[2:], "--yes"]
 WRITE = """
 from django.contrib.auth.models import User
 from django.core.files.base import ContentFile
@@ -55,9 +56,9 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
         yield server
 
 
-def empty_machines(directory: Path) -> Cluster:
+def empty_machines(directory: Path, size: int) -> Cluster:
     settings = {"django_settings": "tests.system.manual.recovered_site", "COMMIT_TIMEOUT_S": 60}
-    cluster = Cluster(directory, ARCHIVE="archive", **settings, **STEADY)
+    cluster = Cluster(directory, size, ARCHIVE="archive", **settings, **STEADY)
     cluster.files += [f"{alias}.sqlite3" for alias in ("files", "shard_keys", "shard_0", "shard_1")]
     for name in cluster.names:
         (directory / name / "count").write_text("2")
@@ -70,27 +71,10 @@ def manage(cluster: Cluster, name: str, *arguments: str, code: int = 0) -> str:
     return done.stdout + done.stderr
 
 
-def follow(heading: str, cluster: Cluster) -> None:
-    block = re.search(rf"^### {heading}\n.*?^```sh\n# (.*?)\n(.*?)^```", PAGE, re.M | re.DOTALL)
-    for name in {"On one machine": ["n2"], "On each machine": ["n3", "n2", "n1"]}[block[1]]:
-        for line in block[2].splitlines():
-            match line.split():
-                case ["python", "manage.py", "raftnode"]:
-                    cluster.start(name)
-                case ["python", "manage.py", "raftctl", *arguments] if name in cluster.running:
-                    cluster.raftctl(name, *arguments, "--yes")
-                case ["python", "manage.py", "raftctl", *arguments]:
-                    manage(cluster, name, "raftctl", *arguments, "--yes", code=2 * (name != "n1"))
-                case ["python", "manage.py", "migrate"]:
-                    manage(cluster, name, "migrate")
-                case _:
-                    pytest.fail(f"This test cannot type: {line}")
-
-
 def await_archive(cluster: Cluster, s3: S3Server) -> None:
     """Wait until each database's timeline has all entries, and identifies its site."""
     cluster.settle()
-    place = StorageLocation("archive", s3.storage())
+    location = StorageLocation("archive", s3.storage())
     statuses = {alias: cluster.await_status("n1", alias) for alias in cluster.databases}
     main = bytes.fromhex(statuses["default"]["cluster_id"])
 
@@ -98,7 +82,7 @@ def await_archive(cluster: Cluster, s3: S3Server) -> None:
         status = statuses[alias]
         return any(
             timeline.bases and timeline.bases_for(max(status["applied_index"], timeline.end.last))
-            for timeline in Archive(place, alias).timelines(status["cluster_id"])
+            for timeline in Archive(location, alias).timelines(status["cluster_id"])
             if alias == "default" or timeline.marks() == {main}
         )
 
@@ -112,11 +96,12 @@ def voters(cluster: Cluster, alias: str) -> int:
 
 def assert_is_back(cluster: Cluster) -> None:
     wait_until(
-        lambda: all(voters(cluster, alias) == 3 for alias in cluster.databases), "all voters"
+        lambda: all(voters(cluster, alias) == len(cluster.names) for alias in cluster.databases),
+        "all voters",
     )
     cluster.settle()
-    follow("After the restore", cluster)
-    manage(cluster, "n3", "shell", "-c", READ)
+    manage(cluster, "n2", "migrate")
+    manage(cluster, cluster.names[-1], "shell", "-c", READ)
     cluster.assert_equal()
     cluster.assert_quiet_logs()
 
@@ -125,26 +110,28 @@ def assert_is_back(cluster: Cluster) -> None:
 def test_site_is_restored_with_raftnodes_running_or_not_yet_started(
     s3: S3Server, tmp_path: Path
 ) -> None:
-    with empty_machines(tmp_path / "a") as lost:
+    with empty_machines(tmp_path / "a", 1) as lost:
         lost.start()
         lost.settle()
         manage(lost, "n1", "migrate", "--run-syncdb")
         manage(lost, "n1", "shell", "-c", WRITE)
         await_archive(lost, s3)
 
-    with empty_machines(tmp_path / "b") as started:
+    with empty_machines(tmp_path / "b", 2) as started:
         started.start()
         started.settle()
         manage(started, "n1", "migrate", "--run-syncdb")
         await_archive(started, s3)
-        command = re.search(r"^python (manage.py raftctl restore .*)", PAGE, re.MULTILINE)[1]
+        command = RESTORE.removeprefix("python ")
         wait_until(lambda: command in json.dumps(started.status("n2")), "the status to advise it")
-        follow("By hand, with the raftnodes running", started)
+        manage(started, "n2", *ARGUMENTS)
         assert_is_back(started)
         await_archive(started, s3)
 
-    with empty_machines(tmp_path / "c") as unstarted:
-        follow("By hand, before the raftnodes have started", unstarted)
+    with empty_machines(tmp_path / "c", 3) as unstarted:
+        for name in ("n3", "n2", "n1"):
+            manage(unstarted, name, *ARGUMENTS, code=0 if name == "n1" else 2)
+            unstarted.start(name)
         assert_is_back(unstarted)
         verified = json.loads(unstarted.raftctl("n1", "verify", "--all", "--json"))
         assert set(verified) == set(unstarted.databases)

@@ -94,7 +94,7 @@ def subcommand_parser(name: str) -> ArgumentParser:
 def test_every_subcommand_has_a_section_and_is_in_the_overview() -> None:
     assert sections("ref/raftctl.md", "##").keys() == SUBCOMMANDS.keys()
     overview = (DOCS / "ref/raftctl.md").read_text().partition("\n## ")[0]
-    assert sorted(re.findall(r"\[`(\w+)`\]\(#\1\)", overview)) == sorted(SUBCOMMANDS)
+    assert sorted(re.findall(r"\[`([\w-]+)`\]\(#\1\)", overview)) == sorted(SUBCOMMANDS)
 
 
 @pytest.mark.parametrize("name", SUBCOMMANDS)

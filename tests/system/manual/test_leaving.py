@@ -8,6 +8,7 @@ import sys
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -21,6 +22,9 @@ from tests.system.manual import leaving_project as project
 from tests.system.recipes.page import Page
 
 pytestmark = pytest.mark.cluster
+
+SUDO = 'sudo() { if [ "$1" = -u ]; then "${@:3}"; else python manage.py "${@:2}"; fi; }\n'
+"""Stands in for `sudo -u mysite` and `sudo mysite-manage`."""
 
 
 class Site:
@@ -43,7 +47,7 @@ class Site:
     def run(self, commands, *, stdin="", fails=False):
         """Return the output of shell commands, or their error output if `fails` is set."""
         done = subprocess.run(
-            ["bash", "-eo", "pipefail", "-c", commands],
+            ["bash", "-eo", "pipefail", "-c", SUDO + commands.replace("/srv/mysite/data/", "")],
             cwd=self.directory,
             env=self.environment,
             input=stdin,
@@ -87,8 +91,7 @@ def test_leaving_for_sqlite(site):
     page = Page("guides/leaving.md")
     replicated = project.SECOND_DATABASE, project.REPLICATED
     site.configure(*replicated)
-    site.run("python manage.py makemigrations shop; python manage.py migrate")
-    site.run("python manage.py migrate shop --database second")
+    site.python(project.MIGRATE + "call_command('migrate', 'shop', database='second')")
     second = "Coupon.objects.using('second').create(code='kept', percent=5)"
     assert site.python(project.ADD_TRIGGER + project.ADD_AUDITED_ORDER + second) == "1\n"
 
@@ -119,7 +122,7 @@ def test_leaving_for_postgresql_and_redis(site, postgresql_port, tmp_path):
     page = Page("guides/leaving.md")
     files = Page("guides/files.md").take("import configure")
     site.configure(project.REPLICATED, files, project.SHARDS_AND_BROKER)
-    site.run("python manage.py makemigrations shop; python manage.py migrate")
+    site.python(project.MIGRATE + project.USE_CACHE_AND_CHANNELS + project.SAVE_SESSION)
     before = site.python(
         project.FILL_SHARDS + project.DESCRIBE.format(aliases=["shard_0", "shard_1"])
     )
@@ -141,7 +144,11 @@ def test_leaving_for_postgresql_and_redis(site, postgresql_port, tmp_path):
 
         database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "site"}
         database |= {"HOST": "127.0.0.1", "PORT": postgresql_port}
-        site.configure(f"DATABASES = {{'default': {database}}}\nCELERY_BROKER_URL = {url!r}\n")
+        backends = page.take("CACHES =") + page.take("CHANNEL_LAYERS =")
+        site.configure(
+            f"DATABASES = {{'default': {database}}}\nCELERY_BROKER_URL = {url!r}\n",
+            backends.replace("localhost:6379", urlsplit(url).netloc),
+        )
         site.run(page.take("loaddata"))
         assert site.python(project.DESCRIBE.format(aliases=["default"])) == before
         site.run(page.take("remove_stale_contenttypes"), stdin="yes\n" * 3)
@@ -150,7 +157,10 @@ Order.objects.create()
 User.objects.create(username="new")
 print(Order.objects.count(), Coupon.objects.count(), *User.objects.get(username="ada").get_all_permissions())
 """
-        assert site.python(new_rows) == "3 2 shop.add_order\n"
+        assert (
+            site.python(new_rows + project.USE_CACHE_AND_CHANNELS + project.CHECK_SESSION)
+            == "3 2 shop.add_order\n"
+        )
 
         command = [sys.executable, "-m", "celery", "-A", "tasks", "worker", "-P", "solo"]
         command += ["--without-mingle", "--without-gossip"]

@@ -76,22 +76,26 @@ def names(directory: Path, file: str, table: str) -> set[str]:
 
 
 def follow(heading: str, production: Cluster, staging: Cluster) -> None:
-    page = (ROOT / "docs/guides/staging.md").read_text().replace("/mnt", str(production.directory))
+    page = (
+        (ROOT / "docs/guides/staging.md").read_text().replace("/mnt/nas", str(production.directory))
+    )
     block = re.search(rf"^### {heading}\n.*?^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
-    places = {
+    targets = {
         "On one machine of production": (production, ["n2"]),
         "On each machine of staging": (staging, staging.names[::-1]),
     }
-    for place, commands in re.findall(r"# (.+)\n([^#]+)", block[1]):
-        cluster, machines = places[place]
+    for comment, commands in re.findall(r"# (.+)\n([^#]+)", block[1]):
+        cluster, machines = targets[comment]
         for name in machines:
             for line in commands.splitlines():
                 match line.split():
-                    case ["python", "manage.py", "raftnode"]:
+                    case ["sudo", "systemctl", "stop", _]:
+                        assert name not in cluster.running
+                    case ["sudo", "systemctl", "start", "mysite-raftnode"]:
                         cluster.start(name)
-                    case ["python", "manage.py", "raftctl", "clone", *arguments]:
+                    case ["sudo", "mysite-manage", "raftctl", "clone", *arguments]:
                         cluster.raftctl(name, "clone", *arguments, "--yes")
-                    case ["python", "manage.py", "raftctl", *arguments]:
+                    case ["sudo", "mysite-manage", "raftctl", *arguments]:
                         cluster.raftctl(name, *arguments)
                     case _:
                         pytest.fail(f"This test cannot type: {line}")
@@ -117,7 +121,7 @@ def test_staging_recipes_work_as_written(production: Cluster, tmp_path: Path) ->
     with (
         site(tmp_path / "a", 1) as from_archive,
         site(tmp_path / "b", 2) as from_backup,
-        site(tmp_path / "c", 3, **shared) as from_disks,
+        site(tmp_path / "c", 2, **shared) as from_disks,
     ):
         follow("From the archive", production, from_archive)
         follow("From a backup", production, from_backup)

@@ -183,7 +183,7 @@ def test_restore_points_before_and_after_the_extra_databases_were_added(tmp_path
         run(site, CHECK_ROWS_AND_CACHE + UPLOAD)
 
     with new_site(tmp_path / "restored", ARCHIVE=str(archive)) as site:
-        site.raftctl("n1", *command("disaster-recovery", "restore --all"), "--yes")
+        site.raftctl("n1", *command("manual-deployment", "restore --all --as-of"), "--yes")
         site.start()
         run(site, CHECK)
 

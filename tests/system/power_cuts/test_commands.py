@@ -195,6 +195,50 @@ def test_vacuum_survives(new_site):
     site.assert_recovers()
 
 
+def restore_from_set_aside_files(site: Site) -> None:
+    """Check that the node starts empty, and that the kept database has every acknowledged write."""
+    (kept,) = site.disks["n1"].path.glob("*.set-aside-*[0-9]")
+    site.restart()
+    site.await_level("n1")
+    assert not execute(
+        site.database("n1"), "SELECT 1 FROM sqlite_master WHERE name GLOB 'project*'"
+    )
+    site.raftctl("n1", "restore", str(kept), "--yes")
+    site.assert_intact()
+
+
+def crash_with_writes_in_the_wal(site: Site) -> Site:
+    site.start_and_migrate()
+    site.write()
+    site.kill("n1")
+    site.disks["n1"].sync()
+    site.cut()
+    assert Path(f"{site.database('n1')}-wal").stat().st_size
+    return site
+
+
+def test_set_aside_survives(new_site):
+    site = crash_with_writes_in_the_wal(new_site(1))
+    site.raftctl("n1", "set-aside", "--yes")
+    site.cut()
+    restore_from_set_aside_files(site)
+
+
+@steps()
+def test_interrupted_set_aside_can_be_repeated(new_site, at_each_step):
+    def scenario(step):
+        site = crash_with_writes_in_the_wal(new_site(1))
+        point = site.break_at("n1", *step)
+        process = site.begin_raftctl("n1", "set-aside", "--yes")
+        was_reached = site.run_to(point, lambda: process.poll() == 0)
+        site.cut()
+        site.raftctl("n1", "set-aside", "--yes")
+        restore_from_set_aside_files(site)
+        return was_reached
+
+    at_each_step(scenario)
+
+
 @steps()
 @pytest.mark.parametrize("command_line", ["recover --yes", "clone --yes", "vacuum"])
 def test_interrupted_command_can_be_repeated(new_site, command_line, at_each_step):

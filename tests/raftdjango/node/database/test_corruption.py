@@ -25,6 +25,7 @@ from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, member, run
 from tests.support.node.notes import Notes, await_reason, form_with_notes
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command
+from tests.support.simulated_nodes.set_aside import follow_advice
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
@@ -191,11 +192,9 @@ def test_single_node_keeps_corrupt_file_and_gives_recovery_advice():
         notes.write(2)
         damage.overwrite_root(database, "note")
         report_corruption(cluster.settings("n1").group_dir(GROUP))
-        assert "move that file and its -wal" in await_reason(
-            cluster, "n1", "its database is damaged"
-        )
+        advice = await_reason(cluster, "n1", "its database is damaged")
         assert not list(cluster.directory.rglob("*.damaged*"))
         cluster.stop("n1")
-        database.rename(cluster.directory / "away")
+        follow_advice(cluster["n1"], advice)
         cluster.start()
         notes.assert_everywhere()

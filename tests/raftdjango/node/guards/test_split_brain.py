@@ -94,7 +94,7 @@ def test_a_node_that_may_be_behind_does_not_say_that_nothing_is_lost() -> None:
 
 def test_the_advice_spares_the_other_databases_of_the_machines() -> None:
     text = describe_conflict(cluster_info(Y, 2), cluster_info(X), "events")
-    assert "move DATA_DIR/events and" in text
+    assert "raftctl set-aside --database events" in text
     assert text.count("--database events FILE") == 2
 
 

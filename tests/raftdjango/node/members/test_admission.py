@@ -109,7 +109,7 @@ REJECTED = [
         f"up to {FORMAT_VERSION - 1}",
     ),
     (case(has_outdated_addresses=True), "outdated_addresses", "addresses have changed"),
-    (case(removed_ids={NEW_ID}, is_expected=True), "incarnation_removed", "DATA_DIR elsewhere"),
+    (case(removed_ids={NEW_ID}, is_expected=True), "incarnation_removed", "set-aside --all"),
     (case(voter_ids={NEW_ID}, is_expected=True), "voter_without_log", "has lost its log"),
     (
         case(REJOINING, existing_member=MEMBER, live_ids={"n3"}),

@@ -152,7 +152,7 @@ def test_join_does_not_overwrite_existing_database_file():
     with formed(1) as cluster:
         cluster.stop("n1")
         shutil.rmtree(cluster.data_dir("n1"))
-        with pytest.raises(StartupError, match=r"move .* elsewhere and run .* --join"):
+        with pytest.raises(StartupError, match=r"set-aside' and then .* --join"):
             join(cluster, "n1")
 
 

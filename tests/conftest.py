@@ -45,6 +45,8 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("raftdjango")
 
 SKIP_NOTHING = bool(os.environ.get("RAFTDJANGO_SKIP_NOTHING"))
+GC_THRESHOLD = 10_000
+"""Allocations between garbage collections. The default of 700 costs about 4% of the run."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -55,6 +57,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(GC_THRESHOLD)
         gc.enable()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 from importlib.util import resolve_name
 from pathlib import Path
 
@@ -89,6 +90,7 @@ def modules(package: str) -> dict[str, Path]:
     return {name.removesuffix(".__init__"): path for name, path in zip(names, paths, strict=True)}
 
 
+@functools.cache
 def imports(package: str) -> dict[str, set[str]]:
     """Map each module to the modules of the same package that it imports anywhere in its code."""
     known = modules(package)

@@ -15,14 +15,20 @@ PAUSE_S_MAX = 0.02
 T = TypeVar("T")
 
 
-def wait_until(condition: Callable[[], T | None], what: str, timeout_s: float = TIMEOUT_S) -> T:
+def wait_until(
+    condition: Callable[[], T | None],
+    what: str,
+    timeout_s: float = TIMEOUT_S,
+    *,
+    pause_s_min: float = 0.0,
+) -> T:
     """Call `condition` until it returns a truthy value, and return that value.
 
     After `timeout_s`, raise an `AssertionError` that says "waited ... s for `what`".
     """
     pauses = _pauses(what, time.monotonic(), timeout_s)
     while not (value := condition()):
-        time.sleep(next(pauses))
+        time.sleep(max(next(pauses), pause_s_min))
     return value
 
 
@@ -36,12 +42,14 @@ async def await_until(
     return value
 
 
-def wait_while(why_not: Callable[[], str], what: str, timeout_s: float = TIMEOUT_S) -> None:
+def wait_while(
+    why_not: Callable[[], str], what: str, timeout_s: float = TIMEOUT_S, *, pause_s_min: float = 0.0
+) -> None:
     """Call `why_not` until it returns "". The timeout error includes the last reason returned."""
     pauses = _pauses(what, time.monotonic(), timeout_s)
     while why := why_not():
         try:
-            time.sleep(next(pauses))
+            time.sleep(max(next(pauses), pause_s_min))
         except AssertionError as timeout:
             raise AssertionError(f"{timeout}: {why}") from None
 

@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from importlib.util import cache_from_source
 from pathlib import Path
 
 import pytest
@@ -34,8 +35,8 @@ _IGNORED = (
 )
 _STORAGE = "storage"
 """The storage tests are slow, so they run only for mutants of the storage code."""
-_PLUGINS_OFF = ("django", "randomly", "xdist", "cacheprovider", "playwright", "base_url")
-_CACHES = shutil.ignore_patterns("__pycache__")
+_PARTIAL_BYTECODE = shutil.ignore_patterns("*.pyc.*")
+"""Another process may rename these temporary files while they are being copied."""
 _SIMULATION = """
 import json, sys
 sys.path[:0] = [sys.argv[1], sys.argv[2]]
@@ -76,9 +77,12 @@ def _copy(mutant: Mutant) -> Iterator[Path]:
     """Create a temporary directory that contains the mutated `raftcore`."""
     with tempfile.TemporaryDirectory() as name:
         copy_root = Path(name)
-        shutil.copytree(ROOT / "raftcore", copy_root / "raftcore", ignore=_CACHES)
+        shutil.copytree(ROOT / "raftcore", copy_root / "raftcore", ignore=_PARTIAL_BYTECODE)
         for file, text in edited(mutant).items():
-            (copy_root / "raftcore" / file).write_text(text)
+            path = copy_root / "raftcore" / file
+            path.write_text(text)
+            # The other files keep their bytecode, so that only this file is compiled again.
+            Path(cache_from_source(path)).unlink(missing_ok=True)
         yield copy_root
 
 
@@ -116,7 +120,7 @@ def failing_tests(
         if not any(file.startswith(f"{_STORAGE}/") for file, _, _ in mutant.edits):
             ignored += (_STORAGE,)
         for directory in (SUITE, "tests/support"):
-            shutil.copytree(ROOT / directory, copy_root / directory, ignore=_CACHES)
+            shutil.copytree(ROOT / directory, copy_root / directory, ignore=_PARTIAL_BYTECODE)
         for file in ("__init__.py", "conftest.py"):
             shutil.copy(ROOT / "tests" / file, copy_root / "tests" / file)
         # Use none of the project's pytest or Django settings. A mutant may make a test hang.
@@ -124,13 +128,17 @@ def failing_tests(
         done = subprocess.run(
             [
                 *(sys.executable, "-c", _TESTING, str(copy_root), "-q", "--tb=no", "-rfE"),
-                *(f"-pno:{plugin}" for plugin in _PLUGINS_OFF),
+                *("-ppytest_timeout", "-pno:cacheprovider"),
                 *(f"--ignore={SUITE}/{name}" for name in ignored),
                 *(["-x"] if first_only else []),
                 *(f"{SUITE}/{file}" for file in files or [""]),
             ],
             cwd=copy_root,
-            env=os.environ | {"HYPOTHESIS_STORAGE_DIRECTORY": str(copy_root / "examples")},
+            env=os.environ
+            | {
+                "HYPOTHESIS_STORAGE_DIRECTORY": str(copy_root / "examples"),
+                "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            },
             check=False,
             capture_output=True,
             text=True,

@@ -7,19 +7,16 @@ import random
 import pytest
 
 from raftdjango.node.raft import compaction
-from tests.support.node.nodes import make_table
+from tests.support.node.members import formed
 from tests.support.node.one_node import OneNode
 from tests.support.simulated_nodes.clockwork import Loop
-from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.stand_ins import SEGMENT_BYTES, installed
 
 
 @pytest.fixture
 def cluster():
     """Three simulated nodes that have settled, with the table `note`."""
-    with Cluster(3) as cluster:
-        cluster.version = make_table(cluster.form().client("n1"))
-        cluster.settle()
+    with formed(3) as cluster:
         yield cluster
 
 

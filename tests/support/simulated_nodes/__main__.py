@@ -6,6 +6,7 @@ Usage: `python -m tests.support.simulated_nodes SEEDS [--first N] [--log]`
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 import time
 from collections import Counter
@@ -23,15 +24,16 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--jobs", type=int, help="processes (default: one per processor)")
     parser.add_argument("--log", action="store_true", help="show what the nodes log")
-    parser.add_argument("--minutes", type=float, help="end sooner, after so many")
-    parser.add_argument("--accidents", action="store_true", help="an operator makes the faults")
+    parser.add_argument("--minutes", type=float, help="stop early, after this many minutes")
+    parser.add_argument("--accidents", action="store_true", help="simulate an operator's mistakes")
     options = parser.parse_args()
     began = time.monotonic()
     coverage = Counter[str]()
     failures = 0
     seeds = range(options.first, options.first + options.seeds)
+    jobs = min(options.jobs or os.cpu_count() or 1, options.seeds)
     # Replace pool processes regularly to free the resources that killed nodes leave open.
-    pool = get_context("spawn").Pool(options.jobs, maxtasksperchild=50)
+    pool = get_context("spawn").Pool(jobs, maxtasksperchild=50)
     done = 0
     run = partial(run_one, log=options.log, accidents=options.accidents)
     with pool:

@@ -83,6 +83,9 @@ PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar("proces
 class Loop(asyncio.AbstractEventLoop):
     """The virtual-time event loop. Drive it with `run()` inside a `with` block."""
 
+    current: Loop | None = None
+    """The running loop. `asyncio.get_running_loop()` would cost a system call for each use."""
+
     def __init__(self, seed: object) -> None:
         self.rng = random.Random(f"loop {seed}")
         self.now_s = START_S
@@ -102,6 +105,7 @@ class Loop(asyncio.AbstractEventLoop):
 
     def __enter__(self) -> Self:
         asyncio._set_running_loop(self)
+        Loop.current = self
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -109,6 +113,7 @@ class Loop(asyncio.AbstractEventLoop):
             self._forget()
         finally:
             asyncio._set_running_loop(None)
+            Loop.current = None
 
     def run(self, condition, timeout_s: float) -> bool:
         """Run until the condition holds or the timeout expires. Return whether it holds."""
@@ -119,7 +124,7 @@ class Loop(asyncio.AbstractEventLoop):
                 self._run_one(self.ready.popleft())
                 at_once += 1
                 if at_once > EVENTS_AT_ONCE_MAX:
-                    raise Violation("no end of events without time going on")
+                    raise Violation("events keep occurring while time does not advance")
             elif self._timers and self._timers[0][0] <= end_s:
                 due_s, _, handle = heapq.heappop(self._timers)
                 if due_s > self.now_s:
@@ -237,9 +242,9 @@ class Loop(asyncio.AbstractEventLoop):
 
 
 def the_loop() -> Loop:
-    loop = asyncio.get_running_loop()
-    assert isinstance(loop, Loop)
-    return loop
+    if Loop.current is None:
+        raise RuntimeError("No simulation is running.")
+    return Loop.current
 
 
 def _is_event_loop() -> bool:
@@ -254,7 +259,7 @@ def _waiter(timeout_s: float | None) -> Waiter:
     current = getcurrent()
     process = PROCESS.get()
     if _is_event_loop():
-        raise Violation("the event loop would be held up")
+        raise Violation("the event loop would block")
     if process is not None and not process.alive:
         raise PowerOff
     waiter = Waiter(current)
@@ -277,7 +282,7 @@ class Waiter:
         if self._thread is not loop.hub:
             loop.hub.switch()
         elif not loop.run(lambda: self._is_over, TEST_WAITS_S_MAX):
-            raise Violation("the test waits for ever")
+            raise Violation("the test waits forever")
 
     def wake(self) -> None:
         """Resume the waiting thread. This must be called on the loop."""

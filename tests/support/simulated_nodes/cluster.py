@@ -34,7 +34,7 @@ from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
 from raftdjango.entries import FORMAT_VERSION
 from tests.support.harness.databases import Replicas
-from tests.support.simulated_nodes.clockwork import PROCESS, Call, Loop, sleep
+from tests.support.simulated_nodes.clockwork import PROCESS, Call, Loop, Process, sleep
 from tests.support.simulated_nodes.machine import GROUP, Machine, descriptors_in
 from tests.support.simulated_nodes.network import Network
 from tests.support.simulated_nodes.stand_ins import installed
@@ -43,6 +43,8 @@ from tests.support.waiting import wait_until, wait_while, why_unsettled
 SEED = int(os.environ.get("RAFTDJANGO_SEED", "0"))
 """Determines election results and message delays. A test must pass with every seed."""
 STATUS_TIMEOUT_S = 0.01
+REPORT_POLL_S = 0.25
+"""The pause between checks that depend on the members' reports, which are sent once a second."""
 
 
 def running_on() -> str:
@@ -72,6 +74,7 @@ class Cluster:
         self._settings = {"election_timeout_ms": 300, "heartbeat_ms": 50, **settings}
         self._machines: dict[str, Machine] = {}
         self._logs = Logs()
+        self._status_clients: dict[tuple[Process, str], SocketClient] = {}
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
@@ -208,7 +211,8 @@ class Cluster:
         for group in self.groups:
             wait_until(
                 lambda g=group: self.status(self.names[0], g)["level"] == FORMAT_VERSION,
-                "the level",
+                "the newest format version",
+                pause_s_min=REPORT_POLL_S,
             )
         self.settle()
         return self
@@ -262,11 +266,18 @@ class Cluster:
         """Return what `raftctl status --json` prints on a machine, or {} if it does not answer."""
         if not self[name].is_up or self[name].process.paused:
             return {}
+        # Connecting costs more than the request. Take the client out while it is in use, because
+        # another simulated thread may ask at the same time.
+        key = self[name].process, group
+        client = self._status_clients.pop(key, None)
         try:
-            with closing(self.client(name, group)) as client:
-                return client.status(timeout_s=STATUS_TIMEOUT_S)
+            client = client or self.client(name, group)
+            return client.status(timeout_s=STATUS_TIMEOUT_S)
         except OperationalError:
             return {}
+        finally:
+            if client and self._status_clients.setdefault(key, client) is not client:
+                client.close()
 
     def await_ready(self, name: str, group: str = GROUP) -> dict[str, Any]:
         """Wait until a node reports that it is ready, and return that status."""
@@ -302,7 +313,7 @@ class Cluster:
                 if (why := why_unsettled({n: self.status(m, group) for n, m in machines.items()}))
             )
 
-        wait_while(why_not, "the cluster to settle")
+        wait_while(why_not, "the cluster to settle", pause_s_min=REPORT_POLL_S)
 
     def assert_equal(self, *names: str) -> None:
         """Wait until these nodes have settled, and compare their databases."""

@@ -36,11 +36,13 @@ CHECKPOINT_INFO = 96
 
 def descriptors_in(directory: Path, end: str = "") -> Iterator[int]:
     """Yield the real process's descriptors of files in `directory` whose names end with `end`."""
-    for link in list(Path("/proc/self/fd").iterdir()):
+    prefix = f"{directory}/"
+    # This runs for each kill, and `pathlib` would take most of its time.
+    for descriptor in os.listdir("/proc/self/fd"):  # noqa: PTH208
         with suppress(FileNotFoundError):  # The listing's own descriptor is closed by now.
-            name = os.readlink(link)  # noqa: PTH115
-            if name.startswith(f"{directory}/") and name.endswith(end):
-                yield int(link.name)
+            name = os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115
+            if name.startswith(prefix) and name.endswith(end):
+                yield int(descriptor)
 
 
 class Disk(PowerCutDisk):

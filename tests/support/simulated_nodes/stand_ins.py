@@ -40,22 +40,24 @@ SEGMENT_BYTES = 64 * 1024
 DISK_BYTES = 200 << 30
 
 
-class Module(ModuleType):
+class Module(threading.local):
     """A proxy for a module that overrides some names, but only in the simulator's OS thread.
 
     Threads of earlier tests may still run, such as the backend's watchdog.
     """
 
-    def __init__(self, real: ModuleType, **names) -> None:
-        super().__init__(real.__name__)
+    def __init__(self, real: ModuleType) -> None:
         self._real = real
-        self._names = names
-        self._thread = threading.get_ident()
 
     def __getattr__(self, name):
-        if name in self._names and threading.get_ident() == self._thread:
-            return self._names[name]
         return getattr(self._real, name)
+
+
+def _override(real: ModuleType, **names) -> Module:
+    # `threading.local` runs `__init__` in every thread, so the names must be set outside it.
+    module = Module(real)
+    vars(module).update(names)
+    return module
 
 
 class NoHttpServer:
@@ -85,7 +87,7 @@ class Connection(sqlite3.Connection):
         super().backup(target, progress=step, sleep=0, **options)
 
 
-def _modules(rng: random.Random) -> dict[str, ModuleType]:
+def _modules(rng: random.Random) -> dict[str, Module]:
     """Return the replacement modules by name."""
 
     def now() -> float:
@@ -117,9 +119,9 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
         return SimpleNamespace(total=DISK_BYTES, free=running.machine.free_bytes)
 
     return {
-        "shutil": Module(shutil, disk_usage=disk_usage),
-        "sqlite3": Module(sqlite3, connect=connect),
-        "time": Module(
+        "shutil": _override(shutil, disk_usage=disk_usage),
+        "sqlite3": _override(sqlite3, connect=connect),
+        "time": _override(
             time,
             monotonic=now,
             monotonic_ns=lambda: int(now() * 1e9),
@@ -127,13 +129,13 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
             time_ns=lambda: int(wall() * 1e9),
             sleep=clockwork.sleep,
         ),
-        "threading": Module(threading, Thread=clockwork.Thread, Event=clockwork.Event),
-        "random": Module(
+        "threading": _override(threading, Thread=clockwork.Thread, Event=clockwork.Event),
+        "random": _override(
             random,
             Random=lambda *seed: random.Random(*(seed or [rng.getrandbits(64)])),
             random=rng.random,
         ),
-        "os": Module(os, urandom=rng.randbytes, fsync=fsync),
+        "os": _override(os, urandom=rng.randbytes, fsync=fsync),
     }
 
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-SHM = Path("/dev/shm")
-FOLDER = Path(tempfile.gettempdir())
-TEST_FOLDER = SHM if SHM.is_dir() else FOLDER
+DIRECTORY = Path(tempfile.gettempdir())
 
 SECRET_KEY = "tests"
 DEBUG = False
@@ -58,7 +56,7 @@ PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 def _database(name: str, engine: str = "raftdjango.backends.sqlite3") -> dict[str, object]:
     return {
         "ENGINE": engine,
-        "NAME": FOLDER / f"raftdjango-tests-{name}.db",
+        "NAME": DIRECTORY / f"raftdjango-tests-{name}.db",
         # After each write, the applier verifies the tables against the captured changes.
         "TEST": {"VERIFY": True},
     }

@@ -77,9 +77,9 @@ def test_receive_rejects_undecoded_bytes(leader):
 
 @pytest.mark.parametrize("name", ["", LONGEST + "x", "\ud800", 4, None, ["n2"]])
 def test_node_id_must_be_a_string_of_1_to_255_characters(leader, name):
-    with pytest.raises(ChangeRefused, match="255 characters") as refusal:
+    with pytest.raises(ChangeRefused, match="255 characters") as rejection:
         leader.change_membership([AddLearner(name)], 1)
-    assert refusal.value.reason == "bad id"
+    assert rejection.value.reason == "bad id"
     assert unchanged(leader)
     with pytest.raises(ValueError, match="255 characters"):
         Config(name)
@@ -162,9 +162,9 @@ def test_rejected_requests_raise_subclasses_of_refused(leader):
     with pytest.raises(Refused):
         leader.transfer_leadership("n2", 1)
     follower = core_of(bootstrap=Membership(frozenset({"n1", "n2"})))
-    with pytest.raises(Refused) as refusal:
+    with pytest.raises(Refused) as rejection:
         follower.propose(b"command", 1)
-    assert isinstance(refusal.value, NotLeader)
+    assert isinstance(rejection.value, NotLeader)
 
 
 def test_storage_accepts_directory_as_string(tmp_path):

@@ -86,7 +86,7 @@ def not_ready(kind: ProblemKind, text: str) -> dict[str, Any]:
     return {"not_ready_reason": text, "reason_code": kind.name.lower()}
 
 
-def own_facts(status: dict[str, Any], *, is_behind: bool = False) -> dict[str, Any]:
+def own_report(status: dict[str, Any], *, is_behind: bool = False) -> dict[str, Any]:
     """Return the fields that a node with this status would report in its own member row."""
     text = status.get("not_ready_reason", "")
     code = status.get("reason_code", "")
@@ -106,15 +106,15 @@ def with_health(status: dict[str, Any]) -> dict[str, Any]:
     def described(row: dict[str, Any]) -> dict[str, Any]:
         heard_ms = row["last_contact_ms"]
         if row["id"] == status["node"]:
-            facts = own_facts(status)
+            info = own_report(status)
         elif heard_ms is None:
-            facts = unreported_row(MemberState.UNKNOWN)
+            info = unreported_row(MemberState.UNKNOWN)
         elif heard_ms >= 3000:
-            facts = unreported_row(MemberState.DOWN)
+            info = unreported_row(MemberState.DOWN)
         else:
             is_behind = (row["lag"] or 0) > LAG_ENTRIES_MAX
-            facts = unreported_row(MemberState.BEHIND if is_behind else MemberState.UP)
-        return {**facts, "heard_ms": heard_ms, **row}
+            info = unreported_row(MemberState.BEHIND if is_behind else MemberState.UP)
+        return {**info, "heard_ms": heard_ms, **row}
 
     members = [described(row) for row in status["members"]]
     status = {"last_backup": None, "last_comparison": None, **status, "members": members}

@@ -19,9 +19,9 @@ TABLES = ("django_content_type", "auth_permission")
 @pytest.fixture(scope="session", autouse=True)
 def quick_flush():
     saved: dict[str, dict[str, list[tuple]]] = {}
-    empty_the_tables = TransactionTestCase._fixture_teardown
+    flush_tables = TransactionTestCase._fixture_teardown
 
-    def put_back(verbosity, interactive, alias):
+    def restore_rows(verbosity, interactive, alias):
         with connections[alias].cursor() as cursor:
             if alias not in saved:
                 emit_post_migrate_signal(verbosity, interactive, alias)
@@ -33,8 +33,10 @@ def quick_flush():
                 cursor.execute(f"INSERT INTO {table} VALUES {marks}", [v for r in rows for v in r])
 
     def teardown(test):
-        with mock.patch("django.core.management.commands.flush.emit_post_migrate_signal", put_back):
-            empty_the_tables(test)
+        with mock.patch(
+            "django.core.management.commands.flush.emit_post_migrate_signal", restore_rows
+        ):
+            flush_tables(test)
 
     with mock.patch.object(TransactionTestCase, "_fixture_teardown", teardown):
         yield

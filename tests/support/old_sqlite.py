@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import pytest
 
-LEFT_OUT = {
+EXCLUDED = {
     "Their own SQL has RETURNING or STRICT": [
         "test_unnoticed_lock_loss_conflicts_only_if_a_key_is_taken[by_sql]",
         "test_a_query_is_stopped_before_sqlite_has_gathered_its_rows",
@@ -64,7 +64,7 @@ LEFT_OUT = {
         "test_database_defaults_and_generated_columns_are_returned",
         "test_database_time_is_sent_as_a_value",
     ],
-    "RENAME COLUMN damages the generated column of another table: raftdjango.W036": [
+    "RENAME COLUMN corrupts the generated column of another table: raftdjango.W036": [
         "test_a_renamed_table_keeps_its_triggers",
     ],
     "serialize() would run in the newer library": ["test_deserialize_is_rejected"],
@@ -78,10 +78,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     assert sqlite3.sqlite_version_info[:2] == SQLITE_VERSION_MIN, (
         f"this is {sqlite3.sqlite_version}"
     )
-    names = [name for some in LEFT_OUT.values() for name in some]
-    left_out = [item for item in items if any(name in item.nodeid for name in names)]
-    config.hook.pytest_deselected(items=left_out)
-    items[:] = [item for item in items if item not in left_out]
+    names = [name for some in EXCLUDED.values() for name in some]
+    excluded = [item for item in items if any(name in item.nodeid for name in names)]
+    config.hook.pytest_deselected(items=excluded)
+    items[:] = [item for item in items if item not in excluded]
 
 
 def main(library: str, *arguments: str) -> None:

@@ -27,7 +27,7 @@ def test_why_unsettled_is_empty_only_if_all_nodes_answer_and_include_the_leader(
 
 
 @pytest.mark.parametrize(
-    ("name", "change", "why"),
+    ("name", "change", "reason"),
     [
         ("n2", {"ready": False}, "n2 is not ready: why"),
         ("n2", {"leader": "n2"}, "no leader"),
@@ -39,9 +39,9 @@ def test_why_unsettled_is_empty_only_if_all_nodes_answer_and_include_the_leader(
         ("n2", {"replicas": {"count": 0}}, "n2 knows of 0 of the 1 replicas"),
     ],
 )
-def test_why_unsettled_names_a_lagging_node(statuses, name, change, why):
+def test_why_unsettled_names_a_lagging_node(statuses, name, change, reason):
     statuses[name] |= change
-    assert why in why_unsettled(statuses)
+    assert reason in why_unsettled(statuses)
 
 
 @pytest.mark.parametrize(

@@ -47,11 +47,11 @@ def wait_while(
 ) -> None:
     """Call `why_not` until it returns "". The timeout error includes the last reason returned."""
     pauses = _pauses(what, time.monotonic(), timeout_s)
-    while why := why_not():
+    while reason := why_not():
         try:
             time.sleep(max(next(pauses), pause_s_min))
         except AssertionError as timeout:
-            raise AssertionError(f"{timeout}: {why}") from None
+            raise AssertionError(f"{timeout}: {reason}") from None
 
 
 def why_unsettled(statuses: dict[str, dict]) -> str:

@@ -101,7 +101,7 @@ TESTED = (
     ),
     tested(
         44,
-        "a snapshot is begun anew as long as it is under way",
+        "a snapshot is restarted as long as it is under way",
         "protocol/snapshot_sending.py",
         "    elif progress.state is not ProgressState.SNAPSHOT and _may_send(",
         "    elif _may_send(",

@@ -87,13 +87,13 @@ def _copy(mutant: Mutant) -> Iterator[Path]:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class Detection:
     """The seeds that detected the mutant, with their errors."""
 
     failures: tuple[tuple[int, str], ...]
 
 
-def simulate(mutant: Mutant, seeds: int, *, first_only: bool) -> Verdict:
+def simulate(mutant: Mutant, seeds: int, *, first_only: bool) -> Detection:
     """Run the simulator on the mutant with up to `seeds` seeds."""
     with _copy(mutant) as copy_root:
         done = subprocess.run(
@@ -108,7 +108,7 @@ def simulate(mutant: Mutant, seeds: int, *, first_only: bool) -> Verdict:
         )
         if done.returncode:
             raise RuntimeError(f"{mutant.name!r} cannot be simulated:\n{done.stderr}")
-        return Verdict(tuple((seed, cause) for seed, cause in json.loads(done.stdout)))
+        return Detection(tuple((seed, cause) for seed, cause in json.loads(done.stdout)))
 
 
 def failing_tests(

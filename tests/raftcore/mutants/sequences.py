@@ -85,7 +85,7 @@ TESTED = (
     ),
     tested(
         13,
-        "the refusal of a pre-vote does not carry the later term",
+        "the rejection of a pre-vote does not carry the later term",
         "protocol/election.py",
         "    term = message.term if granted else node.current_term\n",
         "    term = message.term\n",
@@ -142,7 +142,7 @@ TESTED = (
     ),
     tested(
         26,
-        "a refusal of an earlier stream counts",
+        "a rejection of an earlier stream counts",
         "protocol/leader.py",
         "    if message.session != progress.session or not progress.refused(",
         "    if not progress.refused(",

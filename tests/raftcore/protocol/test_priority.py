@@ -112,13 +112,6 @@ def test_priority_zero_node_skips_elections():
     assert (node.role, node.core.current_term, node.sent) == (Role.FOLLOWER, 0, [])
 
 
-def test_priority_zero_node_campaigns_after_skipping_the_maximum():
-    node = member("b", priority=0)
-    for _ in range(SKIPPED_ELECTIONS_MAX + 1):
-        node.tick()
-    assert node.role is Role.PRE_CANDIDATE
-
-
 def test_hearing_from_a_leader_resets_skipped_elections():
     node = member("b", priority=0)
     for sequence in range(10):
@@ -128,10 +121,11 @@ def test_hearing_from_a_leader_resets_skipped_elections():
         assert node.role is Role.FOLLOWER
 
 
-def test_becoming_leader_resets_skipped_elections():
+def test_node_campaigns_after_skipping_the_maximum_and_winning_resets_the_count():
     node = member("b", priority=0)
     for _ in range(SKIPPED_ELECTIONS_MAX + 1):
         node.tick()
+    assert node.role is Role.PRE_CANDIDATE
     node.receive(PreVoteResponse(1, "a", granted=True))
     node.receive(RequestVoteResponse(1, "a", granted=True))
     assert node.role is Role.LEADER

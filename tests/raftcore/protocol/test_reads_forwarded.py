@@ -165,8 +165,8 @@ def test_follower_denies_read_index_request():
 def test_request_with_stale_term_is_denied_with_current_term():
     lead = leader(entries=log_of(1, 2), term=4)
     lead.receive(ReadIndex(1, "b", 5))
-    refusal = lead.take_one(ReadIndexResponse, "b")
-    assert (refusal.term, refusal.granted) == (5, False)
+    rejection = lead.take_one(ReadIndexResponse, "b")
+    assert (rejection.term, rejection.granted) == (5, False)
     node = following()
     read = node.read()
     grant(node, node.take_one(ReadIndex), term=5, granted=False)

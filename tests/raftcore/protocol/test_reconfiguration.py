@@ -29,7 +29,7 @@ from tests.support.core.changing import (
     joint,
     memberships,
     of,
-    refused,
+    rejection_reason,
     with_learners,
 )
 from tests.support.core.cluster import (
@@ -119,7 +119,7 @@ def test_no_change_before_the_leader_has_committed_an_entry_of_its_term():
     # Ongaro's erratum (2015): "a leader may not append a new configuration entry until it has
     # committed an entry from its current term".
     node = leader(settled=False)
-    assert refused(node, Remove("c")) == "nothing committed"
+    assert rejection_reason(node, Remove("c")) == "nothing committed"
     acknowledge(node, "b")
     change(node, Remove("c"))
 
@@ -156,24 +156,24 @@ def test_one_change_at_a_time():
     # implemented as a series of single-server changes" (thesis §4.1).
     node = leader()
     change(node, AddLearner("d"))
-    assert refused(node, AddLearner("e")) == "in progress"
+    assert rejection_reason(node, AddLearner("e")) == "in progress"
     acknowledge(node, "b")
     change(node, AddLearner("e"))
 
 
 def test_no_change_while_a_joint_configuration_is_in_force():
     node = joint()
-    assert refused(node, AddLearner("e")) == "in progress"
+    assert rejection_reason(node, AddLearner("e")) == "in progress"
     acknowledge(node, "b")
     acknowledge(node, "d")
     assert node.core.commit_index == node.core.membership_index
-    assert refused(node, AddLearner("e")) == "in progress"
+    assert rejection_reason(node, AddLearner("e")) == "in progress"
 
 
 def test_no_change_while_leadership_is_handed_over():
     node = leader()
     node.core.transfer_leadership("b", node.now_ms)
-    assert refused(node, Remove("c")) == "transferring"
+    assert rejection_reason(node, Remove("c")) == "transferring"
 
 
 def test_change_based_on_outdated_membership_is_rejected():
@@ -181,7 +181,7 @@ def test_change_based_on_outdated_membership_is_rejected():
     based_on = node.core.membership_index
     change(node, AddLearner("d"), based_on=based_on)
     acknowledge(node, "b")
-    assert refused(node, Remove("c"), based_on=based_on) == "outdated"
+    assert rejection_reason(node, Remove("c"), based_on=based_on) == "outdated"
     change(node, Remove("c"), based_on=node.core.membership_index)
 
 
@@ -223,13 +223,13 @@ def test_a_learner_becomes_a_voter_once_its_last_round_was_short():
     node = leader()
     change(node, AddLearner("d"))
     acknowledge(node, "b")
-    assert refused(node, Promote("d")) == "not caught up"
+    assert rejection_reason(node, Promote("d")) == "not caught up"
     for _ in range(9):
         answer_heartbeat(node, "b")
         node.tick()
     node.propose(b"written meanwhile")
     acknowledge(node, "d", 2)
-    assert refused(node, Promote("d")) == "not caught up"
+    assert rejection_reason(node, Promote("d")) == "not caught up"
     acknowledge(node, "d", 3)
     change(node, Promote("d"))
 
@@ -242,7 +242,7 @@ def test_learner_with_whole_log_is_caught_up_however_long_it_took():
     for _ in range(9):
         answer_heartbeat(node, "b")
         node.tick()
-    assert refused(node, Promote("d")) == "not caught up"
+    assert rejection_reason(node, Promote("d")) == "not caught up"
     acknowledge(node, "d", 2)
     change(node, Promote("d"))
 
@@ -254,7 +254,7 @@ def test_learner_that_falls_behind_again_is_not_promoted():
         answer_heartbeat(node, "b")
         answer_heartbeat(node, "d")
         node.tick()
-    assert refused(node, Promote("d")) == "not caught up"
+    assert rejection_reason(node, Promote("d")) == "not caught up"
 
 
 def test_a_learner_that_has_gone_silent_is_not_promoted():
@@ -262,7 +262,7 @@ def test_a_learner_that_has_gone_silent_is_not_promoted():
     for _ in range(9):
         answer_heartbeat(node, "b")
         node.tick()
-    assert refused(node, Promote("d")) == "not caught up"
+    assert rejection_reason(node, Promote("d")) == "not caught up"
 
 
 def test_a_learner_that_keeps_up_under_load_is_caught_up():

@@ -26,7 +26,7 @@ from tests.support.core.changing import (
     ChangingCluster,
     change,
     of,
-    refused,
+    rejection_reason,
 )
 from tests.support.core.cluster import (
     ELECTION_MS,
@@ -72,7 +72,7 @@ def test_removed_leader_steps_down_once_new_configuration_is_committed():
 
 @pytest.mark.parametrize("kind", [Remove, Demote])
 @pytest.mark.parametrize("joint_mode", [JointMode.AUTO, JointMode.ALWAYS])
-def test_the_others_go_on_without_the_leader_that_left(kind, joint_mode):
+def test_the_others_continue_without_the_leader_that_left(kind, joint_mode):
     cluster = ChangingCluster("abc")
     old = cluster.elect()
     cluster.change(kind(old.name), joint=joint_mode)
@@ -174,7 +174,7 @@ def test_a_removed_server_never_comes_back_under_its_id():
     node = leader()
     change(node, Remove("c"))
     acknowledge(node, "b")
-    assert refused(node, AddLearner("c")) == "removed"
+    assert rejection_reason(node, AddLearner("c")) == "removed"
     again = start("a", node.disk, "abc", applied_index=2)
     assert again.core.membership.removed == {"c"}
 

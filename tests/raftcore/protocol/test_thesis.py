@@ -70,11 +70,11 @@ def test_a_late_pre_vote_does_not_move_a_leader(granted):
 def test_denied_pre_vote_carries_term_that_pre_candidate_adopts():
     node = member(term=7)
     node.receive(PreVote(4, "b", 0, 0))
-    refusal = node.take_one(PreVoteResponse, "b")
-    assert refusal == PreVoteResponse(7, "a", granted=False)
+    rejection = node.take_one(PreVoteResponse, "b")
+    assert rejection == PreVoteResponse(7, "a", granted=False)
     asker = member("b", term=3)
     asker.tick()
-    asker.receive(refusal)
+    asker.receive(rejection)
     assert (asker.role, asker.core.current_term) == (Role.FOLLOWER, 7)
 
 

@@ -233,7 +233,7 @@ def test_an_entry_lost_with_its_leader_does_not_prevent_an_election():
 
 @pytest.mark.parametrize(("voters", "witnesses"), [("abw", "w"), ("abcvw", "vw"), ("abcw", "w")])
 @pytest.mark.parametrize("seed", range(3))
-def test_after_any_failure_of_a_minority_the_others_go_on(voters, witnesses, seed):
+def test_after_any_failure_of_a_minority_the_others_continue(voters, witnesses, seed):
     for failing in combinations(voters, (len(voters) - 1) // 2):
         cluster = ChangingCluster(voters, witnesses=witnesses, seed=seed)
         node = cluster.elect()

@@ -122,7 +122,7 @@ OTHER = b"other" * 100
         message(OTHER, term=6, index=40),
         message(OTHER, session=2),
     ],
-    ids=["newer", "later leader", "older of a later leader", "begun anew"],
+    ids=["newer", "later leader", "older of a later leader", "restarted"],
 )
 def test_higher_ranked_snapshot_replaces_partial_snapshot(end, other) -> None:
     fill(end, 300)

@@ -74,7 +74,7 @@ class Transfer(RuleBasedStateMachine):
             self.now_ms += 1
 
     @rule()
-    def the_receiver_starts_anew(self) -> None:
+    def the_receiver_restarts(self) -> None:
         self.receiving.restart()
 
     @invariant()

@@ -72,9 +72,9 @@ class MembershipMachine(RuleBasedStateMachine):
         allowed = allowed and bool(voters) and len(voters & witnesses) < majority
         try:
             after = apply_changes(self.membership, wanted, mode, caught_up.__contains__)
-        except ChangeRefused as refused:
-            assert not allowed, refused
-            assert str(refused).endswith(".")
+        except ChangeRefused as rejected:
+            assert not allowed, rejected
+            assert str(rejected).endswith(".")
             return
         assert allowed
         altered = {name for name, kind in self.kinds.items() if kind == "voter"} ^ voters

@@ -17,7 +17,7 @@ def progress_of(node, name="b"):
     return node.core._node.leader_state.progress[name]
 
 
-def refuse(node, session, rejected, hint_index=0, hint_term=0, follower="b"):
+def reject(node, session, rejected, hint_index=0, hint_term=0, follower="b"):
     term = node.core.current_term
     node.receive(
         AppendEntriesResponse(term, follower, session, False, 0, rejected, hint_index, hint_term)
@@ -76,7 +76,7 @@ def test_window_bytes_are_released_on_ack_rejection_and_step_down(way_out):
         acknowledge(node, "b", 3)
         acknowledge(node, "b", 4)
     elif way_out == "refused":
-        refuse(node, progress_of(node).session, 4, 1, 1)
+        reject(node, progress_of(node).session, 4, 1, 1)
         acknowledge(node, "b", 4)
     else:
         node.receive(HeartbeatResponse(9, "b", 1))
@@ -89,11 +89,11 @@ def test_next_index_stays_above_match_index():
     node = leader(entries=log_of(1, 1, 1), settled=False)
     session = progress_of(node).session
     acknowledge(node, "b", 3)
-    refuse(node, session, 2, 0, 0)
-    refuse(node, session, 3, 0, 0)
+    reject(node, session, 2, 0, 0)
+    reject(node, session, 3, 0, 0)
     assert progress_of(node).match_index == 3
     assert progress_of(node).next_index == 5
-    refuse(node, session, 4, 1, 1)
+    reject(node, session, 4, 1, 1)
     assert progress_of(node).next_index == 4, "however far back the hint points"
 
 
@@ -112,7 +112,7 @@ def test_rejection_switches_from_pipelining_to_probing():
     for _ in range(5):
         node.propose(b"x")
     node.take()
-    refuse(node, progress_of(node).session, 4, 1, 1)
+    reject(node, progress_of(node).session, 4, 1, 1)
     assert progress_of(node).state is ProgressState.PROBE
     message = node.take_one(AppendEntries, "b")
     assert message.prev_log_index == 1
@@ -126,11 +126,11 @@ def test_rejection_from_earlier_session_is_ignored():
     for _ in range(5):
         node.propose(b"x")
     session = progress_of(node).session
-    refuse(node, session, 4, 1, 1)
+    reject(node, session, 4, 1, 1)
     node.take()
     acknowledge(node, "b", 2)
     node.take()
-    refuse(node, session, 5, 0, 0)
+    reject(node, session, 5, 0, 0)
     assert node.take() == []
     assert progress_of(node).state is ProgressState.REPLICATE
 
@@ -151,7 +151,7 @@ def test_an_acknowledgement_of_an_earlier_incarnation_is_dropped():
 def test_rejection_that_does_not_match_probe_is_ignored(rejected):
     node = leader(entries=log_of(1, 1, 1), settled=False)
     node.take()
-    refuse(node, progress_of(node).session, rejected)
+    reject(node, progress_of(node).session, rejected)
     assert node.take() == []
 
 
@@ -276,7 +276,7 @@ def test_old_entries_are_read_from_disk_a_few_at_a_time():
     # A lagging follower must not keep the leader's event loop busy with disk reads.
     entries = [entry(i, 1, KIB) for i in range(1, 101)]
     node = leader(entries=entries, settled=False, append_bytes_max=2048)
-    refuse(node, progress_of(node).session, 100, 0, 0)
+    reject(node, progress_of(node).session, 100, 0, 0)
     session = progress_of(node).session
     node.core.receive(AppendEntriesResponse(2, "b", session, True, 2), node.now_ms)
     assert sum(isinstance(e, Send) and e.to == "b" for e in node.core.take_effects()) == 2

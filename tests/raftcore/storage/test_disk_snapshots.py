@@ -128,9 +128,9 @@ class TestCorruption:
         log = MemoryLog()
         log.append(None, run(1, 10))
         log.compact(snapshot(8), 5)
-        point, damaged = starting_point(store, log)
+        point, corrupt = starting_point(store, log)
         assert point == meta(5, size=15)
-        assert [str(path)] == [file.name for file in damaged]
+        assert [str(path)] == [file.name for file in corrupt]
         log.compact(snapshot(8), 6)
         with pytest.raises(SnapshotDamaged, match="000008-"):
             starting_point(store, log)
@@ -138,9 +138,9 @@ class TestCorruption:
     def test_complete_log_suffices_if_all_snapshots_are_corrupt(self, tmp_path, store) -> None:
         for stored in (meta(5), meta(8, 2)):
             store.path(stored).write_bytes(b"?")
-        point, damaged = starting_point(open_store(tmp_path), MemoryLog())
+        point, corrupt = starting_point(open_store(tmp_path), MemoryLog())
         assert point is None
-        assert damaged
+        assert corrupt
 
 
 def test_unrelated_files_are_ignored(tmp_path: Path, store: DiskSnapshots) -> None:

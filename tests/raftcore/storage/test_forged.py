@@ -93,9 +93,9 @@ def test_corruption_before_a_torn_record_is_not_a_torn_tail(tmp_path: Path) -> N
     write(log, run(4, 6))
     log.close()
     whole = path.read_bytes()
-    for damaged in (HEADER_BYTES, HEADER_BYTES + 30):  # the first frame's header and payload
+    for corrupt in (HEADER_BYTES, HEADER_BYTES + 30):  # the first frame's header and payload
         changed = bytearray(whole)
-        changed[damaged] = 0
+        changed[corrupt] = 0
         changed[second + 30 :] = bytes(len(changed) - second - 30)
         path.write_bytes(changed)
         with pytest.raises(LogDamaged) as caught:
@@ -106,10 +106,10 @@ def test_corruption_before_a_torn_record_is_not_a_torn_tail(tmp_path: Path) -> N
 def test_data_after_corrupt_frame_is_detected_without_a_frame_header() -> None:
     # The corrupt frame's length is intact, and unwritten space contains only zeros.
     frame, _ = encode_frame([b"x" * 50], 0, SEAL, 0)
-    damaged = frame[:30] + b"?" + frame[31:]
-    assert frame_follows(damaged + bytes(100), 0, SEAL) is None
-    assert frame_follows(damaged, 0, SEAL) is None
-    assert frame_follows(damaged + bytes(60) + b"\1" + bytes(39), 0, SEAL) == len(frame)
+    corrupt = frame[:30] + b"?" + frame[31:]
+    assert frame_follows(corrupt + bytes(100), 0, SEAL) is None
+    assert frame_follows(corrupt, 0, SEAL) is None
+    assert frame_follows(corrupt + bytes(60) + b"\1" + bytes(39), 0, SEAL) == len(frame)
 
 
 def test_frame_marker_contains_no_zero_byte() -> None:

@@ -81,9 +81,9 @@ def test_a_snapshot_cannot_be_read_before_it_is_committed(tmp_path: Path) -> Non
         writer.abort()
         writer.abort()
         assert store.latest() is None
-        for refused in (lambda writer=writer: writer.write(b"x"), writer.commit):
+        for rejected in (lambda writer=writer: writer.write(b"x"), writer.commit):
             with pytest.raises(SnapshotFailed, match="already been committed or aborted"):
-                refused()
+                rejected()
     assert not list(tmp_path.iterdir())
 
 

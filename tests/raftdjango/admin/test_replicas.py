@@ -26,8 +26,8 @@ pytestmark = [
 ]
 
 
-def branch(name: str, *beneath: Branch, **facts: Any) -> Branch:
-    made = Branch(name=name, **{"url": f"http://{name}", **facts})
+def branch(name: str, *beneath: Branch, **fields: Any) -> Branch:
+    made = Branch(name=name, **{"url": f"http://{name}", **fields})
     add_branches(made, beneath)
     return made
 

@@ -1,3 +1,3 @@
-from tests.support.peers.fixtures import patient_nodes
+from tests.support.peers.fixtures import long_node_timeouts
 
-__all__ = ["patient_nodes"]
+__all__ = ["long_node_timeouts"]

@@ -9,7 +9,7 @@ import requests
 from django.contrib.auth.models import User
 
 from raftdjango.node.link.http.failed_logins import FAILURES_MAX, WINDOW_S, FailedLogins
-from tests.support.peers.callers import Caller, refusal, still_serves, with_node
+from tests.support.peers.callers import Caller, rejection, still_serves, with_node
 from tests.support.peers.nodes import Node
 from tests.support.waiting import TIMEOUT_S
 
@@ -36,13 +36,13 @@ def test_wrong_passwords_are_logged_and_then_no_longer_checked(
         n2.server.failed_logins = FailedLogins(lambda: 0)
         for _ in range(FAILURES_MAX):
             assert get(n2, auth=("boss", "right")).status_code == 200
-            assert refusal(get(n2, auth=("boss", "a guess"))) == (401, "authentication_failed")
+            assert rejection(get(n2, auth=("boss", "a guess"))) == (401, "authentication_failed")
         checked.clear()
         for password in ("a guess", "right"):
             response = get(n2, "default/status", auth=("boss", password))
-            assert refusal(response) == (429, "throttled")
+            assert rejection(response) == (429, "throttled")
             assert response.headers["Retry-After"] == "60"
-        assert refusal(get(n2, token="a guess")) == (429, "throttled")
+        assert rejection(get(n2, token="a guess")) == (429, "throttled")
         assert not checked
         assert get(n2, token=TOKEN).status_code == get(n2, "health/live").status_code == 200
         still_serves(n2, n1)
@@ -70,12 +70,12 @@ def test_login_throttle_is_per_address_and_expires() -> None:
 @pytest.mark.parametrize("token", [TOKEN, ""])
 def test_the_token_reads_metrics_and_status_and_nothing_else(token: str, caplog: Any) -> None:
     def scenario(n2: Node, n1: Caller) -> None:
-        n2.group.facts = {"node": "n2"}
+        n2.group.reported_status = {"node": "n2"}
         for path in ("metrics", "default/status"):
             assert get(n2, path, TOKEN).status_code == (200 if token else 401)
             for wrong in ("", "ä", TOKEN + "x"):
-                assert refusal(get(n2, path, wrong)) == (401, "authentication_failed")
-        assert refusal(n1.post(b"", Authorization=f"Bearer {TOKEN}")) == (401, "unsigned")
+                assert rejection(get(n2, path, wrong)) == (401, "authentication_failed")
+        assert rejection(n1.post(b"", Authorization=f"Bearer {TOKEN}")) == (401, "unsigned")
 
     with_node(scenario, monitoring_token=token)
     assert "127.0.0.1 sent an incorrect token." in caplog.text

@@ -19,7 +19,7 @@ from tests.support.peers.callers import (
     PATH,
     PROTOBUF,
     Caller,
-    refusal,
+    rejection,
     still_serves,
     with_node,
 )
@@ -46,7 +46,7 @@ class TestBadBytes:
                 Batch(fragment=Fragment(digest=b"x" * 16, size=3, data=b"123")).SerializeToString(),
             ]
             for body in bodies:
-                assert refusal(n1.post(body)) == (400, "malformed"), body
+                assert rejection(n1.post(body)) == (400, "malformed"), body
             assert not n2.group.arrived
             still_serves(n2, n1)
 
@@ -55,7 +55,7 @@ class TestBadBytes:
     def test_batch_with_one_malformed_message_is_rejected_entirely(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             good = Batch.FromString(encode_batch([HEARTBEAT])).raft[0]
-            assert refusal(n1.post(Batch(raft=[good, b"\xff"]).SerializeToString()))[0] == 400
+            assert rejection(n1.post(Batch(raft=[good, b"\xff"]).SerializeToString()))[0] == 400
             assert not n2.group.arrived
 
         with_node(scenario)
@@ -63,7 +63,7 @@ class TestBadBytes:
     def test_oversized_body_returns_413_with_or_without_content_length(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = bytes(BODY_BYTES_MAX + 1)
-            assert refusal(n1.post(body)) == (413, "too_large")
+            assert rejection(n1.post(body)) == (413, "too_large")
             chunks = (bytes(1024 * 1024) for _ in range(6))
             headers = {"Content-Type": PROTOBUF, "Authorization": "Raft 1"}
             try:
@@ -73,7 +73,7 @@ class TestBadBytes:
             except requests.ConnectionError:
                 pass  # The server may close the connection while the test is still sending.
             else:
-                assert refusal(response) == (413, "too_large")
+                assert rejection(response) == (413, "too_large")
             still_serves(n2, n1)
 
         with_node(scenario)

@@ -11,13 +11,13 @@ import requests
 from django.contrib.auth.models import User
 
 from raftdjango.node.link.signing import Signer
-from tests.support.peers.callers import Caller, refusal, with_node
+from tests.support.peers.callers import Caller, rejection, with_node
 from tests.support.peers.nodes import Node
 from tests.support.waiting import TIMEOUT_S
 
 
 class TestStatusEndpoints:
-    FACTS = {
+    STATUS = {
         "node": "n2",
         "leader": "n2",
         "term": 3,
@@ -38,17 +38,17 @@ class TestStatusEndpoints:
             live = requests.get(n2.url + "/raft/v1/health/live", timeout=TIMEOUT_S)
             assert (live.status_code, live.json()) == (200, {"status": "ok"})
             ready = n2.url + "/raft/v1/health/ready"
-            assert refusal(requests.get(ready, timeout=TIMEOUT_S)) == (503, "not_ready")
-            n2.group.facts = {"leader": "n1", "ready": True, "not_ready_reason": ""}
+            assert rejection(requests.get(ready, timeout=TIMEOUT_S)) == (503, "not_ready")
+            n2.group.reported_status = {"leader": "n1", "ready": True, "not_ready_reason": ""}
             assert requests.get(ready, timeout=TIMEOUT_S).status_code == 200
-            n2.group.facts["disk_low"] = "the disk is nearly full"
+            n2.group.reported_status["disk_low"] = "the disk is nearly full"
             answer = requests.get(ready, timeout=TIMEOUT_S)
             assert answer.status_code == 200
             assert answer.json() == {"status": "ok", "warning": "the disk is nearly full"}
             reason = "stopped applying: the disk is full"
-            n2.group.facts = {"leader": "n1", "ready": False, "not_ready_reason": reason}
+            n2.group.reported_status = {"leader": "n1", "ready": False, "not_ready_reason": reason}
             answer = requests.get(ready, timeout=TIMEOUT_S)
-            assert refusal(answer) == (503, "not_ready")
+            assert rejection(answer) == (503, "not_ready")
             assert reason in answer.json()["detail"]
 
         with_node(scenario)
@@ -64,7 +64,7 @@ class TestStatusEndpoints:
                 ]
 
             assert statuses() == [200, 200, 503]
-            n2.group.facts = {"ready": True}
+            n2.group.reported_status = {"ready": True}
             assert statuses() == [200, 200, 200]
 
         with_node(scenario)
@@ -81,23 +81,23 @@ class TestStatusEndpoints:
         monkeypatch.setattr("rest_framework.authentication.authenticate", authenticate)
 
         def scenario(n2: Node, n1: Caller) -> None:
-            n2.group.facts = self.FACTS
+            n2.group.reported_status = self.STATUS
 
             def get(**headers: str) -> requests.Response:
                 return requests.get(n2.url + path, headers=headers, timeout=TIMEOUT_S)
 
             response = get()
-            assert refusal(response) == (401, "not_authenticated")
+            assert rejection(response) == (401, "not_authenticated")
             assert response.headers["WWW-Authenticate"].startswith("Basic")
-            assert refusal(get(**self.basic("boss", "wrong"))) == (401, "authentication_failed")
-            assert refusal(get(**self.basic("guest", "right"))) == (403, "permission_denied")
+            assert rejection(get(**self.basic("boss", "wrong"))) == (401, "authentication_failed")
+            assert rejection(get(**self.basic("guest", "right"))) == (403, "permission_denied")
             assert get(**self.basic("boss", "right")).status_code == 200
 
         with_node(scenario)
 
     def test_peer_can_read_status_with_a_signature(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            n2.group.facts = self.FACTS
+            n2.group.reported_status = self.STATUS
             path = "/raft/v1/default/status"
             header, _ = n1.signer.sign_request(
                 "GET",
@@ -110,7 +110,7 @@ class TestStatusEndpoints:
             response = requests.get(
                 n2.url + path, headers={"Authorization": header}, timeout=TIMEOUT_S
             )
-            assert response.json() == self.FACTS
+            assert response.json() == self.STATUS
 
         with_node(scenario)
 
@@ -124,7 +124,7 @@ class TestStatusEndpoints:
             return verify(*arguments)
 
         def scenario(n2: Node, n1: Caller) -> None:
-            n2.group.facts = self.FACTS
+            n2.group.reported_status = self.STATUS
             path = "/raft/v1/default/status"
             boot = n2.transport.signer.boot
             header, _ = n1.signer.sign_request(
@@ -134,7 +134,7 @@ class TestStatusEndpoints:
                 requests.get(n2.url + path, headers={"Authorization": header}, timeout=TIMEOUT_S)
                 for _ in range(2)
             )
-            assert (first.status_code, refusal(again)) == (200, (409, "replayed"))
+            assert (first.status_code, rejection(again)) == (200, (409, "replayed"))
 
         monkeypatch.setattr(Signer, "verify_request", noting)
         with_node(scenario)
@@ -142,9 +142,9 @@ class TestStatusEndpoints:
 
     def test_loopback_can_read_status_and_metrics_without_a_secret(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            n2.group.facts = self.FACTS
+            n2.group.reported_status = self.STATUS
             response = requests.get(n2.url + "/raft/v1/default/status", timeout=TIMEOUT_S)
-            assert response.json() == self.FACTS
+            assert response.json() == self.STATUS
             page = requests.get(n2.url + "/raft/v1/metrics", timeout=TIMEOUT_S)
             assert page.headers["Content-Type"].startswith("text/plain; version=0.0.4")
             assert 'raftdjango_term{group="default"} 3\n' in page.text
@@ -162,7 +162,10 @@ class TestStatusEndpoints:
     def test_unknown_paths_return_404(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             for path in ("/", "/admin/", "/raft/v1/default/leader", "/raft/v1/"):
-                assert refusal(requests.get(n2.url + path, timeout=TIMEOUT_S)) == (404, "not_found")
+                assert rejection(requests.get(n2.url + path, timeout=TIMEOUT_S)) == (
+                    404,
+                    "not_found",
+                )
 
         with_node(scenario)
 
@@ -173,7 +176,7 @@ class TestStatusEndpoints:
 
             n2.group.status = broken  # type: ignore[method-assign]
             url = n2.url + "/raft/v1/default/status"
-            assert refusal(requests.get(url, timeout=TIMEOUT_S)) == (500, "error")
+            assert rejection(requests.get(url, timeout=TIMEOUT_S)) == (500, "error")
 
         with_node(scenario, secret="")
         assert "no such thing" in caplog.text

@@ -26,7 +26,7 @@ from tests.support.peers.callers import (
     PATH,
     PROTOBUF,
     Caller,
-    refusal,
+    rejection,
     still_serves,
     with_node,
 )
@@ -58,9 +58,9 @@ class TestMessages:
             body = encode_batch([HEARTBEAT])
             headers = {"Content-Type": PROTOBUF}
             response = requests.post(n2.url + PATH, data=body, headers=headers, timeout=TIMEOUT_S)
-            assert refusal(response) == (401, "unsigned")
+            assert rejection(response) == (401, "unsigned")
             assert response.headers["WWW-Authenticate"] == "Raft"
-            assert refusal(n1.post(body, Authorization="Basic YTpi")) == (401, "unsigned")
+            assert rejection(n1.post(body, Authorization="Basic YTpi")) == (401, "unsigned")
             assert not n2.group.arrived
             still_serves(n2, n1)
 
@@ -71,10 +71,10 @@ class TestMessages:
             body = encode_batch([HEARTBEAT])
             header = n1.sign(body)
             assert n1.post(body, Authorization=header).status_code == 200
-            assert refusal(n1.post(body, Authorization=header)) == (409, "replayed")
+            assert rejection(n1.post(body, Authorization=header)) == (409, "replayed")
             stale = n1.sign(body, boot=b"an earlier life.")
             response = n1.post(body, Authorization=stale)
-            assert refusal(response) == (409, "stale_boot")
+            assert rejection(response) == (409, "stale_boot")
             # post() signed again and overwrote `sent`, so verifying a response takes a new stale
             # request.
             response = requests.post(
@@ -104,7 +104,7 @@ class TestMessages:
                 response = requests.post(
                     n2.url + path, data=body, headers=headers, timeout=TIMEOUT_S
                 )
-                assert refusal(response) == (401, code)
+                assert rejection(response) == (401, code)
 
         with_node(scenario)
 
@@ -145,7 +145,7 @@ class TestMessages:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT])
             header = n1.sign(body)
-            assert refusal(n1.post(body + body, Authorization=header)) == (401, "bad_signature")
+            assert rejection(n1.post(body + body, Authorization=header)) == (401, "bad_signature")
             still_serves(n2, n1)
 
         with_node(scenario)
@@ -156,7 +156,7 @@ class TestMessages:
             path = messages_path("elsewhere")
             headers = {"Content-Type": PROTOBUF, "Authorization": n1.sign(body, path)}
             response = requests.post(n2.url + path, data=body, headers=headers, timeout=TIMEOUT_S)
-            assert refusal(response) == (404, "unknown_group")
+            assert rejection(response) == (404, "unknown_group")
             assert "groups: default" in response.json()["detail"]
 
         with_node(scenario)
@@ -164,13 +164,13 @@ class TestMessages:
     def test_wrong_content_type_or_method_is_rejected(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             response = n1.post(b"{}", **{"Content-Type": "application/json"})
-            assert refusal(response) == (415, "unsupported_media_type")
+            assert rejection(response) == (415, "unsupported_media_type")
             response = requests.get(
                 n2.url + PATH, headers={"Authorization": "Raft 1"}, timeout=TIMEOUT_S
             )
-            assert refusal(response) == (405, "method_not_allowed")
+            assert rejection(response) == (405, "method_not_allowed")
             response = requests.post(n2.url + "/raft/v1/health/live", timeout=TIMEOUT_S)
-            assert refusal(response) == (405, "method_not_allowed")
+            assert rejection(response) == (405, "method_not_allowed")
             assert response.headers["Allow"] == "GET, HEAD, OPTIONS"
             still_serves(n2, n1)
 
@@ -181,7 +181,7 @@ class TestMessages:
             body = encode_batch([HEARTBEAT], bootstrap_nodes=(("n1", "u1"), ("n2", "u2")))
             n1.identity = PeerIdentity("n1", nodes_digest=b"other", incarnation=b"i" * 16)
             response = n1.post(body)
-            assert refusal(response) == (403, "different_nodes")
+            assert rejection(response) == (403, "different_nodes")
             assert "{n1: u1, n2: u2}" in response.json()["detail"]
             assert "Authentication-Info" in response.headers
             assert not n2.group.arrived
@@ -216,10 +216,10 @@ class TestBinding:
             bind("192.0.2.1", 7001, secret="x")
 
     def test_privileged_port_error_names_the_port_range(self, monkeypatch: Any) -> None:
-        def refuse(self: socket.socket, address: Any) -> None:
+        def reject(self: socket.socket, address: Any) -> None:
             raise PermissionError(errno.EACCES, "Permission denied")
 
-        monkeypatch.setattr(socket.socket, "bind", refuse)
+        monkeypatch.setattr(socket.socket, "bind", reject)
         with pytest.raises(StartupError, match="1023"):
             bind("127.0.0.1", 1, secret="x")
 

@@ -76,22 +76,22 @@ def test_only_the_owner_can_read_the_files(source, directory):
     assert {stat.S_IMODE(path.stat().st_mode) for path in directory.rglob("*")} == {0o600, 0o700}
 
 
-@pytest.mark.parametrize("harm", ["flipped", "cut", "deleted", "deleted after the listing"])
-def test_corrupt_or_missing_segment_is_reported_with_last_restore_point(source, directory, harm):
+@pytest.mark.parametrize("fault", ["flipped", "cut", "deleted", "deleted after the listing"])
+def test_corrupt_or_missing_segment_is_reported_with_last_restore_point(source, directory, fault):
     timeline = source.timeline
     segment = source.timeline.segments[1]
     path = directory / segment.name
-    if harm == "flipped":
+    if fault == "flipped":
         flip_a_bit(path)
-    elif harm == "cut":
+    elif fault == "cut":
         path.write_bytes(path.read_bytes()[:-3])
     else:
         path.unlink()
-    if harm == "deleted":
+    if fault == "deleted":
         timeline.refresh()
     with pytest.raises(PointInTimeUnreachable) as raised:
         list(timeline.entries(3, 11))
-    assert ("Entries 6 to 8 are missing" if harm == "deleted" else segment.name) in str(
+    assert ("Entries 6 to 8 are missing" if fault == "deleted" else segment.name) in str(
         raised.value
     )
     assert (raised.value.latest.index, raised.value.latest.time_ms) == (5, at(3))

@@ -395,12 +395,12 @@ class TestBrokerTrouble(SchedulerCase):
 
     def test_scheduler_that_cannot_reach_the_broker_hands_over(self) -> None:
         self.enterContext(patch("raftdjango.celery.scheduler.STEP_DOWN_TIMEOUT_S", 1e-9))
-        cut_off = self.scheduler()
+        partitioned = self.scheduler()
         other = self.scheduler()
-        cut_off.tick()
+        partitioned.tick()
         result = send(greet.s("ada"))
         self.sent.away = True
-        cut_off.tick()
+        partitioned.tick()
         self.sent.away = False
         other.tick()
         assert self.sent.ids == [result.id]

@@ -83,10 +83,10 @@ def test_pooled_client_of_another_database_file_is_rejected(node):
         )
 
 
-@pytest.mark.parametrize("why", ["forked", "old"])
-def test_inherited_or_long_idle_connection_is_closed(node, monkeypatch, why):
+@pytest.mark.parametrize("reason", ["forked", "old"])
+def test_inherited_or_long_idle_connection_is_closed(node, monkeypatch, reason):
     stream = left(node)
-    if why == "forked":
+    if reason == "forked":
         stream._pid = -1  # Simulate a forked child.
     else:
         monkeypatch.setattr(pool, "IDLE_S_MAX", 0)

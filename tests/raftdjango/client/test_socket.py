@@ -90,7 +90,7 @@ def test_commit_stays_uncertain_if_the_restarted_node_rejects_the_handshake(clus
     asking = cluster.begin(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
     cluster.pass_time(0.1)
     cluster.kill(leader)
-    cluster.network.mend()
+    cluster.network.heal()
     # The restarted raftnode uses a different database file, so it rejects the client.
     moved = cluster.database(leader).with_name("moved.sqlite3")
     for end in ("", "-wal"):
@@ -210,7 +210,7 @@ def test_client_ignores_the_time_of_a_node_that_has_not_heard_from_a_leader(clus
     client = make()
     client.status(timeout_s=NODE_TIMEOUT_S)
     client.close()
-    cluster.network.mend()
+    cluster.network.heal()
     leaders_ms = cluster.client(leader).cluster_time_ms()
     client = make() if pooled else client
     try:

@@ -31,9 +31,9 @@ def test_node_rejects_a_shared_database_but_starts_with_its_own(is_link):
         else:
             cluster["n2"].databases["files"] = shared
         cluster.start("n1")
-        with pytest.raises(StartupError, match=USING) as refused:
+        with pytest.raises(StartupError, match=USING) as rejected:
             cluster.start("n2")
-        assert f"{shared}" in f"{refused.value}"
+        assert f"{shared}" in f"{rejected.value}"
         assert list(cluster["n2"].directory.iterdir()) == [own] * is_link
 
         own.unlink(missing_ok=True)
@@ -59,11 +59,12 @@ def test_only_one_of_two_nodes_sharing_a_database_starts():
         cluster["n2"].databases[GROUP] = cluster.database("n1")
         machines = cluster.start("n1", "n2", wait=False)["n1"], cluster["n2"]
         wait_until(
-            lambda: all(machine.has_started or machine.refusal for machine in machines), "both"
+            lambda: all(machine.has_started or machine.startup_error for machine in machines),
+            "both",
         )
         (running,) = cluster.running
-        (refusal,) = filter(None, (machine.refusal for machine in machines))
-        assert f"is in use by {running}" in f"{refusal}"
+        (rejection,) = filter(None, (machine.startup_error for machine in machines))
+        assert f"is in use by {running}" in f"{rejection}"
 
 
 @pytest.fixture

@@ -85,7 +85,7 @@ def raftctl_resync(cluster, name):
 
 
 @case(ProblemKind.LOST_WRITES)
-def a_disk_is_put_back(cluster, patch):
+def a_disk_is_rolled_back(cluster, patch):
     lose_writes(cluster)
     cluster.kill("n1")
     cluster.start("n1")
@@ -125,11 +125,11 @@ def the_database_is_deleted_while_no_copy_can_come(cluster, patch):
     cluster.lose_database("n2")
     yield "n2", READ_THE_LOG
     wait_until(lambda: "Could not download a snapshot" in cluster.log_of("n2"), "the cause")
-    cluster.network.mend()
+    cluster.network.heal()
 
 
 @case(ProblemKind.MAY_BE_DAMAGED)
-def a_worker_has_reported_damage_before_a_start(cluster, patch):
+def corruption_was_reported_before_a_start(cluster, patch):
     cluster.kill("n2")
     report_corruption(cluster.settings("n2").group_dir(GROUP))
     ends = Event()
@@ -249,11 +249,11 @@ def the_applier_of_a_replica_fails(cluster, patch):
 
 
 @case(ProblemKind.NO_SOURCE)
-def a_replica_is_cut_off(cluster, patch):
+def a_replica_is_partitioned(cluster, patch):
     add_replica(cluster)
     cluster.network.isolate("r1")
     yield "r1", "The replica has no source. Cannot use http://n"
-    cluster.network.mend()
+    cluster.network.heal()
 
 
 @case(ProblemKind.SOURCE_NOT_READY)
@@ -349,7 +349,7 @@ def a_clock_is_wrong(cluster, patch):
 def two_followers_do_not_hear_each_other(cluster, patch):
     cluster.network.cut_between("n2", "n3")
     yield "n2", "Check the network between the two machines."
-    cluster.network.mend()
+    cluster.network.heal()
 
 
 def has(cluster, name, kind):
@@ -412,12 +412,12 @@ def test_the_only_node_adopts_the_backup_as_it_advises(tmp_path):
             summary = site.status("n1").get("health", {}).get("summary", "")
             return re.search(r"raftctl (set-aside)'.*raftctl (adopt) FILE", summary)
 
-        first_step, verb = wait_until(advised, "the advice").groups()
+        first_step, subcommand = wait_until(advised, "the advice").groups()
         assert site.stop("n1") == 0
         site.raftctl("n1", first_step, "--yes")
         site.start()
         site.await_status("n1")
-        site.raftctl("n1", verb, f"{backup}", "--yes")
+        site.raftctl("n1", subcommand, f"{backup}", "--yes")
         await_health(lambda: site.status("n1"))
         site.worker("n1").call("create_item", "new")
         assert site.worker("n1").call("items") == {"kept": 0, "new": 0}
@@ -427,7 +427,7 @@ def test_the_only_node_adopts_the_backup_as_it_advises(tmp_path):
 def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
     """The rejection is simulated. `tests/system/shards/test_cluster.py` uses real nodes."""
 
-    def refuse(link, url, items):
+    def reject(link, url, items):
         link.peer.record_failure("stream", UNKNOWN_GROUP, "No such group.", is_rejection=True)
 
     with Cluster(3, groups=(GROUP, "new")) as cluster:
@@ -439,7 +439,7 @@ def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
             cluster[name].databases["new"] = files[name]
             cluster.start(name).await_ready(name)
 
-        with mock.patch.object(SimulatedLink, "on_undelivered", refuse):
+        with mock.patch.object(SimulatedLink, "on_undelivered", reject):
             restart_with_it("n1")
             advice = await_problem(ProblemKind.BEING_ADDED, lambda: cluster.status("n1", "new"))
         assert "a majority of the raftnodes have been restarted" in advice

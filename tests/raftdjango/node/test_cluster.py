@@ -21,7 +21,7 @@ def test_a_write_on_any_node_shows_on_every_node(cluster):
     assert [len(cluster.rows(name)) for name in cluster.names] == [3, 3, 3]
 
 
-def test_writers_go_on_without_an_error_when_the_leader_is_lost(cluster):
+def test_writers_continue_without_an_error_when_the_leader_is_lost(cluster):
     lost = cluster.leader()
     writers = [Writer(cluster, name, 1000 * n) for n, name in enumerate(cluster.followers(), 1)]
     wait_until(lambda: all(len(w.acknowledged) > 5 for w in writers), "writes")
@@ -46,7 +46,7 @@ def test_partitioned_leader_is_replaced_and_catches_up(cluster):
     rest = [name for name in cluster.names if name != cut]
     assert cluster.leader(*rest) != cut
     write(cluster, cluster.client(rest[0]), 2)
-    cluster.network.mend()
+    cluster.network.heal()
     write(cluster, client, 3)
     cluster.settle()
     assert [key for key, _ in cluster.rows(cut)] == [1, 2, 3]
@@ -62,7 +62,7 @@ def test_write_on_partitioned_leader_completes_after_partition_heals(cluster):
     rest = [name for name in cluster.names if name != cut]
     cluster.leader(*rest)
     write(cluster, cluster.client(rest[0]), 2)
-    cluster.network.mend()
+    cluster.network.heal()
     assert asking.result().apply_result.kind is ApplyResultKind.APPLIED
     cluster.settle()
     assert [key for key, _ in cluster.rows(cut)] == [1, 2]

@@ -53,7 +53,7 @@ def test_a_paused_leader_is_replaced_and_comes_back_harmless(cluster):
     cluster[leader].process.paused = True
     await_writes(*writers)
     assert cluster.leader(*others) != leader
-    cluster[leader].process.go_on()
+    cluster[leader].process.resume()
     await_writes(*writers)
     assert_written(cluster, *writers)
 

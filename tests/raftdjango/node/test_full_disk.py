@@ -69,7 +69,7 @@ def test_node_keeps_retrying_if_disk_is_full_again_on_reopening(cluster, what):
     own = cluster.client(name)
     attempts = []
 
-    def refuse(path: Path) -> None:
+    def fail(path: Path) -> None:
         if what == "log" and path == cluster.data_dir(name):
             error = OSError(errno.ENOSPC, "No space left on device")
         elif what == "database" and path == cluster.database(name):
@@ -84,7 +84,7 @@ def test_node_keeps_retrying_if_disk_is_full_again_on_reopening(cluster, what):
     with pytest.raises(CommitUncertain, match="The disk is full"):
         write(cluster, own, 1)
     machine.free_bytes = ROOM
-    machine.before_io = refuse
+    machine.before_io = fail
     wait_until(lambda: len(attempts) > 1, "attempts to open the group")
     assert "will resume automatically" in cluster.status(name)["not_ready_reason"]
     with pytest.raises(ClusterUnavailable, match="The disk is full"):

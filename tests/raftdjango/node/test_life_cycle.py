@@ -15,10 +15,10 @@ from raftdjango.node.database.local import LocalDatabase
 from raftdjango.node.link.calls import Resync
 from tests.raftdjango.node.members.resyncing import await_copy, hold_copy
 from tests.raftdjango.node.members.voters import await_three_voters
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.members import ask, await_log, change, formed, join
 from tests.support.node.nodes import write
-from tests.support.node.notes import log_folder
+from tests.support.node.notes import log_directory
 from tests.support.node.replicas import add_chain, copies
 from tests.support.simulated_nodes.app_socket import SimulatedAppSocket
 from tests.support.simulated_nodes.clockwork import Event
@@ -35,16 +35,16 @@ def delete_the_database(cluster, name):
     cluster.database(name).unlink()
 
 
-def damage_the_database(cluster, name):
+def corrupt_the_database(cluster, name):
     cluster.kill(name)
-    damage.checkpoint(cluster.database(name))
-    damage.overwrite_page(cluster.database(name), 1)
+    disk_faults.checkpoint(cluster.database(name))
+    disk_faults.overwrite_page(cluster.database(name), 1)
     cluster.start(name, wait=False)
 
 
-def damage_the_log(cluster, name):
+def corrupt_the_log(cluster, name):
     cluster.kill(name)
-    damage.flip_a_bit_in_the_header(log_folder(cluster, name))
+    disk_faults.flip_a_bit_in_the_header(log_directory(cluster, name))
     cluster.start(name, wait=False)
 
 
@@ -60,7 +60,7 @@ def wipe(cluster, name):
     cluster.start(name, wait=False)
 
 
-def crash_at(cluster, name, harm, step):
+def crash_at(cluster, name, fault, step):
     """Cut the power at file operation number `step`. Return False if the node heals first."""
     machine = cluster[name]
     steps = itertools.count()
@@ -76,7 +76,7 @@ def crash_at(cluster, name, harm, step):
             machine.die()
 
     machine.before_io = count
-    harm(cluster, name)
+    fault(cluster, name)
     wait_until(lambda: not machine.is_up or is_healed(), "the crash or the healing")
     machine.before_io = lambda path: None
     if machine.is_up:
@@ -88,26 +88,26 @@ def crash_at(cluster, name, harm, step):
 
 
 @pytest.mark.parametrize(
-    ("name", "harm"),
+    ("name", "fault"),
     [
         ("n3", resync),
         ("n3", delete_the_database),
-        ("n3", damage_the_database),
-        ("n3", damage_the_log),
+        ("n3", corrupt_the_database),
+        ("n3", corrupt_the_log),
         ("r1", wipe),
         ("r1", delete_the_database),
-        ("r1", damage_the_database),
+        ("r1", corrupt_the_database),
         ("r1", change_a_row),
     ],
 )
-def test_a_crash_at_any_step_loses_nothing(name, harm):
+def test_a_crash_at_any_step_loses_nothing(name, fault):
     with formed(3) as cluster:
         if name == "r1":
             # Use a follower as the source, because a replica would move away from the leader.
             add_chain(cluster, cluster.followers()[0], "r1")
         for step in itertools.count():
             write(cluster, cluster.client(name), step)
-            has_crashed = crash_at(cluster, name, harm, step)
+            has_crashed = crash_at(cluster, name, fault, step)
             await_three_voters(cluster)
             cluster.await_ready(name)
             change(cluster, "n1", Compare())  # A crash may come before a changed row is noticed.
@@ -123,7 +123,7 @@ def test_a_crash_at_any_step_loses_nothing(name, harm):
 def test_log_corruption_found_during_snapshot_install_is_healed():
     with formed(3) as cluster:
         arrives = hold_copy(cluster)
-        damage.flip_a_bit_in_the_header(log_folder(cluster, "n2"))
+        disk_faults.flip_a_bit_in_the_header(log_directory(cluster, "n2"))
         arrives.set()
         await_log(cluster, "n2", "rejoined the cluster as a new member")
         await_copy(cluster)
@@ -161,7 +161,7 @@ def test_member_started_with_join_reports_from_copy_after_healing():
         join(cluster, "n3")
         assert not cluster.status("n3")["from_copy"]
         cluster["n3"].joins = True
-        damage_the_database(cluster, "n3")
+        corrupt_the_database(cluster, "n3")
         await_copy(cluster, "n3")
 
 

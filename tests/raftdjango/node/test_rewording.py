@@ -19,7 +19,7 @@ from raftdjango.node.link.roster import PeerRejected
 from raftdjango.node.members.fetching import Fetcher
 from raftdjango.node.status.audit_trail import keeper
 from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.members import change
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import await_reason
@@ -72,7 +72,7 @@ class TestCorruption:
         self, cluster, stalled_downloads
     ):
         cluster.stop("n2")
-        damage.overwrite_page(cluster.database("n2"), 1, bytes(100))
+        disk_faults.overwrite_page(cluster.database("n2"), 1, bytes(100))
         cluster.start("n2")
         await_reason(cluster, "n2", "reworded")
         assert failure_from_n2(cluster).reports_corruption("file is not a database")

@@ -28,9 +28,9 @@ def test_older_database_file_is_rejected_and_advised_fixes_work(notes):
     cluster = notes.cluster
     cluster.lose_database("n1")
     shutil.copy(cluster.directory / "backup", cluster.database("n1"))
-    with pytest.raises(StartupError, match=r"older copy.*raftctl restore FILE") as refused:
+    with pytest.raises(StartupError, match=r"older copy.*raftctl restore FILE") as rejected:
         cluster.start()
-    marker = str(refused.value).rpartition("remove ")[2].removesuffix(".")
+    marker = str(rejected.value).rpartition("remove ")[2].removesuffix(".")
     # If the file is missing, it is rebuilt from the log regardless of the watermark.
     cluster.database("n1").unlink()
     cluster.start()

@@ -83,6 +83,6 @@ class Shop(ArchivedDatabase):
         return index
 
 
-def damage(shop: Shop, archive_file: Any) -> None:
+def corrupt(shop: Shop, archive_file: Any) -> None:
     path = shop.directory / archive_file.name
     path.write_bytes(path.read_bytes()[:-1] + b"?")

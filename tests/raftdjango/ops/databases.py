@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raftdjango.applier import Applier, open_database
 from raftdjango.sql.quoting import quote
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 
 SCHEMA = """
 CREATE TABLE shop_item (id integer NOT NULL PRIMARY KEY AUTOINCREMENT, name text NOT NULL, stock integer);
@@ -29,8 +29,8 @@ def stock_database(path: Path, more: str = "") -> Path:
 def with_a_changed_index(path: Path, index: str = "by_name") -> Path:
     """Create a database in which one byte of an index is wrong."""
     stock_database(path, f"CREATE INDEX {quote(index)} ON shop_item (name);")
-    start = (damage.root_page(path, index) - 1) * 4096
-    damage.write_at(path, path.read_bytes().index(b"pen", start), b"t")
+    start = (disk_faults.root_page(path, index) - 1) * 4096
+    disk_faults.write_at(path, path.read_bytes().index(b"pen", start), b"t")
     return path
 
 

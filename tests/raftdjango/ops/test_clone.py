@@ -20,9 +20,9 @@ from raftdjango.ops.adoption import adopt
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.subcommands.cloning import Clone
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP, make_table, write
-from tests.support.node.notes import log_folder
+from tests.support.node.notes import log_directory
 from tests.support.node.replicas import add_chain, path
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command
@@ -158,7 +158,7 @@ def test_clone_keeps_entries_only_in_the_log_unless_it_is_corrupt(cluster):
     for name in ("s1", "s2"):
         shutil.rmtree(cluster.data_dir(name))
         shutil.copytree(cluster.data_dir("n1"), cluster.data_dir(name))
-    segment = min(log_folder(cluster, "s2").glob("*.wal"))
+    segment = min(log_directory(cluster, "s2").glob("*.wal"))
     segment.write_bytes(b"\xff" * 200 + segment.read_bytes()[200:])
     assert "missing" not in run_clone(cluster, "s1")
     assert "The most recent writes to default may be missing" in run_clone(cluster, "s2")
@@ -264,7 +264,7 @@ def test_clone_can_be_undone_from_the_files_it_saves(cluster):
 
 def test_corrupt_database_and_usage_errors_change_nothing(cluster):
     machine = copy_disk(cluster, "n1", "s1")
-    damage.overwrite_page(machine.databases["ledger"], 3)
+    disk_faults.overwrite_page(machine.databases["ledger"], 3)
     before = files_of(machine)
     with pytest.raises(OperationAborted, match="is corrupt"):
         run_clone(cluster, "s1")
@@ -273,7 +273,7 @@ def test_corrupt_database_and_usage_errors_change_nothing(cluster):
         {"first": "n9"},
         {"file": str(machine.database)},
         {"as_of": "51"},
-        {"archive": "folder"},
+        {"archive": "directory"},
     ):
         with pytest.raises(UsageError):
             run_clone(cluster, "s1", **options)

@@ -141,7 +141,7 @@ def test_promote_makes_an_observer_a_voter(proposed: list[Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "arguments", "why"),
+    ("status", "arguments", "reason"),
     [
         (cluster(), ["add", "n3", "http://a:1"], "raftctl replace n3"),
         (cluster(), ["add", "n 4", "http://a:1"], "not a valid node ID"),
@@ -163,9 +163,9 @@ def test_promote_makes_an_observer_a_voter(proposed: list[Any]) -> None:
     ],
 )
 def test_invalid_or_unsafe_membership_change_is_rejected(
-    proposed: list[Any], status: dict[str, Any], arguments: list[str], why: str
+    proposed: list[Any], status: dict[str, Any], arguments: list[str], reason: str
 ) -> None:
-    assert why in error_message(status, *arguments)
+    assert reason in error_message(status, *arguments)
     assert proposed == []
 
 

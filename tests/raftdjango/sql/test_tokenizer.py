@@ -15,11 +15,11 @@ from raftdjango.sql.tokenizer import TokenKind, has_keyword, tokenize
 
 pytestmark = pytest.mark.extended
 
-PIECES = [
+FRAGMENTS = [
     *"'\"`[]().,?:@$#-+*/%<>=!|&~^{\\_ \t\n\v\f019aexXä€\u017f\xa0\ufeff",
     *["--", "/*", "*/", "''", "x'", "0x", "::", "1e", "'a'", '"a"', "[a]", "x'0a'", "1.5"],
 ]
-texts = st.lists(st.sampled_from(PIECES), max_size=10).map("".join)
+texts = st.lists(st.sampled_from(FRAGMENTS), max_size=10).map("".join)
 names = st.text(st.characters(exclude_characters="\0", codec="utf-8"))
 examples = settings(max_examples=1_000, deadline=None)
 
@@ -93,10 +93,10 @@ def test_a_quoted_name_is_one_token(name):
     assert (token.kind, token.unquoted) == (TokenKind.QUOTED_NAME, name)
 
 
-@pytest.mark.parametrize("piece", [" ", "/* ", "[", "'' ", '""', "1", "$a(", "::", "x'", "--\n"])
-def test_time_is_linear(piece):
+@pytest.mark.parametrize("fragment", [" ", "/* ", "[", "'' ", '""', "1", "$a(", "::", "x'", "--\n"])
+def test_time_is_linear(fragment):
     """A quadratic algorithm would take hours on this input."""
-    sql = piece * 200_000 + "*/a"
+    sql = fragment * 200_000 + "*/a"
     assert list(tokenize(sql))[-1].end == len(sql)
 
 

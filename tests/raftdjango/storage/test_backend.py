@@ -294,16 +294,16 @@ def test_unclosed_file_is_saved_as_on_a_disk(storage, tmp_path, caplog, use):
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("mode", ["w", "a+"])
-@pytest.mark.parametrize("why", ["replaced", "deleted", "in a cycle"])
+@pytest.mark.parametrize("reason", ["replaced", "deleted", "in a cycle"])
 def test_unclosed_file_that_is_collected_late_logs_that_it_was_not_saved(
-    storage, caplog, mode, why
+    storage, caplog, mode, reason
 ):
     storage.save("a", ContentFile(b"old"))
     file = storage.open("a", mode)
     file.write("half")
-    if why == "replaced":
+    if reason == "replaced":
         written(storage.open("a", "w"), "whole")
-    elif why == "deleted":
+    elif reason == "deleted":
         storage.delete("a")
     else:
         file.itself = file

@@ -7,7 +7,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
-FILES = {"empty": b"", "a b/ä.txt": b"some more bytes than a piece has", "a b/c/.hidden": b"1"}
+FILES = {"empty": b"", "a b/ä.txt": b"some more bytes than a chunk has", "a b/c/.hidden": b"1"}
 
 
 def raftfiles(*arguments, stderr=None):

@@ -195,16 +195,16 @@ class TestFreshFile(TransactionTestCase):
             Path(wrapper.settings_dict["NAME"] + ending).unlink(missing_ok=True)
 
     def test_connect_names_a_missing_directory(self) -> None:
-        wrapper = self.wrapper("no-such-folder/a.db")
+        wrapper = self.wrapper("no-such-directory/a.db")
         with pytest.raises(
-            OperationalError, match=r"DATABASES\['default'\].*no-such-folder. Create"
+            OperationalError, match=r"DATABASES\['default'\].*no-such-directory. Create"
         ):
             wrapper.connect()
 
     def test_migrate_names_a_missing_directory(self) -> None:
-        with mock.patch.dict(connection.settings_dict, NAME="/no-such-folder/a.db"):
+        with mock.patch.dict(connection.settings_dict, NAME="/no-such-directory/a.db"):
             for plan_only in (False, True):
-                with pytest.raises(CommandError, match=r"/no-such-folder\. Create"):
+                with pytest.raises(CommandError, match=r"/no-such-directory\. Create"):
                     call_command("migrate", plan=plan_only, verbosity=0)
 
     def test_a_database_in_memory_cannot_be_replicated(self) -> None:

@@ -56,7 +56,7 @@ def overhear(cluster, kind: type = LockMessage) -> list:
 def elect(cluster, *candidates: str, unaware: str = "") -> None:
     """Make one of the candidates win the next election, and return shortly afterward.
 
-    This clears all network faults, except that `unaware` stays partitioned until `mend()`.
+    This clears all network faults, except that `unaware` stays partitioned until `heal()`.
     """
     term = max(cluster.status(name)["term"] for name in cluster.running)
     network = cluster.network

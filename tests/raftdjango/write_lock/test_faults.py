@@ -63,7 +63,7 @@ def test_lock_is_released_if_the_request_arrives_after_its_end(cluster, n2):
     late = hold_back(cluster, lambda sender, to, item: is_lock_message(item, LockMessage.ACQUIRE))
     n2.take(b"t")
     n2.end(b"t")
-    cluster.network.mend()
+    cluster.network.heal()
     deliver(cluster, late)
     assert (locks(cluster)["granted"], is_idle(cluster)) == (1, True)
 
@@ -73,7 +73,7 @@ def test_a_late_unlock_does_not_end_the_next_hold(cluster, n2):
     n2.take(b"t")
     late = hold_back(cluster, lambda sender, to, item: is_lock_message(item))
     n2.end(b"t", keep_rows=True)
-    cluster.network.mend()
+    cluster.network.heal()
     assert n2.take(b"t")
     deliver(cluster, late)
     assert (any(item.released_up_to for *_, item in late), locks(cluster)["holder"]) == (True, "n2")
@@ -98,7 +98,7 @@ def test_silent_node_loses_its_lock_and_queue_positions_and_queues_again(cluster
     cluster.pass_time(RESEND_INTERVAL_S + 0.2)
     assert n3.has(b"third")
     assert (locks(cluster)["waiting"], locks(cluster)["timed_out"]) == (1, 1)
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.pass_time(3 * RESEND_INTERVAL_S)
     assert not n2.keep_alive(b"first").granted
     n3.end(b"third")
@@ -205,7 +205,7 @@ def test_rows_stay_locked_under_a_new_leader(cluster, n1, n2, n3):
     n3.take(b"third", 3)
     elect(cluster, "n3", unaware="n2")
     n1.write(b"w", 2)
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.pass_time(REPORTS_TIMEOUT_S + 0.1)
     assert (locks(cluster, "n3")["rows"], applied(cluster)) == (3, [])
     n2.end(b"first")
@@ -232,7 +232,7 @@ def test_holder_whose_node_reports_too_late_learns_that_it_lost_the_lock(cluster
     n3.take(b"second")
     cluster.pass_time(REPORTS_TIMEOUT_S + 0.1)
     assert n2.keep_alive(b"first").granted
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.pass_time(HEARTBEAT_S)
     assert (locks(cluster, "n3")["holder"], n2.keep_alive(b"first").granted) == ("n3", False)
 
@@ -246,7 +246,7 @@ def test_later_holder_keeps_the_lock_if_two_claim_it(cluster, n2, n3, last):
     n2.write(b"first")
     elect(cluster, "n1", unaware=last)
     assert (n2.keep_alive(b"first").granted, n3.keep_alive(b"second").granted) == (True, True)
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.pass_time(HEARTBEAT_S)
     assert (locks(cluster)["holder"], n2.keep_alive(b"first").granted) == ("n3", False)
 
@@ -262,7 +262,7 @@ def test_any_number_of_requests_can_wait_for_a_new_leader(cluster):
     turns = [cluster.begin(take_a_turn, b"%d" % number) for number in range(count)]
     cluster.pass_time(0.05)
     assert locks(cluster, "n3")["granted"] == 0
-    cluster.network.mend()
+    cluster.network.heal()
     for turn in turns:
         turn.result()
     assert locks(cluster, "n3")["granted"] == count
@@ -306,7 +306,7 @@ def test_after_random_faults_all_writes_finish_and_no_lock_remains(cluster, work
         if late and rng.random() < 0.3:
             cluster.network.send(*late.pop(rng.randrange(len(late))))
         do_something(cluster, rng, *rng.choice(homes))
-    cluster.network.mend()
+    cluster.network.heal()
     for token, home in homes:
         home.apply_again()
         home.end(token)
@@ -333,7 +333,7 @@ def test_a_request_does_not_wait_for_entries_that_were_lost_with_their_leader(cl
     n2.begin_taking(b"a")
     cluster.pass_time(1)
     cluster.kill("n1")
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.leader()
     cluster.pass_time(1)
     assert n2.has(b"a")
@@ -349,7 +349,7 @@ def test_request_changed_from_nowait_to_wait_is_not_rejected(cluster, n2):
     client = cluster.client("n3")
     take = asking(b"a", wait_policy=WaitPolicy.NOWAIT.value)
     assert client.lock(take, timeout_s=10).waiting
-    cluster.network.mend()
+    cluster.network.heal()
     take.wait_policy = WaitPolicy.WAIT.value
     for _ in range(3):
         assert client.lock(take, timeout_s=10).waiting

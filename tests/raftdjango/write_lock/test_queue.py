@@ -200,32 +200,32 @@ def test_waiter_does_not_time_out_while_a_large_entry_is_replicated(cluster, n1,
     assert not n2.take(b"t", stall_timeout_ms=1000)
     cluster.pass_time(5)
     assert (n1.ends, n2.answered) == ({}, {})
-    cluster.network.mend()
+    cluster.network.heal()
     wait_until(lambda: n2.answered, "an answer")
     assert n2.has(b"t")
 
 
-@pytest.mark.parametrize("why", ["lags", "has just started", "is held up"])
-def test_a_node_that_could_not_use_the_lock_does_not_ask(cluster, n1, n2, monkeypatch, why):
+@pytest.mark.parametrize("reason", ["lags", "has just started", "is held up"])
+def test_a_node_that_could_not_use_the_lock_does_not_ask(cluster, n1, n2, monkeypatch, reason):
     def find_the_database_locked() -> None:
         cluster.pass_time(0.02)
         raise Locked("database is locked")
 
     monkeypatch.setattr(node, "LAG_MAX", 2)
-    if why == "has just started":
+    if reason == "has just started":
         cluster.kill("n2")
-    if why == "is held up":
+    if reason == "is held up":
         cluster["n2"].before_applying = find_the_database_locked
     else:
         n2.stop_applying()
-    for key in range(node.LAG_MAX + 1 if why == "lags" else 1):
+    for key in range(node.LAG_MAX + 1 if reason == "lags" else 1):
         n1.write(b"%d" % key)
     cluster.start("n2")
     cluster.pass_time(2)
     n2.take(b"t")
     cluster.pass_time(1)
     assert locks(cluster)["granted"] == 0
-    assert ("lock is held by" if why == "is held up" else "has not caught up") in n2.reason[b"t"]
+    assert ("lock is held by" if reason == "is held up" else "has not caught up") in n2.reason[b"t"]
     n2.apply_again()
     cluster.pass_time(0.1)
     assert n2.has(b"t")
@@ -239,7 +239,7 @@ def test_without_a_leader_requests_fail_and_optional_requests_fail_at_once(clust
     assert n2.answered[b"writer"].reason == node.NO_LEADER
     n2.take(b"reader", stall_timeout_ms=1000, optional=True)
     assert n2.answered[b"reader"].reason == node.NO_LEADER
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.settle()
     assert (is_idle(cluster), locks(cluster)["granted"]) == (True, 0)
 

@@ -148,7 +148,7 @@ def test_row_is_not_granted_while_the_holders_claim_is_in_flight(cluster, n2, n3
     assert n2.take(b"holder", 1, wait_policy=LockMessage.SKIP)
     cluster.network.lose(lambda sender, to, item: is_lock_message(item, lost))
     deliver(cluster, late)
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.pass_time(2 * RESEND_INTERVAL_S)
     assert (
         n2.answered[b"holder"].unavailable_positions,

@@ -41,7 +41,7 @@ def test_lock_is_kept_until_a_lost_lease_has_been_resent(cluster, n2, n3, lost_i
     n2.lease_and_yield(b"a", LEASES)
     cluster.pass_time(0.5)
     assert not n3.has(b"b")
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.pass_time(3)
     assert n3.has(b"b")
     assert sorted(n2.leased_keys) == LEASES

@@ -109,21 +109,21 @@ def kept_open(
     ends. It then passes the result of `first` to `last`, and commits.
     """
     has_begun = threading.Event()
-    go_on = threading.Event()
+    resume = threading.Event()
 
     def block() -> None:
         with transaction.atomic():
             result = first()
             has_begun.set()
-            assert go_on.wait(60)
+            assert resume.wait(60)
             last(result)
 
     with beside(block) as future:
         try:
             wait_until(lambda: has_begun.is_set() or future.done(), "the other transaction")
-            yield go_on.set
+            yield resume.set
         finally:
-            go_on.set()
+            resume.set()
 
 
 def until_wanted() -> None:

@@ -103,7 +103,7 @@ def of(
     )
 
 
-def refused(node, *changes, **options) -> str:
+def rejection_reason(node, *changes, **options) -> str:
     last_index = node.core.last_index
     with pytest.raises(ChangeRefused) as caught:
         node.core.change_membership(changes, node.now_ms, **options)

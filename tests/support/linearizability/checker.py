@@ -22,7 +22,7 @@ class Undecided(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class SearchResult:
     """The result of the search for one key."""
 
     linearizable: bool
@@ -103,7 +103,7 @@ class _Search:
             self._unlink(returned)
             self.left -= 1
 
-    def put_back(self, call: int) -> None:
+    def restore(self, call: int) -> None:
         returned = self.return_of.get(self.number[call])
         if returned is not None:
             self._link(returned)
@@ -119,7 +119,7 @@ class _Search:
         self.preceding[self.following[at]] = at
 
 
-def judge(part: Sequence[Operation], initial: Value = None) -> Verdict:
+def judge(part: Sequence[Operation], initial: Value = None) -> SearchResult:
     """Search for a valid order of one key's operations. Raise `Undecided` at the step limit."""
     operations = relevant(part)
     search = _Search(operations)
@@ -148,7 +148,7 @@ def judge(part: Sequence[Operation], initial: Value = None) -> Verdict:
             taken, state = place
             at = search.following[search.end]
         elif not path:
-            return Verdict(False, best, best_state, steps)
+            return SearchResult(False, best, best_state, steps)
         else:
             # No remaining call can precede this return, so backtrack. The longest order is copied
             # only at a dead end, because copying it at every step would take quadratic time.
@@ -157,10 +157,10 @@ def judge(part: Sequence[Operation], initial: Value = None) -> Verdict:
                 best_state = state
             at, state = path.pop()
             taken ^= 1 << search.number[at]
-            search.put_back(at)
+            search.restore(at)
             at = search.following[at]
     order = tuple(operations[search.number[call]] for call, _ in path)
-    return Verdict(True, order, state, steps)
+    return SearchResult(True, order, state, steps)
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,11 +169,11 @@ class Counterexample:
 
     key: object
     operations: tuple[Operation, ...]
-    verdict: Verdict
+    result: SearchResult
 
     def __str__(self) -> str:
-        order = self.verdict.order
-        state = self.verdict.state
+        order = self.result.order
+        state = self.result.state
         left = [operation for operation in self.operations if operation not in order]
         lines = [
             f"Key {self.key} is not linearizable.  What happened, in the order of calls:",

@@ -151,13 +151,13 @@ def test_non_linearizable_history_has_a_counterexample(name):
 
 def test_the_order_found_explains_every_result():
     history = GOOD["a chain that works in one order only"]
-    verdict = judge(history)
+    search = judge(history)
     state = None
-    for operation in verdict.order:
+    for operation in search.order:
         state, result = apply(state, operation.action)
         assert result == operation.result
-    assert set(verdict.order) == set(history)
-    assert state == verdict.state
+    assert set(search.order) == set(history)
+    assert state == search.state
 
 
 # ---------------------------------------------------------------- against the definition
@@ -275,9 +275,9 @@ def test_one_stale_read_in_a_long_history_is_found(seed):
 def test_memoisation_keeps_overlapping_writes_from_being_tried_in_every_order():
     # Twelve concurrent writes have 479 million orders, but at most 12 * 2^12 search states.
     history = [put(f"c{n}", 0, 100, n) for n in range(12)] + [get("r", 200, 201, 99)]
-    verdict = judge(history)
-    assert not verdict.linearizable
-    assert verdict.steps < 12 * 12 * 2**12
+    search = judge(history)
+    assert not search.linearizable
+    assert search.steps < 12 * 12 * 2**12
 
 
 def test_unread_writes_of_unknown_outcome_do_not_slow_the_search():

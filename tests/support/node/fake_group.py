@@ -26,7 +26,7 @@ class FakeGroup:
         self.time = 100.0
         self.appended: list[bytes] = []
         self.forwarded: list[tuple[str, bytes]] = []
-        self.refusal: NotAppended | None = None
+        self.rejection: NotAppended | None = None
         self.last_index = 0
         self.ends: dict[bytes, Any] = {}
         """The outcome of each proposal, by id."""
@@ -45,8 +45,8 @@ class FakeGroup:
         return self.time
 
     def append(self, proposal_id: bytes, command: bytes) -> Placement:
-        if self.refusal is not None:
-            return self.refusal
+        if self.rejection is not None:
+            return self.rejection
         self.appended.append(proposal_id)
         self.last_index += 1
         return self.last_index, self.term
@@ -71,11 +71,11 @@ class FakeGroup:
 
     def apply(self, ids: Iterable[bytes | None], term: int | None = None) -> None:
         """Report these proposals as applied, starting at the next index."""
-        verdict = ApplyResult(ApplyResultKind.APPLIED)
+        apply_result = ApplyResult(ApplyResultKind.APPLIED)
         applied = []
         for proposal_id in ids:
             self.applied_index += 1
-            made = None if proposal_id is None else verdict
+            made = None if proposal_id is None else apply_result
             applied.append(Applied(self.applied_index, proposal_id, made, 0))
         self.last_index = max(self.last_index, self.applied_index)
         batch = AppliedBatch(applied, self.applied_index, term or self.term, b"c", ())

@@ -79,9 +79,9 @@ def transfer(cluster, name):
     wait_until(lambda: cluster.leader() == name, f"{name} to lead")
 
 
-def raftctl(cluster, name, verb, **options):
+def raftctl(cluster, name, subcommand, **options):
     """Run a `raftctl` subcommand on a machine, and confirm its prompts."""
-    operation = SUBCOMMANDS[verb](GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
+    operation = SUBCOMMANDS[subcommand](GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
     # A simulated machine has no Django connection to propose through.
     with mock.patch.object(members, "propose", lambda alias, body: change(cluster, name, body)):
         run_command(cluster[name], operation.run)

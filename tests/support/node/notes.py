@@ -74,7 +74,7 @@ def form_with_notes(cluster) -> Notes:
     return Notes(cluster, "n1")
 
 
-def log_folder(cluster, name: str, group: str = GROUP):
+def log_directory(cluster, name: str, group: str = GROUP):
     return cluster.settings(name).group_dir(group) / "log"
 
 

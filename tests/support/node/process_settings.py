@@ -6,14 +6,14 @@ import json
 import os
 from pathlib import Path
 
-_FOLDER = Path(os.environ["NODE_TEST_FOLDER"])
+_DIRECTORY = Path(os.environ["NODE_TEST_DIRECTORY"])
 SECRET_KEY = "tests"
 INSTALLED_APPS = ["raftdjango"]
 DATABASES = {
-    "default": {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _FOLDER / "db.sqlite3"},
+    "default": {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _DIRECTORY / "db.sqlite3"},
 }
 RAFTDJANGO = {
-    "DATA_DIR": _FOLDER / "raft",
+    "DATA_DIR": _DIRECTORY / "raft",
     **json.loads(os.environ.get("NODE_TEST_SETTINGS", "{}")),
 }
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"

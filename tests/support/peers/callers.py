@@ -59,7 +59,7 @@ def with_node(scenario: Callable[[Node, Caller], Any], **settings: Any) -> Any:
     return asyncio.run(main())
 
 
-def refusal(response: requests.Response) -> tuple[int, str]:
+def rejection(response: requests.Response) -> tuple[int, str]:
     """Check that an error response has the common shape, and return its status and code."""
     fields = response.json()
     optional_fields = {"applied_index", "terms", "is_expected", "finding"}

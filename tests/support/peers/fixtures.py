@@ -10,7 +10,7 @@ from tests.support.waiting import TIMEOUT_S
 
 
 @pytest.fixture(autouse=True)
-def patient_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_node_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise short timeouts so that a busy machine cannot trigger them. Tests may lower them."""
     # A call that times out drops its queued items, and there is no Raft here to resend them.
     monkeypatch.setattr(calls, "CONNECT_TIMEOUT_S", 2 * TIMEOUT_S)

@@ -34,10 +34,10 @@ class Group:
     transport: Transport = None  # type: ignore[assignment]
     arrived: list[tuple[str, PeerItem]] = field(default_factory=list)
     lost: list[tuple[str, PeerItem]] = field(default_factory=list)
-    cut_off: list[str] = field(default_factory=list)
+    disconnected: list[str] = field(default_factory=list)
     gone: set[str] = field(default_factory=set)
     on_arrival: Callable[[str, PeerItem], None] | None = None
-    facts: dict[str, Any] = field(default_factory=dict)
+    reported_status: dict[str, Any] = field(default_factory=dict)
     handlers: dict[type, Callable[..., Any]] = field(default_factory=dict)
     leader: str | None = None
     applied_index: int = 0
@@ -64,7 +64,7 @@ class Group:
         self.lost.extend((to, item) for item in items)
 
     def on_disconnected(self, to: str) -> None:
-        self.cut_off.append(to)
+        self.disconnected.append(to)
 
     def on_peer_down(self, peer: str) -> None:
         self.gone.add(peer)
@@ -75,7 +75,7 @@ class Group:
     def on_rejected_as_non_member(self, applied_index: int, terms: bytes) -> None: ...
 
     def status(self) -> dict[str, Any]:
-        return self.facts
+        return self.reported_status
 
     @property
     def items(self) -> list[PeerItem]:

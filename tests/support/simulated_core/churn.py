@@ -27,10 +27,10 @@ MACHINES_MAX = 12
 """The limit on machines created during one run, since node ids are never reused."""
 
 
-def survivable(membership: Membership, damaged: set[str]) -> bool:
-    """Return whether each voter set keeps a majority without the `damaged` nodes."""
+def survivable(membership: Membership, corrupt: set[str]) -> bool:
+    """Return whether each voter set keeps a majority without the `corrupt` nodes."""
     halves = (membership.voters, membership.voters_outgoing)
-    return all(2 * len(half - damaged) > len(half) for half in halves if half)
+    return all(2 * len(half - corrupt) > len(half) for half in halves if half)
 
 
 class Churn:
@@ -143,8 +143,8 @@ class Churn:
                 after.add(change.id)
             else:
                 after.discard(change.id)
-        damaged = {node.id for node in self.world.machines.values() if node.damaged}
-        return changes if survivable(Membership(frozenset(after)), damaged) else []
+        corrupt = {node.id for node in self.world.machines.values() if node.corrupt}
+        return changes if survivable(Membership(frozenset(after)), corrupt) else []
 
     def _removal_of_receiver(self, leader: Machine) -> list[Change]:
         """Return a change that removes a member to which a snapshot is being sent."""
@@ -175,9 +175,9 @@ class Churn:
             try:
                 place = what(now_ms)
             except NotLeader:
-                coverage["change refused: not the leader"] += 1
-            except ChangeRefused as refusal:
-                coverage[f"change refused: {refusal.reason}"] += 1
+                coverage["change rejected: not the leader"] += 1
+            except ChangeRefused as rejection:
+                coverage[f"change rejected: {rejection.reason}"] += 1
             else:
                 coverage["change begun"] += 1
                 self.world.note(f"{machine.id}: {text}", place)

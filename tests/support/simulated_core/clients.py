@@ -82,13 +82,13 @@ class Client:
             command = (self.name, serial, action)
             machine.input(lambda now_ms: self.clients.propose(machine, command, now_ms, told))
         if serial == self.serial and attempt in self.under_way:
-            patience_us = self.world.rng.choice((50, 200, 800)) * MS
-            self.world.after(patience_us, self._on_patience, (serial, attempt))
+            timeout_us = self.world.rng.choice((50, 200, 800)) * MS
+            self.world.after(timeout_us, self._on_attempt_timeout, (serial, attempt))
 
     def _again(self, serial: int) -> None:
         self.world.after(1 + self.world.rng.randrange(20 * MS), self._attempt, serial)
 
-    def _on_patience(self, which: tuple[int, int]) -> None:
+    def _on_attempt_timeout(self, which: tuple[int, int]) -> None:
         serial, attempt = which
         if serial == self.serial and attempt == self.attempts and attempt in self.under_way:
             self.world.coverage["command sent again in doubt"] += 1
@@ -227,10 +227,10 @@ class Clients:
         try:
             place = machine.core.propose(data, now_ms)
         except NotLeader:
-            world.coverage["proposal refused: not the leader"] += 1
+            world.coverage["proposal rejected: not the leader"] += 1
             told(False, None)
-        except ProposalRefused as refusal:
-            world.coverage[f"proposal refused: {refusal.reason}"] += 1
+        except ProposalRefused as rejection:
+            world.coverage[f"proposal rejected: {rejection.reason}"] += 1
             told(False, None)
         else:
             self.proposed += 1

@@ -101,7 +101,7 @@ class MemoryDisk:
         """Writes that have been accepted but not yet synced."""
         self.error: OSError | None = None
         """The error with which writes fail until an operator repairs the disk."""
-        self.damaged = False
+        self.corrupt = False
         """Whether a bit flip has corrupted this disk."""
         self.log: LogStore
 
@@ -116,7 +116,7 @@ class MemoryDisk:
         before = log.snapshot
         align(log, newest)
         if log.snapshot != before:
-            self.coverage["log begun anew at a start"] += 1
+            self.coverage["log restarted at a start"] += 1
 
     def take(self, write: LogWrite) -> None:
         self.writes.append(write)
@@ -219,33 +219,33 @@ class FileDisk(MemoryDisk):
 
     log: WriteAheadLog
 
-    def __init__(self, coverage: Counter[str], folder: Path, segment_bytes: int) -> None:
+    def __init__(self, coverage: Counter[str], directory: Path, segment_bytes: int) -> None:
         super().__init__(coverage, read_early=False)
-        self.folder = folder
+        self.directory = directory
         self._segment_bytes = segment_bytes
         self.files = _Files()
         self._possible: list[Content] = []
         """Log states other than `durable` that are valid at the next start."""
         self._open = False
-        self._damage: tuple[Path, bytes] | None = None
+        self._corruption: tuple[Path, bytes] | None = None
         """The file with a flipped bit and, for the atomically replaced `base`, its contents."""
 
     def boot(self, newest: SnapshotMeta | None) -> LogReader:
         self.writes.clear()
         self.files.error = self.error
         log = WriteAheadLog.open(
-            self.folder,
+            self.directory,
             segment_bytes=self._segment_bytes,
             disk=self.files,
             prepare_ahead=False,
         )
         self.log = log
         self._open = True
-        self._check_damage()
+        self._check_corruption()
         found = content_of(log)
         if found != content_of(self.durable):
             if found not in self._possible:
-                raise Violation(f"{self.folder.name}: the log forgets what was counted on")
+                raise Violation(f"{self.directory.name}: the log forgets what was counted on")
             self.coverage["unsynced write survived a crash"] += 1
             self.durable = fill(MemoryLog(), log)
         self._possible = []
@@ -265,16 +265,16 @@ class FileDisk(MemoryDisk):
         self.coverage["started from files"] += 1
         return log
 
-    def _check_damage(self) -> None:
+    def _check_corruption(self) -> None:
         """Fail if the log opened although the corrupt file is still there."""
-        if self._damage is None:
+        if self._corruption is None:
             return
-        path, content = self._damage
+        path, content = self._corruption
         if path.exists() and (not content or path.read_bytes() == content):
-            raise Violation(f"damage in {path} goes unnoticed")
-        self.coverage["damage compacted away"] += 1
-        self.damaged = False
-        self._damage = None
+            raise Violation(f"corruption in {path} goes unnoticed")
+        self.coverage["corruption compacted away"] += 1
+        self.corrupt = False
+        self._corruption = None
 
     def sync(self, count: int) -> list[LogWrite]:
         self.files.error = self.error
@@ -342,7 +342,7 @@ class FileDisk(MemoryDisk):
 
     def flip_bit(self, rng: random.Random) -> bool:
         frames = []
-        for path in sorted(self.folder.glob("*.wal")):
+        for path in sorted(self.directory.glob("*.wal")):
             content = path.read_bytes()
             offset = HEADER_BYTES
             header = decode_header(content)
@@ -355,7 +355,7 @@ class FileDisk(MemoryDisk):
             return False
         path, offset, length = rng.choice(frames[:-1])
         at = rng.choice([n for n in range(length) if n not in _OWN_CHECK])
-        base = self.folder / "base"
+        base = self.directory / "base"
         if base.exists() and rng.random() < 0.2:
             path = base
             offset = 0
@@ -365,8 +365,8 @@ class FileDisk(MemoryDisk):
             byte = file.read(1)[0]
             file.seek(offset + at)
             file.write(bytes([byte ^ 1 << rng.randrange(8)]))
-        self.damaged = True
-        self._damage = path, path.read_bytes() if path == base else b""
+        self.corrupt = True
+        self._corruption = path, path.read_bytes() if path == base else b""
         return True
 
 

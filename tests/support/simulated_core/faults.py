@@ -55,7 +55,7 @@ class Faults:
         for machine in world.machines.values():
             machine.writer.end_stall()
             machine.disk.error = None
-            if (machine.disk.damaged or machine.shelf.damaged) and machine.up:
+            if (machine.disk.corrupt or machine.shelf.corrupt) and machine.up:
                 # Force a restart, at which the corruption must be detected.
                 machine.crash()
             self._restart(machine)
@@ -160,7 +160,7 @@ class Faults:
 
     def _flip_bit(self) -> None:
         machine = self._some()
-        if machine.disk.damaged or not self._may_lose(machine):
+        if machine.disk.corrupt or not self._may_lose(machine):
             return
         if machine.disk.flip_bit(self.world.rng):
             self.world.note(f"{machine.id}: a bit flips")
@@ -191,8 +191,8 @@ class Faults:
     def _may_lose(self, machine: Machine) -> bool:
         """Return whether every membership in use keeps an intact majority without `machine`."""
         machines = self.world.machines.values()
-        damaged = {node.id for node in machines if node.damaged} | {machine.id}
-        return all(survivable(node.core.membership, damaged) for node in machines)
+        corrupt = {node.id for node in machines if node.corrupt} | {machine.id}
+        return all(survivable(node.core.membership, corrupt) for node in machines)
 
     # ------------------------------------------------------------------ links
 
@@ -240,7 +240,7 @@ class Faults:
                 world.coverage["transfer begun"] += 1
                 world.note(f"{machine.id} hands over to", to)
             except (NotLeader, TransferRefused):
-                world.coverage["transfer refused"] += 1
+                world.coverage["transfer rejected"] += 1
 
         machine.input(ask)
 

@@ -37,13 +37,13 @@ class FileStored(Stored):
     shelf: FileShelf
 
     @property
-    def damaged(self) -> bool:
+    def corrupt(self) -> bool:
         return self.meta.index in self.shelf.flipped
 
     def read(self) -> bytes:
         content = self.shelf.content(self.meta)
-        if self.damaged:
-            raise Violation(f"damage in the snapshot {self.meta} goes unnoticed")
+        if self.corrupt:
+            raise Violation(f"corruption in the snapshot {self.meta} goes unnoticed")
         if content != self.content:
             raise Violation(f"the snapshot {self.meta} is not what was written")
         return content
@@ -108,7 +108,7 @@ class FileShelf(Shelf):
 
     def boot(self) -> SnapshotMeta | None:
         self.disk.files.error = self.disk.error
-        self._store = DiskSnapshots(self.disk.folder / "snapshots", disk=self.disk.files)
+        self._store = DiskSnapshots(self.disk.directory / "snapshots", disk=self.disk.files)
         held = self._store.snapshots()
         found: list[Stored] = []
         for meta in reversed(held):
@@ -118,17 +118,17 @@ class FileShelf(Shelf):
             try:
                 snapshot.read()
             except SnapshotDamaged:
-                if not snapshot.damaged:
+                if not snapshot.corrupt:
                     raise
-                self.coverage["damaged snapshot noticed at a start"] += 1
+                self.coverage["corrupt snapshot noticed at a start"] += 1
                 self.lost = True
             else:
                 found.append(snapshot)
         for known in self.stored:
             newer = [meta for meta in held if meta.index > known.meta.index]
-            if known.meta not in held and not known.damaged and len(newer) < KEPT:
+            if known.meta not in held and not known.corrupt and len(newer) < KEPT:
                 raise Violation(f"the snapshot {known.meta} is lost")
-        self.lost = self.lost or any(snapshot.damaged for snapshot in self.stored)
+        self.lost = self.lost or any(snapshot.corrupt for snapshot in self.stored)
         self.stored = found
         return super().boot()
 

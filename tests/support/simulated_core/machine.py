@@ -100,9 +100,9 @@ class Machine:
         return self.ruined or self.retired
 
     @property
-    def damaged(self) -> bool:
+    def corrupt(self) -> bool:
         """Whether corruption has put the node out of service, or may do so."""
-        return self.ruined or self.disk.damaged or self.shelf.damaged
+        return self.ruined or self.disk.corrupt or self.shelf.corrupt
 
     @property
     def leads(self) -> bool:
@@ -115,7 +115,7 @@ class Machine:
             newest = self.shelf.boot()
             self.log = self.disk.boot(newest)
         except LogDamaged:
-            self.world.coverage["damaged log refused"] += 1
+            self.world.coverage["corrupt log rejected"] += 1
             self.ruined = True
             return
         except (LogFailed, SnapshotFailed):
@@ -216,10 +216,10 @@ class Machine:
         self.disk.crash(rng, keeps_unsynced=plan.keeps_unsynced)
         self.state.crash(rng)
 
-    def stop(self, why: str) -> None:
+    def stop(self, reason: str) -> None:
         """Stop the driver, and schedule a restart as a supervisor would."""
-        self.world.coverage[why] += 1
-        self.world.note(f"{self.id} stops", why)
+        self.world.coverage[reason] += 1
+        self.world.note(f"{self.id} stops", reason)
         self.crash()
         self.world.after(self.world.rng.randrange(1, 400 * MS), self._start_again, None)
 
@@ -293,7 +293,7 @@ class Machine:
         try:
             step(self.clock.local_ms())
         except (LogDamaged, SnapshotDamaged):
-            self.stop("damage met by a read")
+            self.stop("corruption met by a read")
             return
         world.oracle.after_input(self)
         world.record(self)
@@ -332,7 +332,7 @@ class Machine:
         try:
             effects = self.core.take_effects()
         except LogDamaged:
-            self.stop("damage met by a read")
+            self.stop("corruption met by a read")
             return
         for effect in effects:
             if isinstance(effect, LogWrite):

@@ -41,7 +41,7 @@ class Receiving:
             self.keeping = chunk, received.arrived
             machine.on_disk(self._kept)
         elif received.arrived is not None:
-            self.world.coverage["snapshot refused as stale"] += 1
+            self.world.coverage["snapshot rejected as stale"] += 1
             self._hand_over(received.arrived, now_ms)
         else:
             self._answer(received.receipt, chunk.message)
@@ -51,7 +51,7 @@ class Receiving:
         shelf = self.machine.shelf
         coverage = self.world.coverage
         if received.receipt.verdict is Verdict.FAILED:
-            coverage["damaged transfer noticed"] += 1
+            coverage["corrupt transfer noticed"] += 1
         elif received.drop:
             coverage["unfinished snapshot dropped for another"] += 1
         if received.drop:

@@ -59,7 +59,7 @@ class Sending:
         try:
             content = stored.read() if stored is not None else None
         except SnapshotDamaged:
-            self.world.coverage["damaged snapshot noticed by its sender"] += 1
+            self.world.coverage["corrupt snapshot noticed by its sender"] += 1
             machine.shelf.remove(meta)
             machine.shelf.lost = True
         self._opened.append((effect, content))
@@ -87,12 +87,12 @@ class Sending:
             attempts_max=max(3, plan.gives_up_us // (60 * MS)),
         )
         transfer = self.transfers[effect.to] = Transfer(effect, content, sender)
-        self._go_on(transfer, now_ms)
+        self._continue(transfer, now_ms)
 
     def _report(self, effect: SendSnapshot, now_ms: int, *, ok: bool) -> None:
         self.machine.core.snapshot_sent(effect.to, effect.message, now_ms, ok=ok)
 
-    def _go_on(self, transfer: Transfer, now_ms: int) -> None:
+    def _continue(self, transfer: Transfer, now_ms: int) -> None:
         """Send the next chunk if it is due, or report the end of the transfer."""
         to = transfer.effect.to
         sender = transfer.sender
@@ -114,7 +114,7 @@ class Sending:
         due_ms = sender.next_timer()
         if due_ms is not None:
             delay_us = max(due_ms - now_ms, 0) * MS * 1000 // self.machine.rate + MS
-            self.machine.later(delay_us, lambda now_ms: self._go_on(transfer, now_ms))
+            self.machine.later(delay_us, lambda now_ms: self._continue(transfer, now_ms))
 
     def _stops(self, transfer: Transfer) -> bool:
         """Return whether the transfer should stop because no node needs it any more."""
@@ -134,18 +134,18 @@ class Sending:
     def _await(self, transfer: Transfer) -> None:
         self._sent += 1
         number = transfer.awaited = self._sent
-        patience_us = 2 * self.world.plan.delay_max_us + self.world.rng.randrange(40 * MS)
-        self.machine.later(patience_us, lambda now_ms: self._on_silence(transfer, number, now_ms))
+        timeout_us = 2 * self.world.plan.delay_max_us + self.world.rng.randrange(40 * MS)
+        self.machine.later(timeout_us, lambda now_ms: self._on_silence(transfer, number, now_ms))
 
     def _on_silence(self, transfer: Transfer, number: int, now_ms: int) -> None:
         if transfer.awaited == number:
             transfer.awaited = 0
             transfer.sender.lost(now_ms)
-            self._go_on(transfer, now_ms)
+            self._continue(transfer, now_ms)
 
     def on_receipt(self, receipt: Receipt, now_ms: int) -> None:
         """Handle the receiver's progress report."""
         transfer = self.transfers.get(receipt.follower)
         if transfer is not None and transfer.sender.answered(receipt, now_ms):
             transfer.awaited = 0
-            self._go_on(transfer, now_ms)
+            self._continue(transfer, now_ms)

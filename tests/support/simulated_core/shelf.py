@@ -36,12 +36,12 @@ class Stored:
     checksum: int
 
     @property
-    def damaged(self) -> bool:
+    def corrupt(self) -> bool:
         return zlib.crc32(self.content) != self.checksum
 
     def read(self) -> bytes:
         """Return the content, or raise `SnapshotDamaged` if it is corrupt."""
-        if self.damaged:
+        if self.corrupt:
             raise SnapshotDamaged(str(self.meta.index), "a bit has flipped")
         return self.content
 
@@ -76,11 +76,11 @@ class Shelf:
         return self.stored[-1].meta if self.stored else None
 
     @property
-    def damaged(self) -> bool:
+    def corrupt(self) -> bool:
         """Whether a snapshot is corrupt, or was lost and has not been replaced."""
         coming = self.unfinished
         flipped = coming is not None and coming.content != coming.good
-        return flipped or self.lost or any(snapshot.damaged for snapshot in self.stored)
+        return flipped or self.lost or any(snapshot.corrupt for snapshot in self.stored)
 
     def find(self, meta: SnapshotMeta) -> Stored | None:
         """Return the snapshot at the index of `meta`, or None."""
@@ -119,9 +119,9 @@ class Shelf:
 
     def boot(self) -> SnapshotMeta | None:
         """Discard corrupt snapshots at startup, and return the newest intact one."""
-        whole = [snapshot for snapshot in self.stored if not snapshot.damaged]
+        whole = [snapshot for snapshot in self.stored if not snapshot.corrupt]
         if len(whole) < len(self.stored):
-            self.coverage["damaged snapshot noticed at a start"] += 1
+            self.coverage["corrupt snapshot noticed at a start"] += 1
             self.lost = True
             self.stored = whole
         return self.newest
@@ -132,7 +132,7 @@ class Shelf:
             content = self.unfinished.content
             content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)
             return True
-        if not self.stored or self.damaged:
+        if not self.stored or self.corrupt:
             return False
         self._flip_stored(rng.choice((self.stored[-1], *self.stored)), rng)
         return True

@@ -66,9 +66,9 @@ class StateMachine:
             self.queue.extend(effect.entries)
         else:
             self.queue.append(effect)
-        self.go_on()
+        self.resume()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Start applying some or all of the queue, unless busy or waiting for the disk."""
         if self._busy or not self.queue:
             return
@@ -92,7 +92,7 @@ class StateMachine:
         machine = self.machine
         done = [self.queue.popleft() for _ in range(self._busy)]
         self._busy = 0
-        self.go_on()
+        self.resume()
         for item in done:
             if isinstance(item, InstallSnapshot):
                 self._install(item)

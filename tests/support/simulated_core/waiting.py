@@ -62,7 +62,7 @@ class Waiting:
         coverage = self.machine.world.coverage
         key, told, committed = self._reads.pop(effect.read_id)
         if isinstance(effect, ReadRefused):
-            coverage[f"read refused: {effect.reason}"] += 1
+            coverage[f"read rejected: {effect.reason}"] += 1
             told(False, None)
             return
         applied = machine.state.index

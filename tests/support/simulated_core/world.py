@@ -227,11 +227,11 @@ class World:
     def _count(self, message: OnNetwork) -> None:
         match message:
             case AppendEntriesResponse(success=False):
-                self.coverage["entries refused"] += 1
+                self.coverage["entries rejected"] += 1
             case PreVoteResponse(granted=False):
-                self.coverage["pre-vote refused"] += 1
+                self.coverage["pre-vote rejected"] += 1
             case RequestVoteResponse(granted=False):
-                self.coverage["vote refused"] += 1
+                self.coverage["vote rejected"] += 1
             case TimeoutNow():
                 self.coverage["leadership handed over"] += 1
 

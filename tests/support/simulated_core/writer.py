@@ -69,7 +69,7 @@ class Writer:
         self.durable_ticket = ticket
         self.machine.core.persisted(ticket, now_ms)
         self.machine.release()
-        self.machine.state.go_on()
+        self.machine.state.resume()
 
     def stall(self, until_us: int) -> None:
         """Keep all writes from becoming durable until `until_us`."""

@@ -74,7 +74,13 @@ class Accidents(Cluster):
                 self.add(f"staging-{name}", node_id=name, nodes=STAGING)
                 self.take_snapshot(name)
             usual = [self.write, self.write, self.restart, self.switch_off, self.take_snapshot]
-            mistakes = [self.put_back, self.put_back, self.wipe, self.swap_id, self.set_clock]
+            mistakes = [
+                self.roll_back_disk,
+                self.roll_back_disk,
+                self.wipe,
+                self.swap_id,
+                self.set_clock,
+            ]
             mistakes += [self.copy_to_staging, self.copy_all_to_staging, self.lose_writes]
             steps = usual + self.rng.sample(mistakes, self.rng.randint(1, 4))
             for _ in range(STEPS):
@@ -133,7 +139,7 @@ class Accidents(Cluster):
     def take_snapshot(self, name: str) -> None:
         self.images[name].append(self[name].take_image())
 
-    def put_back(self, name: str) -> None:
+    def roll_back_disk(self, name: str) -> None:
         self.kill(name)
         self[name].put_image(self.rng.choice(self.images[name]))
         self.in_log[name].clear()
@@ -142,14 +148,14 @@ class Accidents(Cluster):
 
     def lose_writes(self, name: str) -> None:
         """Leave writes on only one machine, by a sequence that random steps rarely produce."""
-        behind, put_back = self.rng.sample([member for member in MEMBERS if member != name], 2)
+        behind, rolled_back = self.rng.sample([member for member in MEMBERS if member != name], 2)
         self.restart(name)
         self.pass_time(2)
         self.kill(behind)
         self.pass_time(1)
         self.write(name)
         self.switch_off(name)
-        self.put_back(put_back)
+        self.roll_back_disk(rolled_back)
         self[behind].start()
 
     def wipe(self, name: str) -> None:

@@ -61,7 +61,7 @@ class Process:
         """Schedule a call in this process."""
         self.run(self._loop.call_later, delay_s, function, *arguments)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resume after a pause."""
         self.paused = False
         held, self.held = self.held, []

@@ -201,8 +201,8 @@ class Cluster:
             machine.start()
         for machine in machines if wait else ():
             wait_until(lambda m=machine: m.has_started or not m.is_up, f"{machine.name} to start")
-            if machine.refusal is not None:
-                raise machine.refusal
+            if machine.startup_error is not None:
+                raise machine.startup_error
         return self
 
     def form(self) -> Self:
@@ -220,7 +220,7 @@ class Cluster:
     def stop(self, name: str) -> None:
         """Stop a raftnode gracefully, and wait until it has exited."""
         self[name].stop()
-        assert not (why := self.await_end(name)), why
+        assert not (reason := self.await_end(name)), reason
 
     def kill(self, *names: str) -> None:
         """Kill raftnodes. Unlike `lose_power`, this keeps their unsynced writes."""
@@ -231,7 +231,7 @@ class Cluster:
         """Kill a raftnode at the first disk operation during which the condition holds."""
         machine = self[name]
         with mock.patch.object(machine, "before_io", lambda path: condition() and machine.die()):
-            assert not (why := self.await_end(name)), why
+            assert not (reason := self.await_end(name)), reason
 
     def await_end(self, name: str) -> str:
         """Wait until a raftnode has exited. Return the failure reason, or "" for a clean exit."""
@@ -308,9 +308,11 @@ class Cluster:
         def why_not() -> str:
             machines = {self.settings(name).node_id: name for name in names or self.running}
             return "; ".join(
-                why
+                reason
                 for group in self.groups
-                if (why := why_unsettled({n: self.status(m, group) for n, m in machines.items()}))
+                if (
+                    reason := why_unsettled({n: self.status(m, group) for n, m in machines.items()})
+                )
             )
 
         wait_while(why_not, "the cluster to settle", pause_s_min=REPORT_POLL_S)

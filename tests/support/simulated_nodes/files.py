@@ -22,8 +22,8 @@ def restore(world, machine) -> None:
     if not machine.serves or machine.status()["level"] < FORMAT_VERSION:
         return
     names = [node.name for node in world.machines] if len(world.machines) > 2 else []
-    lacking = world.rng.choice(["", *names]).encode()
-    digest = lacking + b" " + world.rng.randbytes(DIGEST_BYTES - len(lacking) - 1)
+    missing_on = world.rng.choice(["", *names]).encode()
+    digest = missing_on + b" " + world.rng.randbytes(DIGEST_BYTES - len(missing_on) - 1)
     worker = Worker(world, machine, 0)
     with suppress(CommitUncertain, ClusterUnavailable):
         worker.propose(Restore(digest))

@@ -23,7 +23,7 @@ from raftdjango.node.member import RaftNode
 from raftdjango.node.replica.node import ReplicaNode
 from raftdjango.wire.peer_pb2 import Join
 from tests.raftcore.storage.disks import PowerCut, PowerCutDisk
-from tests.support.harness.damage import beside
+from tests.support.harness.disk_faults import beside
 from tests.support.simulated_nodes.clockwork import Event, PowerOff, Process, Violation, the_loop
 
 GROUP = "default"
@@ -117,7 +117,7 @@ class Machine:
         """Whether the latest raftnode has opened its files and started serving."""
         self.is_announced = False
         """Whether the latest raftnode has announced that it is ready."""
-        self.refusal: StartupError | None = None
+        self.startup_error: StartupError | None = None
         self.failure = ""
         """The reason that the latest raftnode exited on its own."""
         self.power_cuts = 0
@@ -203,7 +203,7 @@ class Machine:
         self.process = Process(the_loop(), self.name, self.rng.uniform(0.98, 1.02))
         self.process.machine = self
         self.node = None
-        self.refusal = None
+        self.startup_error = None
         self.failure = ""
         self.has_started = self.is_announced = False
         self.process.run(lambda: the_loop().create_task(self._run(self.process)))
@@ -220,9 +220,9 @@ class Machine:
             self.node.tasks.start(self._announce())
             await self.node.run()
             self.failure = self.node.failure
-        except StartupError as refusal:
-            self.refusal = refusal
-            self.failure = f"{refusal}"
+        except StartupError as error:
+            self.startup_error = error
+            self.failure = f"{error}"
         except Exception:
             the_loop().error = Violation(f"{self.name} crashes: {traceback.format_exc()}")
         self._release()

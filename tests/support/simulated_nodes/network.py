@@ -84,7 +84,7 @@ class Network:
         transport = machine.group().state.transport
         machine.process.run(transport.send, transport.roster.members[to].node_id, item)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Heal all partitions, and reset the `carry` hooks."""
         self.cut.clear()
         self.carry = self.carry_call = self.carry_answer = _unchanged
@@ -271,7 +271,7 @@ class BlockingCalls:
     def stop(self) -> None:
         pass
 
-    def post(self, piece: bytes, identity, route: str) -> Reply:
+    def post(self, body: bytes, identity, route: str) -> Reply:
         loop = the_loop()
         me = PROCESS.get().machine
         network = loop.network
@@ -293,7 +293,7 @@ class BlockingCalls:
             raise requests.ConnectionError
         state = group.state
         ended = Event()
-        call = network.carry_call(me.name, machine.name, Batch.FromString(piece))
+        call = network.carry_call(me.name, machine.name, Batch.FromString(body))
 
         async def serve():
             """Handle the call as the real view does."""

@@ -70,7 +70,7 @@ def interrupt_a_replacement(world, machine: Machine) -> None:
     if len(world.machines) < 3 or not world.are_settled():
         return
     # No other fault may destroy a second machine's data in the meantime.
-    world.is_damaged = True
+    world.is_corrupt = True
     for step in world.rng.choices(list(Step), k=3):
         machine.kill()
         machine.wipe()
@@ -82,7 +82,7 @@ def interrupt_a_replacement(world, machine: Machine) -> None:
             sleep(0.005)
     machine.kill()
     machine.start()
-    world.is_damaged = False
+    world.is_corrupt = False
     world.coverage["a replacement was interrupted"] += 1
 
 

@@ -57,7 +57,7 @@ class Fleet:
         self.nodes: dict[str, Node] = {f"http://{member.name}": member for member in self.members}
         """The node at each URL."""
         self.replicas: list[Replica] = []
-        self.cut_off: set[str] = set()
+        self.partitioned: set[str] = set()
         """The names of nodes that reach only each other."""
         self.broken_feeds: set[str] = set()
         """The names of nodes that respond to reports but send no entries."""
@@ -82,7 +82,7 @@ class Fleet:
         return sum(member.asked_as_leader for member in self.members)
 
     def reaches(self, one: Node, other: Node) -> bool:
-        return (one.name in self.cut_off) == (other.name in self.cut_off)
+        return (one.name in self.partitioned) == (other.name in self.partitioned)
 
     def followers(self) -> Counter[str]:
         """Return how many replicas follow each node, by its name."""
@@ -107,7 +107,7 @@ class Replica:
             self.is_up = True
             self.hangs = False
             self._clock = rng.uniform(0, 1e6), rng.uniform(0.98, 1.02)
-            self.choice = SourceSelector(self.name, self.url, self.follow, self._facts, rng)
+            self.choice = SourceSelector(self.name, self.url, self.follow, self._info, rng)
             self._first_index = self.applied_index + 1
             self._copied_at = self._wakes_at = math.inf
             self._followed: SourceSelector | None = None
@@ -146,7 +146,7 @@ class Replica:
     def answer(self, data: bytes) -> bytes:
         return self.choice.handle_report(data, self.now)
 
-    def _facts(self) -> ReplicaInfo:
+    def _info(self) -> ReplicaInfo:
         is_copying = not self.applied_index or self._copied_at < math.inf
         first_index = max(self._first_index, self.applied_index - ENTRIES_KEPT)
         return ReplicaInfo(

@@ -9,7 +9,7 @@ from raftdjango.applier.state_machine import StateMachine
 from raftdjango.entries import ApplyResultKind, Pins, Statement, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from tests.support.simulated_nodes.clockwork import PROCESS, Thread, Violation, sleep
-from tests.support.simulated_nodes.transactions import PATIENCE_S
+from tests.support.simulated_nodes.transactions import REQUEST_TIMEOUT_S
 from tests.support.simulated_nodes.workers import Worker
 
 SLOW = Statement("REINDEX note", (), Pins(bytes(16), "2026-01-01 00:00:00.000"))
@@ -26,7 +26,7 @@ def apply_slowly(machine: StateMachine, entry, command, *arguments, **options):
         for _ in range(random.Random(f"{process.name} {entry.index}").randint(6, 15)):
             # A simulated process that has stopped would keep SQLite's lock.
             if group is not None and not group.state.stopping:
-                sleep(PATIENCE_S / 5)
+                sleep(REQUEST_TIMEOUT_S / 5)
     return _apply(machine, entry, command, *arguments, **options)
 
 

@@ -78,7 +78,7 @@ class NoHttpServer:
 class Connection(sqlite3.Connection):
     """A connection whose backup waits in virtual time for another connection's write lock."""
 
-    def backup(self, target, *, progress=lambda *facts: None, sleep=0.25, **options) -> None:
+    def backup(self, target, *, progress=lambda *fields: None, sleep=0.25, **options) -> None:
         def step(status: int, remaining: int, total: int) -> None:
             progress(status, remaining, total)
             if status in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:

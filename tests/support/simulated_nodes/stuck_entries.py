@@ -64,9 +64,11 @@ def _propose(world, machine, key: int, kind: str) -> None:
     except CommitUncertain as doubt:
         promises.doubtful[text] = doubt
     except ClusterUnavailable:
-        promises.refused.add(text)
+        promises.rejected.add(text)
     else:
-        (promises.written if result.kind is ApplyResultKind.APPLIED else promises.refused).add(text)
+        (promises.written if result.kind is ApplyResultKind.APPLIED else promises.rejected).add(
+            text
+        )
     worker.client.close()
 
 

@@ -29,7 +29,7 @@ from tests.support.simulated_nodes.clockwork import Violation, sleep
 NOTES = Table("note", ("id", "text"), (0,))
 COUNTERS = Table("counter", ("id", "value"), (0,))
 TICKETS = Table("ticket", ("id", "number"), (0,))
-PATIENCE_S = 5.0
+REQUEST_TIMEOUT_S = 5.0
 WRITE_LOCK = 0
 SNAPSHOT = f"""
 SELECT applied_index, schema_version, (SELECT value FROM counter), (SELECT count(*) FROM ticket) FROM {STATE}
@@ -99,10 +99,10 @@ class Transaction:
             proposal_id=self._token,
             hold_limit_ms=2000,
             keep_alive_timeout_ms=1000,
-            stall_timeout_ms=int(1000 * PATIENCE_S),
+            stall_timeout_ms=int(1000 * REQUEST_TIMEOUT_S),
             holder="a worker",
         )
-        while (state := self._client.lock(take, timeout_s=PATIENCE_S)).waiting:
+        while (state := self._client.lock(take, timeout_s=REQUEST_TIMEOUT_S)).waiting:
             pass
         if not state.granted:
             raise ClusterUnavailable(state.reason)
@@ -119,11 +119,11 @@ class Transaction:
         keys = self._rng.sample((1, 2), self._rng.randint(1, 2))
         rows = encode_locked_rows(LockedRow("counter", (key,)) for key in keys)
         take = LockRequest(proposal_id=self._token, rows=rows, wait_policy=wait_policy.value)
-        state = self._client.lock(take, timeout_s=PATIENCE_S)
+        state = self._client.lock(take, timeout_s=REQUEST_TIMEOUT_S)
         for position, key in enumerate(keys if state.granted else ()):
             if position not in state.unavailable_positions:
                 self._has(key)
-        self._world.coverage["rows were locked" if state.granted else "rows were refused"] += 1
+        self._world.coverage["rows were locked" if state.granted else "rows were rejected"] += 1
         return state.granted
 
     def _yield(self) -> None:
@@ -143,20 +143,20 @@ class Transaction:
         changes += (BlindUpdate(COUNTERS, ((1,),), ((1, value + 1),)),) * counts
         write_set = WriteSet(version, changes, reads=Reads(index, ("",), ()))
         self._forget(WRITE_LOCK, 1, 2)
-        promises.refused.add(text)
+        promises.rejected.add(text)
         try:
             outcome = self._worker.propose(write_set, self._token, fail_if_locked=True)
         except LockedOut:
             world.coverage["a transaction was sent back"] += 1
             return False
         except CommitUncertain as doubt:
-            promises.refused.discard(text)
+            promises.rejected.discard(text)
             promises.doubtful[text] = doubt
             promises.may_count += counts
             world.on_failed_write(self._machine, doubt)
             return True
         if outcome.apply_result.kind is ApplyResultKind.APPLIED:
-            promises.refused.discard(text)
+            promises.rejected.discard(text)
             promises.written.add(text)
             promises.counted += counts
         else:

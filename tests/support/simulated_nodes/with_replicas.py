@@ -52,7 +52,7 @@ class WorldWithReplicas(World):
         nodes = (3, 3, 5, 1)[seed % 4]
         self.plan = replace(self.plan, nodes=nodes, workers=1, rate=5, duration_s=seconds)
         self.faults = [World._kill, World._restart, World._pause, World._isolate]
-        self.is_gentle = self.is_undisturbed = self.has_damage = self.has_strays = False
+        self.is_gentle = self.is_undisturbed = self.has_corruption = self.has_strays = False
         self.has_slow_entries = self.has_stuck_entries = False
         self._count = replicas
         self._ends_s = ends_s
@@ -139,18 +139,18 @@ class WorldWithReplicas(World):
         self.fleet.broken_feeds.add(name)
         return partial(self.fleet.broken_feeds.discard, name)
 
-    def _cut_off_a_branch(self, replica: Replica):
+    def _partition_a_branch(self, replica: Replica):
         branch = [follower for follower in self.fleet.running if replica in follower.way_up()]
-        return self._cut_off([replica, *branch])
+        return self._partition([replica, *branch])
 
-    def _cut_off_a_third(self, replica: Replica):
+    def _partition_a_third(self, replica: Replica):
         nodes = [*self.members, *self.fleet.replicas]
-        return self._cut_off(self.fleet.rng.sample(nodes, len(nodes) // 3))
+        return self._partition(self.fleet.rng.sample(nodes, len(nodes) // 3))
 
-    def _cut_off(self, nodes):
+    def _partition(self, nodes):
         names = {node.name for node in nodes}
-        self.fleet.cut_off |= names
-        return partial(self.fleet.cut_off.difference_update, names)
+        self.fleet.partitioned |= names
+        return partial(self.fleet.partitioned.difference_update, names)
 
     # -- invariants
 
@@ -161,14 +161,14 @@ class WorldWithReplicas(World):
             return
         deadline_s = self.loop.now_s + CALM_S - 30
         while True:
-            if not (why := self._why_unsettled()):
+            if not (reason := self._why_unsettled()):
                 asked = self.fleet.asked_leader
                 sleep(QUIET_S)
                 if self.plan.nodes == 1 or asked == self.fleet.asked_leader:
                     break
-                why = "replicas go on asking the leader"
+                reason = "replicas go on asking the leader"
             if self.loop.now_s > deadline_s:
-                raise Violation(why)
+                raise Violation(reason)
             sleep(1.0)
         self.coverage.update(self.fleet.counts)
         self.coverage["simulated seconds"] += round(self.loop.now_s - START_S)
@@ -183,8 +183,8 @@ class WorldWithReplicas(World):
         followers = self.fleet.followers()
         statuses = [machine.status() for machine in self.machines]
         for replica in running:
-            if why := self._what_is_wrong(replica, statuses[0]["applied_index"]):
-                return f"{replica.name} {why}"
+            if reason := self._what_is_wrong(replica, statuses[0]["applied_index"]):
+                return f"{replica.name} {reason}"
         if followers[statuses[0]["leader"]] > (self.plan.nodes == 1):
             return "replicas follow the leader"
         if max(followers.values()) > SLOTS_MAX or self._depth() > DEPTH_MAX:
@@ -221,8 +221,8 @@ REPLICA_FAULTS = (
     WorldWithReplicas._hang_a_replica,
     WorldWithReplicas._stop_a_replicas_applier,
     WorldWithReplicas._break_a_feed,
-    WorldWithReplicas._cut_off_a_branch,
-    WorldWithReplicas._cut_off_a_third,
+    WorldWithReplicas._partition_a_branch,
+    WorldWithReplicas._partition_a_third,
 )
 
 

@@ -24,7 +24,12 @@ from raftdjango.entries.commands import STAGED_FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.sql.integrity import may_be_corruption
 from tests.support.simulated_nodes.clockwork import Violation, sleep
-from tests.support.simulated_nodes.transactions import COUNTERS, NOTES, PATIENCE_S, Transaction
+from tests.support.simulated_nodes.transactions import (
+    COUNTERS,
+    NOTES,
+    REQUEST_TIMEOUT_S,
+    Transaction,
+)
 
 KEYS_APART = 1_000_000
 
@@ -37,7 +42,7 @@ class Promises:
         """The current schema version."""
         self.written: set[str] = set()
         self.doubtful: dict[str, CommitUncertain] = {}
-        self.refused: set[str] = set()
+        self.rejected: set[str] = set()
         self.counted = 0
         """Increments that were acknowledged."""
         self.may_count = 0
@@ -72,14 +77,14 @@ class Worker:
             self._world.coverage["a write without the lock was sent back"] += 1
         except ClusterUnavailable as error:
             self._world.on_failed_write(self._machine, error)
-            self._world.coverage["a worker was refused"] += 1
+            self._world.coverage["a worker was rejected"] += 1
         except sqlite3.OperationalError:
             # The machine has a new disk, and no database yet.
             self._world.coverage["a worker found no database"] += 1
         except sqlite3.DatabaseError as error:
-            if not (self._world.is_damaged and may_be_corruption(error)):
+            if not (self._world.is_corrupt and may_be_corruption(error)):
                 raise
-            self._world.coverage["a worker met damage"] += 1
+            self._world.coverage["a worker met corruption"] += 1
             report_corruption(self._machine.settings.group_dir("default"))
 
     def write_blindly(self) -> None:
@@ -90,7 +95,7 @@ class Worker:
     def transact(self) -> None:
         Transaction(self._world, self._machine, self, self._rng).run()
 
-    def propose(self, body, proposal_id=b"", *, timeout_s=PATIENCE_S, fail_if_locked=False):
+    def propose(self, body, proposal_id=b"", *, timeout_s=REQUEST_TIMEOUT_S, fail_if_locked=False):
         expires_at_ms = self.client.cluster_time_ms() + int(timeout_s * 1000)
         proposal_id = proposal_id or proposal_ids.next()
         command = encode_command(Command(proposal_id, expires_at_ms, body))
@@ -111,7 +116,7 @@ class Worker:
         cuts = self._machine.power_cuts
         key = self.next_key()
         text = f"{key} " + "x" * self._rng.choice((1, 10, 1000, 20_000))
-        promises.refused.add(text)
+        promises.rejected.add(text)
         version = promises.version
         insert = BlindInsert(NOTES, (0, 1), (key, text))
         may_stage &= self._world.seed % 5 in {1, 4}
@@ -121,12 +126,12 @@ class Worker:
             except CommitUncertain:
                 return
             insert = InsertStaged(NOTES, key, 1)
-            self._world.coverage["a row came as a piece"] += 1
+            self._world.coverage["a row came as a chunk"] += 1
         write_set = WriteSet(version, (insert,))
         try:
             outcome = self.propose(write_set, fail_if_locked=self._rng.random() < 0.7)
         except CommitUncertain as doubt:
-            promises.refused.discard(text)
+            promises.rejected.discard(text)
             promises.doubtful[text] = doubt
             self._world.on_failed_write(self._machine, doubt)
             self._world.coverage["an outcome was uncertain"] += 1
@@ -137,7 +142,7 @@ class Worker:
                 return
         if outcome.apply_result.kind is not ApplyResultKind.APPLIED:
             raise Violation(f"an insert of a new key came to {outcome.apply_result}")
-        promises.refused.discard(text)
+        promises.rejected.discard(text)
         promises.written.add(text)
         if cuts == self._machine.power_cuts and not self._has(text):
             raise Violation(f"{self._machine.name} does not show its own write {text[:20]}")
@@ -177,7 +182,7 @@ class Worker:
         """Check that a consistent read sees all previously acknowledged increments."""
         before = self._world.promises.counted
         cuts = self._machine.power_cuts
-        self.client.refresh(timeout_s=PATIENCE_S)
+        self.client.refresh(timeout_s=REQUEST_TIMEOUT_S)
         value = self._value()
         # A power cut also kills application processes.
         if value < before and cuts == self._machine.power_cuts:

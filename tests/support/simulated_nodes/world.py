@@ -30,7 +30,7 @@ from raftdjango.node.group import Group
 from raftdjango.node.raft import compaction, log_writer
 from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S
 from tests.support.simulated_nodes import (
-    damage,
+    corruption,
     files,
     replacements,
     slow_entries,
@@ -39,7 +39,7 @@ from tests.support.simulated_nodes import (
 )
 from tests.support.simulated_nodes.clockwork import PROCESS, Event, Thread, Violation, sleep
 from tests.support.simulated_nodes.cluster import Cluster
-from tests.support.simulated_nodes.damage import COMPARE_S
+from tests.support.simulated_nodes.corruption import COMPARE_S
 from tests.support.simulated_nodes.machine import Machine
 from tests.support.simulated_nodes.transactions import COUNTERS
 from tests.support.simulated_nodes.workers import Promises, Worker
@@ -116,7 +116,7 @@ class World(Cluster):
         self.has_stuck_entries = seed % 7 in {0, 5} and not (
             self.is_gentle or self.has_slow_entries
         )
-        self.has_damage = seed % 3 == 1 and not self.is_gentle
+        self.has_corruption = seed % 3 == 1 and not self.is_gentle
         self.has_strays = (
             seed % 5 == 4 and self.plan.nodes > 1 and not (self.is_gentle or self.has_stuck_entries)
         )
@@ -127,7 +127,7 @@ class World(Cluster):
         if seed % 11 in {2, 6} and not (self.is_gentle or self.has_strays):
             # This fault needs a settled cluster, which other faults make rare.
             self.faults += [replacements.interrupt_a_replacement] * len(self.faults)
-        self.is_damaged = False
+        self.is_corrupt = False
         """Whether a machine has yet to recover from corruption or data loss."""
         self.promises = None
         self.is_quiet = False
@@ -182,8 +182,8 @@ class World(Cluster):
             threads.append(Thread(target=self._propose_slow_entry))
         if self.has_stuck_entries:
             threads.append(Thread(target=self._propose_stuck_entries))
-        if self.has_damage:
-            threads.append(Thread(target=self._damage_files))
+        if self.has_corruption:
+            threads.append(Thread(target=self._corrupt_files))
         if self.has_strays:
             threads.append(Thread(target=self._start_strays))
         self._started = threads
@@ -248,8 +248,8 @@ class World(Cluster):
         stuck_entries.amid_faults(self)
         self.ended += 1
 
-    def _damage_files(self) -> None:
-        damage.amid_faults(self)
+    def _corrupt_files(self) -> None:
+        corruption.amid_faults(self)
         self.ended += 1
 
     def _start_strays(self) -> None:
@@ -291,7 +291,7 @@ class World(Cluster):
         if machine.is_up:
             process = machine.process
             process.paused = True
-            self._later(process.go_on)
+            self._later(process.resume)
 
     def _isolate(self, machine: Machine) -> None:
         self._cut(
@@ -340,7 +340,7 @@ class World(Cluster):
 
     def are_settled(self) -> bool:
         """Return whether all machines are healthy voters in sync, so another change can start."""
-        if not self._is_in_sync() or self.leaving or self.is_damaged:
+        if not self._is_in_sync() or self.leaving or self.is_corrupt:
             return False
         status = self.machines[0].status()
         names = sorted(row["id"] for row in status["members"])
@@ -360,17 +360,17 @@ class World(Cluster):
 
     def on_end(self, machine: Machine) -> None:
         """Check why a raftnode has exited, and restart it unless it was removed."""
-        why = machine.failure
+        reason = machine.failure
         if machine.is_stray:
-            self.loop.error = Violation(f"the raftnode of {machine.name} ends: {why}")
+            self.loop.error = Violation(f"the raftnode of {machine.name} ends: {reason}")
             return
-        if machine not in self.machines and "was removed" in why:
+        if machine not in self.machines and "was removed" in reason:
             return  # An earlier fault has restarted the removed machine.
-        if machine.name in self.leaving and "was removed" in why:
+        if machine.name in self.leaving and "was removed" in reason:
             self._is_gone(machine)
             return
-        if why:
-            self.loop.error = Violation(f"the raftnode of {machine.name} ends: {why}")
+        if reason:
+            self.loop.error = Violation(f"the raftnode of {machine.name} ends: {reason}")
         self._later(machine.start)
 
     def _is_gone(self, machine: Machine) -> None:
@@ -423,7 +423,7 @@ class World(Cluster):
         for text, doubt in self.promises.doubtful.items():
             made = doubt.resolve(timeout_s=30)
             if made is not None:
-                (self.promises.written if made else self.promises.refused).add(text)
+                (self.promises.written if made else self.promises.rejected).add(text)
         if self.coverage[files.BY_HAND]:
             # If the node stopped before detecting the write, the next comparison detects it.
             sleep(COMPARE_S)
@@ -464,7 +464,7 @@ class World(Cluster):
         for machine in self.machines:
             with closing(connect_read_only(machine.database)) as connection:
                 if (found := connection.execute("PRAGMA integrity_check").fetchone()) != ("ok",):
-                    raise Violation(f"the database of {machine.name} is damaged: {found}")
+                    raise Violation(f"the database of {machine.name} is corrupt: {found}")
                 names = [
                     name
                     for (name,) in connection.execute(
@@ -480,8 +480,8 @@ class World(Cluster):
                 raise Violation(f"{machine.name} has tickets with the same number")
             if lost := promises.written - set(notes):
                 raise Violation(f"{machine.name} has lost {sorted(lost)[0][:20]}, of {len(lost)}")
-            if wrong := promises.refused & set(notes):
-                raise Violation(f"{machine.name} has {sorted(wrong)[0][:20]}, which was refused")
+            if wrong := promises.rejected & set(notes):
+                raise Violation(f"{machine.name} has {sorted(wrong)[0][:20]}, which was rejected")
             if not promises.counted <= value <= promises.counted + promises.may_count:
                 raise Violation(
                     f"{machine.name} counts {value}; {promises.counted} were acknowledged, "

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import requests
 
-from tests.support.harness import Cluster, WorkerError, damage
+from tests.support.harness import Cluster, WorkerError, disk_faults
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 SETTINGS: dict[str, Any] = {
@@ -77,7 +77,7 @@ def test_corrupt_page_triggers_healing_and_processes_switch_to_the_new_file(
     in_block.begin("create_in_a_paused_block", f"{case} block", str(started), str(go))
     wait_until(started.exists, "the block to begin")
 
-    damage.overwrite_root(cluster.database(victim), "project_note")
+    disk_faults.overwrite_root(cluster.database(victim), "project_note")
     with pytest.raises(WorkerError, match="malformed"):
         cluster.worker(victim).call("read_notes")
     healed = await_healing(cluster, victim, before)
@@ -101,7 +101,7 @@ def test_corrupt_page_triggers_healing_and_processes_switch_to_the_new_file(
 
 def test_verify_fails_on_a_corrupt_index_and_the_node_heals(cluster: Cluster) -> None:
     before = healings(cluster, "n1")
-    damage.overwrite_root(cluster.database("n1"), "django_session_expire_date_a5c62663")
+    disk_faults.overwrite_root(cluster.database("n1"), "django_session_expire_date_a5c62663")
     assert cluster.manage("n2", "raftctl", "verify", "--timeout=60").returncode == 1
     assert "its database is damaged" in await_healing(cluster, "n1", before)
 
@@ -114,7 +114,7 @@ def test_process_keeps_working_after_database_files_are_deleted(
     worker.call("create_item", f"{case} before")
     cluster.signal(signal.SIGSTOP, "n3")  # Otherwise it might heal between two deletions.
     for end in ("", "-wal", "-shm"):
-        damage.beside(cluster.database("n3"), end).unlink()
+        disk_faults.beside(cluster.database("n3"), end).unlink()
     cluster.signal(signal.SIGCONT, "n3")
     assert "was deleted" in await_healing(cluster, "n3", before)
     worker.call("create_item", f"{case} after")
@@ -122,7 +122,7 @@ def test_process_keeps_working_after_database_files_are_deleted(
 
 
 @pytest.mark.parametrize(
-    "harm", [Path.unlink, lambda path: damage.truncate(path, 0)], ids=["rm", "empty"]
+    "harm", [Path.unlink, lambda path: disk_faults.truncate(path, 0)], ids=["rm", "empty"]
 )
 def test_node_rebuilds_a_database_that_was_lost_while_it_was_down(
     cluster: Cluster, case: str, harm: Callable[[Path], None]
@@ -147,8 +147,8 @@ def test_node_reports_a_truncated_log_until_it_can_heal(cluster: Cluster, case: 
     log = cluster.data_dir("n2") / "default" / "log"
     cluster.worker("n2").call("create_item", case)
     cluster.kill()
-    damage.drop_unacknowledged(log)
-    damage.zero_the_last_record(log)
+    disk_faults.drop_unacknowledged(log)
+    disk_faults.zero_the_last_record(log)
     cluster.start("n2")
     assert "The log is truncated" in cluster.await_status("n2")["not_ready_reason"]
     shown = cluster.manage("n2", "raftctl", "status", "--timeout=60").stdout

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.raftdjango.ops.databases import with_a_changed_index
-from tests.support.harness import Cluster, damage
+from tests.support.harness import Cluster, disk_faults
 from tests.support.waiting import wait_until
 
 ROW = "a secret of the site"
@@ -99,8 +99,8 @@ def test_no_operation_lets_other_users_read_rows(
 
         cluster.dismiss_workers()
         cluster.stop("n3")
-        damage.overwrite_page(cluster.database("n3"), 1)
-        damage.flip_a_bit_in_the_header(cluster.data_dir("n3") / "default/log")
+        disk_faults.overwrite_page(cluster.database("n3"), 1)
+        disk_faults.flip_a_bit_in_the_header(cluster.data_dir("n3") / "default/log")
         cluster.start("n3")
         cluster.await_ready("n3")
 

@@ -50,7 +50,7 @@ class Machine:
         return {
             **os.environ,
             "DJANGO_SETTINGS_MODULE": "tests.support.node.process_settings",
-            "NODE_TEST_FOLDER": str(self.directory),
+            "NODE_TEST_DIRECTORY": str(self.directory),
             "NODE_TEST_SETTINGS": json.dumps({"NODES": {"n1": self.url}, **settings}),
         }
 

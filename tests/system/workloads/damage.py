@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.waiting import wait_until
 from tests.system.workloads.cluster import WorkloadCluster
 
@@ -14,7 +14,7 @@ HEALED = "healed itself from a snapshot"
 
 def damage_log(cluster: WorkloadCluster, rng: random.Random) -> str:
     """Kill a node, corrupt its log or identity file, and restart it."""
-    harm = rng.choice(damage.OF_THE_LOG)
+    harm = rng.choice(disk_faults.OF_THE_LOG)
 
     def act(name: str) -> None:
         cluster.kill(name)
@@ -29,7 +29,7 @@ def damage_page(cluster: WorkloadCluster, rng: random.Random) -> str:
 
     def act(name: str) -> None:
         database = cluster.database(name)
-        damage.overwrite_page(database, damage.root_page(database, "django_admin_log"))
+        disk_faults.overwrite_page(database, disk_faults.root_page(database, "django_admin_log"))
         cluster.manage(name, "raftctl", "verify")
 
     return _healed(cluster, rng.choice(cluster.names), act)

@@ -60,8 +60,8 @@ def ask(world: World, name: str, action: Callable[..., object]) -> None:
     machine = world.up(name)
     try:
         machine.call(action)
-    except NotLeader as refusal:
-        leader = refusal.leader or "unknown"
+    except NotLeader as rejection:
+        leader = rejection.leader or "unknown"
         world.say(f"{name} refuses: not the leader, that is {leader}")
-    except RaftError as refusal:
-        world.say(f"{name} refuses: {refusal}")
+    except RaftError as rejection:
+        world.say(f"{name} refuses: {rejection}")

@@ -91,10 +91,10 @@ def test_waiter_for_a_row_releases_the_write_lock_and_reads_the_new_value():
         add_one(locked("ada"))
         return key
 
-    with kept("ada") as go_on, beside(block) as waiter:
+    with kept("ada") as resume, beside(block) as waiter:
         wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
         create("dora")
-        go_on()
+        resume()
     assert (balance(), Account.objects.get(name="carl").pk) == (2, waiter.result())
 
 
@@ -106,11 +106,11 @@ def test_a_writer_of_a_locked_row_waits_and_keeps_its_keys():
         Account.objects.filter(name="ada").update(balance=F("balance") + 10)
         return key
 
-    with kept("ada") as go_on, beside(block) as writer:
+    with kept("ada") as resume, beside(block) as writer:
         wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
         create("dora")
         assert names() == ["ada", "bob", "dora"]
-        go_on()
+        resume()
     assert (balance(), Account.objects.get(name="carl").pk) == (11, writer.result())
 
 
@@ -121,9 +121,9 @@ def test_a_writer_that_has_read_a_locked_row_loses_no_update():
             add_one(Account.objects.get(name="ada"))
 
     made: list[int] = []
-    with kept("ada") as go_on, beside(block):
+    with kept("ada") as resume, beside(block):
         wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
-        go_on()
+        resume()
     assert balance() == 1 + len(made)
 
 
@@ -139,9 +139,9 @@ WRITES: dict[str, Callable[[int], Any]] = {
 @pytest.mark.parametrize("name", WRITES)
 def test_autocommit_write_waits_for_a_locked_row(name):
     key = Account.objects.get(name="ada").pk
-    with kept("ada") as go_on, beside(lambda: WRITES[name](key)):
+    with kept("ada") as resume, beside(lambda: WRITES[name](key)):
         wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
-        go_on()
+        resume()
     assert balance() == 11
 
 
@@ -326,9 +326,9 @@ def test_writer_of_a_locked_row_gets_the_row_count_after_the_wait(deletes):
         waiting = Account.objects.filter(name="ada", balance=0)
         return waiting._raw_delete("default") if deletes else waiting.update(name="eve")
 
-    with kept("ada") as go_on, beside(block) as writer:
+    with kept("ada") as resume, beside(block) as writer:
         wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
-        go_on()
+        resume()
     assert (writer.result(), names(), balance()) == (0, ["ada", "bob"], 1)
 
 

@@ -71,7 +71,7 @@ def test_single_statements_in_opposite_lock_orders_do_not_deadlock():
 
 
 @pytest.fixture
-def patient_writers():
+def long_writer_timeouts():
     """Ensure that only a deadlock can force a transaction that has written to yield."""
     with ExitStack() as stack:
         for alias in ORDERS[0]:
@@ -89,7 +89,7 @@ def writing(alias: str) -> Iterator[Account]:
         yield Account.objects.using(alias).create(name=f"of {threading.get_ident()}")
 
 
-def test_a_writer_keeps_its_lock_while_it_waits_for_an_earlier_database(patient_writers):
+def test_a_writer_keeps_its_lock_while_it_waits_for_an_earlier_database(long_writer_timeouts):
     has_default = threading.Event()
 
     def hold_default() -> None:
@@ -111,7 +111,7 @@ def test_a_writer_keeps_its_lock_while_it_waits_for_an_earlier_database(patient_
     first.result()
 
 
-def test_writers_in_a_deadlock_both_commit(patient_writers):
+def test_writers_in_a_deadlock_both_commit(long_writer_timeouts):
     both_have_one = threading.Barrier(2)
 
     def work(first: str, second: str) -> None:
@@ -129,7 +129,7 @@ def test_writers_in_a_deadlock_both_commit(patient_writers):
 
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("both_read", [False, True], ids=["one reads", "both read"])
-def test_no_writer_yields_because_a_query_waits(patient_writers, order, both_read):
+def test_no_writer_yields_because_a_query_waits(long_writer_timeouts, order, both_read):
     """On stock SQLite a read never waits for a writer, so there is no deadlock."""
     both_have_one = threading.Barrier(2)
 

@@ -58,7 +58,7 @@ def ada() -> Iterator[Account]:
 
 
 @pytest.fixture
-def patient(settings: Any) -> None:
+def long_timeouts(settings: Any) -> None:
     """Prevent lock holders from being treated as idle, however busy the machine is."""
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
 
@@ -295,7 +295,7 @@ def test_the_transaction_of_a_test_case_takes_no_lock(mode):
 # Lock contention --------------------------------------------------------------------------------
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_timeouts")
 @pytest.mark.parametrize("mode", ["IMMEDIATE", None])
 def test_ordinary_blocks_neither_fail_nor_leave_wrong_rows(ada, mode):
     def work(_: int) -> None:
@@ -312,7 +312,7 @@ def test_ordinary_blocks_neither_fail_nor_leave_wrong_rows(ada, mode):
     assert [account.balance for account in Account.objects.order_by("pk")] == list(range(1, 18))
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_timeouts")
 def test_a_statement_outside_of_transactions_waits_for_the_holder(ada):
     for write in (ada.save, lambda: raw("UPDATE backend_account SET balance = abs(1)")):
         transaction.set_autocommit(False)
@@ -548,7 +548,7 @@ def test_a_statement_that_needs_longer_than_the_limit_fails_while_others_wait():
     assert names() == ["ada"]
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_timeouts")
 def test_lock_timeout_error_names_the_holder(monkeypatch):
     who = r"Nothing was written: The database is locked: process \d+ .* on test has held the write lock for"
     monkeypatch.setattr(write_lock, "ACQUIRE_TIMEOUT_S", 0)

@@ -179,16 +179,16 @@ def test_a_dead_workers_tasks_run_elsewhere_within_30_seconds(world: World) -> N
 def test_partitioned_worker_does_not_start_tasks_that_were_reassigned(world: World) -> None:
     put("running")
     put("prefetched")
-    cut_off = world.add()
+    partitioned = world.add()
     world.pass_time(4)
-    world.workers.remove(cut_off)
+    world.workers.remove(partitioned)
     world.add(size=2)
     world.pass_time(2 * LEASE_S)
-    world.workers.append(cut_off)
-    cut_off.finish(cut_off.running[0])
+    world.workers.append(partitioned)
+    partitioned.finish(partitioned.running[0])
     world.pass_time(10)
     assert Counter(world.runs) == {"running": 2, "prefetched": 1}
-    assert not cut_off.holder.held
+    assert not partitioned.holder.held
 
 
 def test_after_a_restore_workers_follow_the_table(world: World) -> None:

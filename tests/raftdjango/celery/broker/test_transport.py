@@ -121,7 +121,7 @@ def retry(task) -> None:
 
 
 @pytest.mark.parametrize(
-    ("go_on", "count"),
+    ("resume", "count"),
     [
         (retry, 1),
         (lambda task: task.replace(chain(echo(task.app, "x"), echo(task.app, "y"))), 1),
@@ -130,7 +130,7 @@ def retry(task) -> None:
     ids=["retry", "replace by a chain", "replace by a group"],
 )
 def test_retry_and_replace_survive_the_rollback_of_their_task(
-    app: Celery, go_on, count: int
+    app: Celery, resume, count: int
 ) -> None:
     app.conf.result_backend = "raftdjango.celery.results.ResultBackend"
 
@@ -138,11 +138,11 @@ def test_retry_and_replace_survive_the_rollback_of_their_task(
     @transaction.atomic
     def task(self) -> None:
         echo(app, "undone").delay()
-        go_on(self)
+        resume(self)
 
     request = {"id": "it", "called_directly": False, "delivery_info": {}}
     build_tracer(task.name, task, app=app)("it", (), {}, request)
-    assert app.AsyncResult("it").traceback is None or go_on is retry
+    assert app.AsyncResult("it").traceback is None or resume is retry
     assert len(queued()) == count
     assert "undone" not in queued()
     assert ChordCounter.objects.count() == count - 1

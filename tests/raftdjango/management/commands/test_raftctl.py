@@ -296,14 +296,14 @@ def test_common_options_work_before_or_after_the_subcommand(first: bool, tmp_pat
     options += ["--no-color", "--skip-checks"]
     environment = {**os.environ, "DEMO_FOLDER": str(tmp_path), "DEMO_ENGINE": ""}
     environment.pop("DJANGO_SETTINGS_MODULE", None)
-    verb = ["status", "--timeout", "0.1"]
+    subcommand = ["status", "--timeout", "0.1"]
     done = subprocess.run(
         [
             sys.executable,
             "-m",
             "django",
             "raftctl",
-            *((options + verb) if first else (verb + options)),
+            *((options + subcommand) if first else (subcommand + options)),
         ],
         env=environment,
         cwd=ROOT,

@@ -413,7 +413,7 @@ def test_burst_of_rejected_connections_uses_few_descriptors(tmp_path_factory, mo
         with ExitStack() as workers:
             for _ in range(100):
                 workers.enter_context(socket.socket(socket.AF_UNIX)).connect(str(path))
-            await await_until(lambda: len(descriptors) == 100, "the refusals")
+            await await_until(lambda: len(descriptors) == 100, "the rejections")
             app_socket.stop()
             await asyncio.sleep(0.01)
 

@@ -139,18 +139,18 @@ def test_metadata_ahead_of_database_after_power_loss_is_rebuilt(node, tmp_path):
     assert node.outcomes() == before
 
 
-@pytest.mark.parametrize("why", ["damaged file", "changed note", "copy", "differs"])
-def test_untrusted_metadata_is_dropped_and_feed_continues(node, tmp_path, why):
+@pytest.mark.parametrize("reason", ["damaged file", "changed note", "copy", "differs"])
+def test_untrusted_metadata_is_dropped_and_feed_continues(node, tmp_path, reason):
     node.apply(*COMMANDS)
     node.outcomes()
-    if why == "damaged file":
+    if reason == "damaged file":
         node.close_feed()
         (tmp_path / "feed.sqlite3").write_bytes(b"no database" * 100)
         node.restart()
-    elif why == "changed note":
+    elif reason == "changed note":
         with closing(sqlite3.connect(tmp_path / "feed.sqlite3", isolation_level=None)) as notes:
             notes.execute("UPDATE notes SET crc = crc + 1")
-    elif why == "copy":
+    elif reason == "copy":
         node.close_feed()
         remove_entry_metadata(tmp_path)
         node.restart()

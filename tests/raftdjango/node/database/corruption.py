@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.waiting import wait_until
 
 
@@ -20,4 +20,4 @@ def kept_files(healed: str) -> list[Path]:
 
 
 def overwrite_the_header(database: Path) -> None:
-    damage.overwrite_page(database, 1, bytes(100))
+    disk_faults.overwrite_page(database, 1, bytes(100))

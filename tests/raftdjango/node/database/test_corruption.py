@@ -20,7 +20,7 @@ from tests.raftdjango.node.database.corruption import (
     kept_files,
     overwrite_the_header,
 )
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, member, run_sql
 from tests.support.node.notes import Notes, await_reason, form_with_notes
 from tests.support.simulated_nodes.cluster import Cluster
@@ -46,23 +46,25 @@ def notes(cluster):
 
 
 def overwrite_the_schema(database: Path) -> None:
-    damage.write_at(database, 100, damage.GARBAGE[:1000])
+    disk_faults.write_at(database, 100, disk_faults.GARBAGE[:1000])
 
 
 def cut_in_half(database: Path) -> None:
-    damage.truncate(database, database.stat().st_size // 2)
+    disk_faults.truncate(database, database.stat().st_size // 2)
 
 
 def test_node_heals_after_application_reports_corruption(cluster, notes):
     victim = cluster.followers()[0]
     was = member(cluster.status(victim), victim)["member"]
-    damage.overwrite_root(cluster.database(victim), "rare")
+    disk_faults.overwrite_root(cluster.database(victim), "rare")
     report_corruption(cluster.settings(victim).group_dir(GROUP))
     with notes.through(cluster.leader()).steadily():
         healed = await_healing(cluster, victim)
     assert "its database is damaged" in healed
     (kept,) = kept_files(healed)
-    assert damage.GARBAGE in b"".join(p.read_bytes() for p in kept.parent.glob(f"{kept.name}*"))
+    assert disk_faults.GARBAGE in b"".join(
+        p.read_bytes() for p in kept.parent.glob(f"{kept.name}*")
+    )
     assert member(cluster.status(victim), victim)["member"] == was
     notes.assert_everywhere()
 
@@ -70,7 +72,7 @@ def test_node_heals_after_application_reports_corruption(cluster, notes):
 def test_leader_heals_after_comparison_finds_corrupt_index(cluster, notes):
     victim = cluster.leader()
     client = cluster.client(cluster.followers()[0])
-    damage.overwrite_root(cluster.database(victim), "by_name")
+    disk_faults.overwrite_root(cluster.database(victim), "by_name")
     client.propose(*command(Compare(), client=client), timeout_s=NODE_TIMEOUT_S)
     assert "its database is damaged" in await_healing(cluster, victim)
     notes.assert_everywhere()
@@ -79,7 +81,7 @@ def test_leader_heals_after_comparison_finds_corrupt_index(cluster, notes):
 
 def test_node_heals_after_applier_finds_corrupt_page(cluster, notes):
     cluster.stop("n2")
-    damage.overwrite_root(cluster.database("n2"), "note")
+    disk_faults.overwrite_root(cluster.database("n2"), "note")
     notes.write()
     cluster.start("n2")
     assert "its database is damaged" in await_healing(cluster, "n2")
@@ -90,7 +92,7 @@ def test_node_heals_after_applier_finds_corrupt_page(cluster, notes):
 def test_backup_of_corrupt_database_fails_and_node_heals(cluster, notes, tmp_path):
     database = cluster.database("n2")
     target = tmp_path / "backup.sqlite3"
-    damage.overwrite_root(database, "rare")
+    disk_faults.overwrite_root(database, "rare")
     with pytest.raises(OperationAborted, match="database is corrupt"):
         run_command(cluster["n2"], back_up, database, target, lambda done, total: None)
     assert not target.exists()
@@ -102,36 +104,36 @@ def test_backup_of_corrupt_database_fails_and_node_heals(cluster, notes, tmp_pat
 @pytest.mark.parametrize("ends", [("", "-wal", "-shm"), ("",), ("-wal",), ("-shm",)], ids=str)
 def test_node_heals_after_database_files_are_deleted_while_running(cluster, notes, ends):
     for end in ends:
-        damage.beside(cluster.database("n1"), end).unlink()
+        disk_faults.beside(cluster.database("n1"), end).unlink()
     assert "was deleted" in await_healing(cluster, "n1")
     notes.write()
     notes.assert_everywhere()
 
 
-@pytest.mark.parametrize("harm", [overwrite_the_header, overwrite_the_schema, cut_in_half])
-def test_node_heals_corrupt_database_found_at_startup(cluster, notes, harm):
+@pytest.mark.parametrize("fault", [overwrite_the_header, overwrite_the_schema, cut_in_half])
+def test_node_heals_corrupt_database_found_at_startup(cluster, notes, fault):
     database = cluster.database("n2")
     cluster.stop("n2")
-    harm(database)
+    fault(database)
     database.chmod(0o640)
-    damaged = database.read_bytes()
+    corrupt = database.read_bytes()
     cluster.start("n2")
     (kept,) = kept_files(await_healing(cluster, "n2"))
-    assert kept.read_bytes() == damaged
+    assert kept.read_bytes() == corrupt
     assert database.stat().st_mode & 0o777 == 0o640
     assert kept.stat().st_mode & 0o777 == 0o600
     notes.assert_everywhere()
 
 
 @pytest.mark.parametrize(
-    "harm", [Path.unlink, lambda path: damage.truncate(path, 0)], ids=["rm", "empty"]
+    "fault", [Path.unlink, lambda path: disk_faults.truncate(path, 0)], ids=["rm", "empty"]
 )
-def test_node_recovers_database_lost_while_it_was_down(cluster, notes, harm):
+def test_node_recovers_database_lost_while_it_was_down(cluster, notes, fault):
     """The new database must not use the old `-wal` and `-shm`, which a process still has open."""
     cluster.kill("n2")
     with closing(sqlite3.connect(cluster.database("n2"))) as worker:
         assert worker.execute("SELECT count(*) FROM note").fetchall() == [(3,)]
-        harm(cluster.database("n2"))
+        fault(cluster.database("n2"))
         notes.write()
         cluster.start("n2").await_ready("n2")
     assert "was lost" in cluster.log_of("n2")
@@ -146,15 +148,15 @@ def test_node_heals_after_wal_corruption_leaves_inconsistent_pages(cluster, note
     notes.write()
     cluster.settle()
     database = cluster.database("n2")
-    wal = damage.beside(database, "-wal")
+    wal = disk_faults.beside(database, "-wal")
     sound_bytes = wal.stat().st_size
     run_sql(notes.client, "INSERT INTO rare (name) VALUES ('in the file already')")
     cluster.settle()
     cluster.kill("n2")
     content = wal.read_bytes()
-    damage.checkpoint(database)
+    disk_faults.checkpoint(database)
     wal.write_bytes(content)
-    damage.flip_bit(wal, sound_bytes + 100)
+    disk_faults.flip_bit(wal, sound_bytes + 100)
     cluster.start("n2")
     assert "its database is damaged" in await_healing(cluster, "n2")
     assert "its -wal file was corrupted or removed" in cluster.log_of("n2")
@@ -163,7 +165,7 @@ def test_node_heals_after_wal_corruption_leaves_inconsistent_pages(cluster, note
 
 def test_snapshot_sender_does_not_spread_its_corruption(cluster, notes):
     """Two databases are corrupt, and n3 asks n1 first. The logs still form a majority."""
-    damage.overwrite_root(cluster.database("n1"), "rare")
+    disk_faults.overwrite_root(cluster.database("n1"), "rare")
     cluster.stop("n3")
     overwrite_the_header(cluster.database("n3"))
     cluster.start("n3")
@@ -190,7 +192,7 @@ def test_single_node_keeps_corrupt_file_and_gives_recovery_advice():
         notes = form_with_notes(cluster)
         database = cluster.database("n1")
         notes.write(2)
-        damage.overwrite_root(database, "note")
+        disk_faults.overwrite_root(database, "note")
         report_corruption(cluster.settings("n1").group_dir(GROUP))
         advice = await_reason(cluster, "n1", "its database is damaged")
         assert not list(cluster.directory.rglob("*.damaged*"))

@@ -21,7 +21,7 @@ from raftdjango.node.errors import LogLost
 from raftdjango.node.members.successor import quarantine_log
 from raftdjango.node.raft import watermarks
 from raftdjango.node.raft.opening import open_log
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 
 
 def write_log(group_dir: Path) -> None:
@@ -46,7 +46,7 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("small_segments")
 def test_truncated_log_is_never_mistaken_for_a_torn_write(tmp_path: Path) -> None:
     write_log(tmp_path)
-    path, offsets = damage.records(tmp_path / "log")
+    path, offsets = disk_faults.records(tmp_path / "log")
     content = path.read_bytes()
     for end in {0, 100, *offsets[:-1], *range(offsets[-2], offsets[-1])}:
         for rest in (b"", bytes(len(content) - end)):
@@ -58,11 +58,11 @@ def test_truncated_log_is_never_mistaken_for_a_torn_write(tmp_path: Path) -> Non
 @pytest.mark.usefixtures("small_segments")
 def test_log_opens_despite_torn_write_or_corrupt_watermarks(tmp_path: Path) -> None:
     write_log(tmp_path)
-    path, offsets = damage.records(tmp_path / "log")
-    damage.write_at(path, offsets[-1], path.read_bytes()[offsets[0] :][:9])
+    path, offsets = disk_faults.records(tmp_path / "log")
+    disk_faults.write_at(path, offsets[-1], path.read_bytes()[offsets[0] :][:9])
     with closing(open_log(tmp_path)) as log:
         assert log.hard_state == HardState(2, "n2")
-    damage.flip_bit(tmp_path / layout.PROGRESS, 7)
+    disk_faults.flip_bit(tmp_path / layout.PROGRESS, 7)
     with closing(open_log(tmp_path)) as log:
         assert log.last_index == 5
 
@@ -74,7 +74,7 @@ def test_bit_flip_never_yields_a_different_identity(tmp_path: Path) -> None:
     noticed = 0
     for offset in range(len(content)):
         path.write_bytes(content)
-        damage.flip_bit(path, offset, offset % 8)
+        disk_faults.flip_bit(path, offset, offset % 8)
         try:
             assert open_identity(tmp_path, group="g", node_id="n1") == identity
         except LogLost:
@@ -95,7 +95,7 @@ def database(tmp_path: Path) -> Path:
 
 def test_row_missing_from_index_is_corruption(database: Path) -> None:
     assert check_file(database) is None
-    damage.flip_bit(database, database.read_bytes().rindex(b"abcdef"))
+    disk_faults.flip_bit(database, database.read_bytes().rindex(b"abcdef"))
     assert "index by_name" in check_file(database)
 
 
@@ -116,7 +116,7 @@ def test_violated_constraint_and_stale_index_are_not_corruption(database: Path) 
 
 
 def test_schema_with_invalid_utf8_is_corruption(database: Path) -> None:
-    damage.write_at(database, database.read_bytes().index(b"CREATE TABLE"), b"CREATE \xff\xfe")
+    disk_faults.write_at(database, database.read_bytes().index(b"CREATE TABLE"), b"CREATE \xff\xfe")
     assert "malformed database schema" in check_file(database)
 
 
@@ -145,7 +145,7 @@ def test_a_connection_to_the_old_file_leaves_the_new_one_alone(
 ) -> None:
     """SQLite finds the `-wal` by name, and deletes it on close or if the database is empty."""
     if is_empty:
-        damage.truncate(database, 0)
+        disk_faults.truncate(database, 0)
     old = sqlite3.connect(database)
     old.execute("SELECT * FROM sqlite_master").fetchall()
     quarantine_database(database)
@@ -153,7 +153,7 @@ def test_a_connection_to_the_old_file_leaves_the_new_one_alone(
         new.execute("CREATE TABLE healed (id)")
         old.execute("SELECT * FROM sqlite_master").fetchall()
         old.close()
-        assert damage.beside(database, "-wal").stat().st_size
+        assert disk_faults.beside(database, "-wal").stat().st_size
         assert check_file(database) is None
 
 

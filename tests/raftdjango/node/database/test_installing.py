@@ -52,9 +52,9 @@ def is_moved_in(context) -> bool:
     return context.database.stat().st_ino == inode
 
 
-@pytest.mark.parametrize("damage", ["", "its database is damaged"])
-def test_snapshot_replaces_unused_file_and_keeps_its_mode(context, damage):
-    context.corruption = damage
+@pytest.mark.parametrize("corruption", ["", "its database is damaged"])
+def test_snapshot_replaces_unused_file_and_keeps_its_mode(context, corruption):
+    context.corruption = corruption
     context.database.chmod(0o660)
     assert is_moved_in(context)
     assert context.database.stat().st_mode & 0o777 == 0o660
@@ -72,15 +72,8 @@ def test_install_preserves_symlink(context):
     assert context.database.is_symlink()
 
 
-def test_snapshot_is_copied_into_file_that_is_open(context):
-    with closing(sqlite3.connect(context.database)) as worker:
-        assert read(worker) == "old"
-        assert not is_moved_in(context)
-        assert read(worker) == "new"
-
-
-@pytest.mark.parametrize("page_size", [1024, 8192])
-def test_snapshot_is_copied_into_file_with_another_page_size(context, page_size):
+@pytest.mark.parametrize("page_size", [1024, 4096, 8192])
+def test_snapshot_of_any_page_size_is_copied_into_file_that_is_open(context, page_size):
     with closing(sqlite3.connect(received_snapshot_path(context))) as copy:
         copy.executescript(f"""
             PRAGMA journal_mode = DELETE; PRAGMA page_size = {page_size}; VACUUM;

@@ -10,7 +10,7 @@ from raftdjango.fileio import durable, transfer
 from raftdjango.node.database import snapshots
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.replica.uplink import Uplink
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.members import ask, await_log, wipe
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import ENOUGH, Notes, await_compaction
@@ -173,7 +173,7 @@ def test_replica_restarts_download_if_later_entries_were_compacted(
 
 def test_corrupt_partial_download_is_never_installed(cluster, notes, offsets):
     kill_in_the_middle(cluster, add_a_replica(cluster, notes))
-    damage.flip_bit(*parts(cluster, "r1"), MIDDLE // 2)
+    disk_faults.flip_bit(*parts(cluster, "r1"), MIDDLE // 2)
     cluster.start("r1").await_ready("r1")
     cluster.assert_equal()
     assert "The file was corrupted in transit" in cluster.log_of("r1")

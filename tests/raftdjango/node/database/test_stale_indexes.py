@@ -27,7 +27,7 @@ from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.repair.recover import apply_whole_log
 from tests.support.advice import await_health, await_problem, carries_out
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.members import change, join
 from tests.support.node.nodes import GROUP, run_sql
 from tests.support.node.notes import await_reason
@@ -234,7 +234,7 @@ def test_a_unique_index_that_cannot_be_rebuilt_is_a_warning(cluster, software):
 def test_a_corrupt_row_under_a_computed_index_takes_its_node_out(cluster, software):
     cluster.stop("n2")
     path = cluster.database("n2")
-    damage.flip_bit(path, path.read_bytes().index(b"Bergen"))
+    disk_faults.flip_bit(path, path.read_bytes().index(b"Bergen"))
     report_corruption(cluster.settings("n2").group_dir(GROUP))
     cluster.start("n2")
     assert "in place" in await_reason(cluster, "n2", "diverged from the other nodes")
@@ -244,7 +244,7 @@ def test_a_corrupt_row_is_not_forgotten_once_its_index_is_rebuilt(cluster, softw
     cluster.kill("n1", "n3")
     cluster.stop("n2")
     path = cluster.database("n2")
-    damage.flip_bit(path, path.read_bytes().index(b"Bergen"))
+    disk_faults.flip_bit(path, path.read_bytes().index(b"Bergen"))
     report_corruption(cluster.settings("n2").group_dir(GROUP))
     cluster.start("n2", wait=False)
     wait_until(lambda: "Rebuilt these indexes: by_code" in cluster.log_of("n2"), "the rebuild")
@@ -264,8 +264,8 @@ def spoil_plain_index(cluster, names):
         path = cluster.database(name)
         with closing(open_database(path)) as connection:
             query = "SELECT rootpage FROM sqlite_master WHERE name = 'by_name'"
-            start = (connection.execute(query).fetchone()[0] - 1) * damage.PAGE_BYTES
-        damage.flip_bit(path, path.read_bytes().index(b"Bergen", start))
+            start = (connection.execute(query).fetchone()[0] - 1) * disk_faults.PAGE_BYTES
+        disk_faults.flip_bit(path, path.read_bytes().index(b"Bergen", start))
         cluster.start(name).await_ready(name)
     cluster.settle()
 

@@ -12,7 +12,7 @@ from raftdjango.applier import Applier
 from raftdjango.entries import Restore
 from raftdjango.node.database import local
 from raftdjango.node.link.calls import Upload
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.members import ask, change, formed
 from tests.support.node.nodes import write
 from tests.support.node.replicas import add_chain, write_long_note
@@ -34,7 +34,7 @@ def cluster(monkeypatch):
 
 
 def wal_bytes(cluster, name: str) -> int:
-    return damage.beside(cluster.database(name), "-wal").stat().st_size
+    return disk_faults.beside(cluster.database(name), "-wal").stat().st_size
 
 
 def await_small(cluster, name: str) -> None:

@@ -12,7 +12,7 @@ from raftdjango.node.link.client import CallFailed
 from tests.raftdjango.node.guards.cloned_disks import MEMBERS, STAGING, copy_of
 from tests.support.node.members import ask, await_log, await_voters, expect, stored_members
 from tests.support.node.nodes import run_sql
-from tests.support.node.notes import Notes, await_reason, log_folder
+from tests.support.node.notes import Notes, await_reason, log_directory
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
@@ -24,9 +24,9 @@ def readdress(cluster, name, nodes):
 
 
 def startup_error_of(cluster, name):
-    with pytest.raises(StartupError) as refusal:
+    with pytest.raises(StartupError) as rejection:
         cluster.start(name)
-    return str(refusal.value)
+    return str(rejection.value)
 
 
 def health(cluster, name="n1"):
@@ -87,15 +87,17 @@ def test_staging_is_rejected_by_other_members_if_the_original_is_down(cluster):
     cluster.assert_equal()
 
 
-@pytest.mark.parametrize("damage", ["database", "log", "identity"])
-def test_corrupt_clone_does_not_replace_the_original_by_healing(cluster, damage):
+@pytest.mark.parametrize("corrupt_part", ["database", "log", "identity"])
+def test_corrupt_clone_does_not_replace_the_original_by_healing(cluster, corrupt_part):
     copy = copy_of(cluster, "n2")
-    if damage == "database":
+    if corrupt_part == "database":
         cluster.lose_database(copy)
     else:
-        directory = log_folder(cluster, copy)
+        directory = log_directory(cluster, copy)
         for path in (
-            directory.glob("*.wal") if damage == "log" else [directory.parent / "identity.json"]
+            directory.glob("*.wal")
+            if corrupt_part == "log"
+            else [directory.parent / "identity.json"]
         ):
             path.unlink()
     assert "a clone of n2" in startup_error_of(cluster, copy)
@@ -105,7 +107,7 @@ def test_member_probes_the_original_before_admitting_a_healing_clone(cluster):
     leader = cluster.leader()
     name, other = cluster.followers()
     copy = copy_of(cluster, name, cluster.urls | {name: "http://staging"})
-    for path in log_folder(cluster, copy).glob("*.wal"):
+    for path in log_directory(cluster, copy).glob("*.wal"):
         path.unlink()
     cluster.network.cut_between(name, copy)
     cluster.network.cut_between(name, leader)
@@ -139,7 +141,7 @@ def test_staging_that_began_out_of_reach_never_calls_production(cluster):
     # The third clone stays down, so that the members table keeps its production address.
     cluster.start(*copies[:2]).leader(*copies[:2])
     run_sql(cluster.client(copies[0]), "INSERT INTO note VALUES (100, 'staging')")
-    cluster.network.mend()
+    cluster.network.heal()
     crossing = []
 
     def watch(sender, to, item):
@@ -164,7 +166,7 @@ def test_machine_that_joins_cloned_site_learns_no_production_address(cluster, li
     copies = [copy_of(cluster, name, nodes) for name in ("n1", "n2")]
     cluster.network.cut |= {(copy, name) for copy in copies for name in MEMBERS}
     cluster.start(*copies).leader(*copies)
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.add("staging-n4", node_id="n4", nodes=nodes | {"n4": "http://staging-n4"}, joins=True)
     cluster.start("staging-n4").await_ready("staging-n4")
     cluster.pass_time(10)

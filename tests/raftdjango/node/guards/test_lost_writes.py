@@ -23,7 +23,7 @@ from tests.raftdjango.node.guards.lost_writes import (
     take_kept_rows,
 )
 from tests.support.node.members import ask, await_voters, change, wipe
-from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reason, log_folder
+from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reason, log_directory
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
@@ -95,7 +95,7 @@ def test_member_that_heals_its_log_saves_lost_writes(cluster, writes):
     cluster.kill("n1")
     notes = Notes(cluster, "n2")
     notes.write(writes)
-    for path in log_folder(cluster, "n1").glob("*.wal"):
+    for path in log_directory(cluster, "n1").glob("*.wal"):
         path.unlink()
     cluster.start("n1").await_ready("n1")
     notes.assert_everywhere()
@@ -194,7 +194,7 @@ def test_lost_writes_survive_crash_before_installing_snapshot_of_same_index(clus
 def test_paused_member_detects_lost_writes_when_it_resumes(cluster):
     lose_writes(cluster)
     Notes(cluster, "n2").write(3)
-    cluster["n1"].process.go_on()
+    cluster["n1"].process.resume()
     await_advice(cluster, "node has writes that the cluster has lost", *cluster.names)
     assert cluster.rows("n1") == LOST
 

@@ -53,7 +53,7 @@ def test_exactly_one_of_any_two_clusters_takes_precedence() -> None:
 
 
 @pytest.mark.parametrize(
-    ("staying", "yielding", "why"),
+    ("staying", "yielding", "reason"),
     [
         (
             cluster_info(recovered_id(X), rows=1),
@@ -76,9 +76,9 @@ def test_exactly_one_of_any_two_clusters_takes_precedence() -> None:
     ],
 )
 def test_precedence_reason_and_advice_for_the_yielding_cluster(
-    staying: ClusterInfo, yielding: ClusterInfo, why: str
+    staying: ClusterInfo, yielding: ClusterInfo, reason: str
 ) -> None:
-    assert why in precedence_reason(staying, yielding)
+    assert reason in precedence_reason(staying, yielding)
     text = describe_conflict(staying, yielding, "default")
     assert ("raftctl backup" in text) == yielding.has_tables
     assert ("nothing is lost" in text) != yielding.has_tables

@@ -62,11 +62,11 @@ def joined(
 
 
 @pytest.mark.parametrize("with_digest", [False, True])
-@pytest.mark.parametrize("piece_bytes", [1, 7, 1000, batches.FRAGMENT_BYTES])
+@pytest.mark.parametrize("fragment_bytes", [1, 7, 1000, batches.FRAGMENT_BYTES])
 def test_whole_and_fragmented_batches_decode_to_same_items(
-    with_digest: bool, piece_bytes: int, monkeypatch: pytest.MonkeyPatch
+    with_digest: bool, fragment_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batches, "FRAGMENT_BYTES", piece_bytes)
+    monkeypatch.setattr(batches, "FRAGMENT_BYTES", fragment_bytes)
     assert decode_batch(Batch.FromString(encode_batch(ITEMS))) == ITEMS
     assert joined(encode_fragments(ITEMS, with_digest=with_digest)) == ITEMS
 
@@ -127,7 +127,7 @@ def test_malformed_large_batch_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    "piece",
+    "fragment",
     [
         Fragment(size=0),
         Fragment(size=1001, data=b"x"),
@@ -136,6 +136,6 @@ def test_malformed_large_batch_is_rejected() -> None:
         Fragment(size=3, digest=b"x" * 16, data=b"123"),
     ],
 )
-def test_fragment_with_invalid_size_offset_or_digest_is_rejected(piece: Fragment) -> None:
+def test_fragment_with_invalid_size_offset_or_digest_is_rejected(fragment: Fragment) -> None:
     with pytest.raises(Malformed):
-        BatchAssembler(1000).add(piece)
+        BatchAssembler(1000).add(fragment)

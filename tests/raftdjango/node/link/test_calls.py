@@ -49,7 +49,7 @@ def name_of(value):
 
 STUCK = StuckEntry(index=9, lost=["n3"], restarted=["n2"])
 JOIN = Join(url="http://n4:7001", format_version=8, versions={"raftdjango": "0.1.0"})
-FACTS = ClusterInfo(id=b"c" * 16, names=["n1"])
+CLUSTER_INFO = ClusterInfo(id=b"c" * 16, names=["n1"])
 FILE = {"until_ms": 77, "name": b"n1", "digest": b"sum", "size": 5}
 HEAD = CallEnvelope(name=b"id", size=5, digest=b"sum", meta=b"meta")
 
@@ -65,7 +65,7 @@ REQUESTS_OF_0_5 = [
     ("copy", copy(reject=STUCK), RejectEntry(STUCK)),
     ("copy", copy(reject=StuckEntry()), RejectEntry(StuckEntry())),
     ("members", Batch(join=JOIN), JoinCluster(JOIN)),
-    ("messages", Batch(cluster=FACTS), CompareClusters(FACTS)),
+    ("messages", Batch(cluster=CLUSTER_INFO), CompareClusters(CLUSTER_INFO)),
     ("messages", Batch(cluster=ClusterInfo()), CompareClusters(ClusterInfo())),
 ]
 UNREAD_REQUESTS_OF_0_5 = [("overview", copy(), GetStatus()), ("activity", copy(), GetActivity())]
@@ -83,8 +83,8 @@ ANSWERS_OF_0_5 = [
     (GetStatus(), {"leader": None}, copy(data=b'{"leader": null}')),
     (GetActivity(), {"steps": [1]}, copy(data=b'{"steps": [1]}')),
     (JoinCluster(JOIN), Join(index=12), Batch(join=Join(index=12))),
-    (CompareClusters(FACTS), FACTS, Batch(cluster=FACTS)),
-    (CompareClusters(FACTS), ClusterInfo(), Batch(cluster=ClusterInfo())),
+    (CompareClusters(CLUSTER_INFO), CLUSTER_INFO, Batch(cluster=CLUSTER_INFO)),
+    (CompareClusters(CLUSTER_INFO), ClusterInfo(), Batch(cluster=ClusterInfo())),
 ]
 
 
@@ -138,7 +138,9 @@ def test_declined_join_is_never_sent_as_a_successful_response():
         answered(JoinCluster(JOIN), decline)
 
 
-@pytest.mark.parametrize("call", [Resync(), JoinCluster(JOIN), CompareClusters(FACTS)], ids=name_of)
+@pytest.mark.parametrize(
+    "call", [Resync(), JoinCluster(JOIN), CompareClusters(CLUSTER_INFO)], ids=name_of
+)
 def test_empty_batch_fails_with_no_answer_code(call):
     with pytest.raises(CallFailed) as caught:
         read_result(call, Batch())

@@ -156,11 +156,11 @@ class TestWithARealServer:
         async def status(call, caller):
             return {"asked_by": caller.node_id}
 
-        async def facts(call, caller):
+        async def cluster_info(call, caller):
             return call.cluster
 
         def scenario(n2, n1):
-            n2.group.handlers = {GetStatus: status, CompareClusters: facts}
+            n2.group.handlers = {GetStatus: status, CompareClusters: cluster_info}
             n2.group.applied_index = 7
             with self.to_n2(n2, n1) as node:
                 assert node.call_blocking(GetStatus()) == {"asked_by": "n1"}

@@ -56,7 +56,7 @@ def test_a_large_entry_crosses_a_slow_link() -> None:
             n1.transport.send("n2", proposal)
             await await_until(lambda: n2.group.items, "the items")
             assert n2.group.items == [proposal]
-            assert not n1.group.cut_off
+            assert not n1.group.disconnected
         finally:
             await n1.stop()
             await n2.stop()

@@ -141,12 +141,12 @@ def replayed(peer: Peer) -> bytes:
     return peer.frame(encode_batch([HEARTBEAT])) * 2
 
 
-def left_out(peer: Peer) -> bytes:
+def skipped_frame(peer: Peer) -> bytes:
     peer.frame(b"")
     return peer.frame(encode_batch([HEARTBEAT]))
 
 
-def counted_anew(peer: Peer) -> bytes:
+def restarted_numbering(peer: Peer) -> bytes:
     """Repeat a frame with a higher counter, as a sender without the key would."""
     frame = peer.frame(encode_batch([HEARTBEAT]))
     size, counter, mac = HEADER.unpack_from(frame)
@@ -177,11 +177,11 @@ def of_another_cluster(peer: Peer) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "why", "taken"),
+    ("wrong", "reason", "taken"),
     [
         (replayed, "Expected frame 2, but received frame 1", 1),
-        (left_out, "Expected frame 1, but received frame 2", 0),
-        (counted_anew, "invalid signature", 1),
+        (skipped_frame, "Expected frame 1, but received frame 2", 0),
+        (restarted_numbering, "invalid signature", 1),
         (changed, "invalid signature", 0),
         (sent_back, "invalid signature", 0),
         (too_long, "Received a frame of 524289 bytes", 0),
@@ -200,11 +200,11 @@ def of_another_cluster(peer: Peer) -> bytes:
     ],
 )
 def test_a_wrong_frame_ends_the_stream_and_harms_nothing(
-    wrong: Callable[[Peer], bytes], why: str, taken: int, caplog: pytest.LogCaptureFixture
+    wrong: Callable[[Peer], bytes], reason: str, taken: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         peer.writer.write(wrong(peer))
-        await await_until(lambda: why in caplog.text, "the log message")
+        await await_until(lambda: reason in caplog.text, "the log message")
         assert node.group.items == [HEARTBEAT] * taken
         await peer.ended()
 
@@ -261,7 +261,7 @@ def test_changed_cluster_id_is_sent_on_open_stream() -> None:
                 lambda: n2.roster._reported_cluster == b"X" * 16, "news of the cluster"
             )
             await await_until(lambda: len(n2.group.items) == 2, "the second heartbeat")
-            assert not n1.group.cut_off
+            assert not n1.group.disconnected
 
     asyncio.run(main())
 
@@ -346,7 +346,7 @@ def test_a_stream_on_a_closed_tls_connection_ends_quietly(run, tmp_path, caplog)
     ends = []
 
     class Stream(stream.SignedStream):
-        def _on_end(self, code: str, why: str) -> None:
+        def _on_end(self, code: str, reason: str) -> None:
             ends.append(code)
 
     async def main() -> None:

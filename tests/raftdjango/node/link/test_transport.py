@@ -55,15 +55,15 @@ def test_items_travel_both_ways() -> None:
 
 
 def test_member_info_is_delivered() -> None:
-    facts = MemberInfo(term=3, last_index=9)
-    facts.members.add(id="n1", match_index=9, last_contact_ms=0)
-    facts.members.add(id="n2", match_index=8)
+    info = MemberInfo(term=3, last_index=9)
+    info.members.add(id="n1", match_index=9, last_contact_ms=0)
+    info.members.add(id="n2", match_index=8)
 
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
-            n1.transport.send("n2", facts)
+            n1.transport.send("n2", info)
             await await_until(lambda: n2.group.items, "the items")
-            assert n2.group.arrived == [("n1", facts)]
+            assert n2.group.arrived == [("n1", info)]
 
     asyncio.run(main())
 
@@ -98,7 +98,7 @@ def test_restarted_peer_is_reconnected_and_receives_new_items() -> None:
                 lambda: not link.entries.outgoing and not link.entries.incoming,
                 "the streams to end",
             )
-            assert n1.group.cut_off
+            assert n1.group.disconnected
             # The node learns this without sending anything, so an election need not wait.
             await await_until(lambda: n1.group.gone == {"n2"}, "n2 to count as gone")
             n1.transport.send("n2", append(b"lost, too"))
@@ -307,7 +307,7 @@ def test_wiped_node_learns_of_the_cluster_from_its_rejection(
             bind(n1.roster, "n2", b"the former one..")
             vote = RequestVote(1, "n2", 0, 0)
             n2.transport.send("n1", vote)
-            await await_until(lambda: n2.group.cut_off, "the stream's end")
+            await await_until(lambda: n2.group.disconnected, "the stream's end")
             assert not n1.group.items
             await await_until(lambda: not n2.roster.may_send(vote), "news of the cluster")
 
@@ -328,7 +328,7 @@ def test_responses_from_wiped_node_are_dropped() -> None:
             await await_until(lambda: n2.group.items, "the items")
             await await_until(
                 lambda: "other_incarnation" in n1.transport._rejection_code_by_machine.values(),
-                "the refusal",
+                "the rejection",
             )
             assert not n1.group.items
 
@@ -356,7 +356,7 @@ def test_original_at_member_address_is_heard_and_clone_is_rejected(copy_comes_fi
             if not copy_comes_first:
                 await copy.join(urls)
             await await_until(
-                lambda: "is a clone of n2" in copy.transport.faults().get("n1", ""), "the refusal"
+                lambda: "is a clone of n2" in copy.transport.faults().get("n1", ""), "the rejection"
             )
             await send_until(copy, "n1", HeartbeatResponse(1, "n2", 1), lambda: copy.group.lost)
             await send_until(n2, "n1", HeartbeatResponse(1, "n2", 2), lambda: n1.group.items)

@@ -155,23 +155,23 @@ OTHER_OUTCOMES = [
 ]
 
 
-@pytest.mark.parametrize("facts", ADMITTED.values(), ids=ADMITTED)
-def test_eligible_applicant_is_admitted(facts):
-    assert decide(facts).outcome is AdmissionOutcome.ADMIT
+@pytest.mark.parametrize("fields", ADMITTED.values(), ids=ADMITTED)
+def test_eligible_applicant_is_admitted(fields):
+    assert decide(fields).outcome is AdmissionOutcome.ADMIT
 
 
-@pytest.mark.parametrize(("facts", "rule", "text"), REJECTED, ids=[row[1] for row in REJECTED])
-def test_ineligible_applicant_is_rejected_by_expected_rule(facts, rule, text):
-    decision = decide(facts)
+@pytest.mark.parametrize(("fields", "rule", "text"), REJECTED, ids=[row[1] for row in REJECTED])
+def test_ineligible_applicant_is_rejected_by_expected_rule(fields, rule, text):
+    decision = decide(fields)
     assert (decision.rule, decision.outcome) == (rule, AdmissionOutcome.REJECT)
     assert text in decision.message
 
 
 @pytest.mark.parametrize(
-    ("facts", "rule", "outcome"), OTHER_OUTCOMES, ids=[row[1] for row in OTHER_OUTCOMES]
+    ("fields", "rule", "outcome"), OTHER_OUTCOMES, ids=[row[1] for row in OTHER_OUTCOMES]
 )
-def test_applicant_is_probed_or_told_to_use_log_or_snapshot(facts, rule, outcome):
-    decision = decide(facts)
+def test_applicant_is_probed_or_told_to_use_log_or_snapshot(fields, rule, outcome):
+    decision = decide(fields)
     assert (decision.rule, decision.outcome) == (rule, outcome)
 
 

@@ -72,7 +72,7 @@ def test_different_nodes_settings_prevent_formation(machines):
     # A node logs only one rejection per peer, and only the peer's own call includes its list.
     machines.network.cut.add(("n1", "n3"))
     await_log(machines.start(), "n1", "n4: http://n4}. Use the same NODES on every node")
-    machines.network.mend()
+    machines.network.heal()
     for name in ("n1", "n2"):
         assert "Use the same NODES" in await_reason(machines, name, "was rejected by n3")
     machines.pass_time(60)
@@ -102,7 +102,7 @@ def test_no_cluster_is_formed_before_each_machine_was_tried(machines):
     machines.start("n2", "n3").pass_time(5)
     assert held
     assert not cluster_id(machines, "n2")
-    machines.network.mend()
+    machines.network.heal()
     await_voters(machines, "n1", "n2", "n3")
     machines.assert_equal()
     assert machines.rows("n3") == [(1, "alone")]

@@ -15,7 +15,7 @@ from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.client import CallFailed
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.members import (
     ask,
     assert_written,
@@ -230,23 +230,23 @@ def test_an_observer_notices_an_outage():
 def test_observer_with_corrupt_log_rejoins_as_observer_unless_removed():
     """Only the other members know the observer's role, because its database is lost too."""
 
-    def damaged_start():
+    def start_with_corrupt_log():
         cluster.lose_database("n2")
-        damage.remove_all_segments(cluster.data_dir("n2") / GROUP / "log")
+        disk_faults.remove_all_segments(cluster.data_dir("n2") / GROUP / "log")
         cluster.start("n2")
 
     with formed(1) as cluster:
         join(cluster, "n2", observer=True)
         former = member_id(cluster, "n2")
         cluster.stop("n2")
-        damaged_start()
+        start_with_corrupt_log()
         cluster.await_ready("n2")
         wait_until(lambda: former not in stored_members(cluster), "the former one to be removed")
         assert stored_members(cluster)[member_id(cluster, "n2")][1] is MemberRole.OBSERVER
 
         cluster.stop("n2")
         remove(cluster, "n2")
-        damaged_start()
+        start_with_corrupt_log()
         await_reason(cluster, "n2", "n2 was removed")
 
 

@@ -20,7 +20,7 @@ from tests.support.node.notes import (
     await_reason,
     first_index,
     form_with_notes,
-    log_folder,
+    log_directory,
 )
 from tests.support.simulated_nodes.clockwork import Event
 from tests.support.simulated_nodes.cluster import Cluster
@@ -69,7 +69,7 @@ def test_snapshot_may_be_newer_than_the_local_log(cluster, notes):
 @pytest.mark.parametrize("moment", ["download", "log", "database"])
 def test_node_recovers_if_killed_while_fetching_snapshot(cluster, notes, moment):
     """The kill comes during the download, after the log is reset, or after the install."""
-    log = log_folder(cluster, "n3")
+    log = log_directory(cluster, "n3")
     taken = log.parent / "copy.taken"
     base = (log / "base").read_bytes()
     has_come = {
@@ -91,7 +91,7 @@ def test_node_recovers_if_killed_while_fetching_snapshot(cluster, notes, moment)
 def test_node_recovers_if_snapshot_sender_is_killed(cluster, notes):
     def kill_n1(sender, to, answer):
         if sender == "n1" and answer.call.offset:
-            cluster.network.mend()
+            cluster.network.heal()
             cluster.loop.in_the_world(0, cluster["n1"].kill)
         return answer
 
@@ -120,7 +120,7 @@ def test_interrupted_download_resumes_at_its_offset(cluster, notes):
     cluster.network.cut_between("n2", "n3")
     cluster.network.cut -= {("n1", "n3"), ("n3", "n1")}
     wait_until(lambda: "Downloaded a snapshot" in cluster.log_of("n3"), "the copy")
-    cluster.network.mend()
+    cluster.network.heal()
     notes.assert_everywhere()
     assert offsets.count(0) == 1
 

@@ -13,7 +13,7 @@ from greenlet import GreenletExit
 from raftdjango.entries import Restore
 from raftdjango.node.link.calls import Resync, Upload
 from tests.raftdjango.node.members.resyncing import await_copy, hold_copy, resync
-from tests.support.harness import applied_index, damage
+from tests.support.harness import applied_index, disk_faults
 from tests.support.node.members import ask, await_log, await_voters, change, formed, join, transfer
 from tests.support.node.nodes import command, insert, write
 from tests.support.simulated_nodes.clockwork import Event
@@ -58,7 +58,7 @@ def test_snapshot_never_lowers_the_applied_index(cluster, has_uncommitted_entry)
     await_copy(cluster)
     assert applied_index(cluster.database("n2")) == before["applied_index"]
     assert [key for key, _ in cluster.rows("n2")] == [1, 2, 3]
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.assert_equal()
     assert seen == sorted(seen)
     assert cluster.log_of("n2").count("Downloaded a snapshot") == 1
@@ -100,7 +100,7 @@ def test_snapshot_install_waits_for_long_running_entry():
         cluster.pass_time(20)
         assert cluster["n2"].is_up
         assert cluster.status("n2")["role"] is None, "the database is closed, and not yet replaced"
-        log = damage.beside(cluster.database("n2"), "-wal")
+        log = disk_faults.beside(cluster.database("n2"), "-wal")
         assert log.exists(), "SQLite deletes this file when the last connection is closed"
         entry_ends.set()
         await_copy(cluster)

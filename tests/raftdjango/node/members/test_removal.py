@@ -75,7 +75,7 @@ def test_removal_of_former_member_does_not_stop_its_successor(cluster):
     cluster.pass_time(5)
     assert told
     assert cluster["n3"].is_up
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.await_ready("n3")
     await_voters(cluster, "n1", "n2", "n3")
 

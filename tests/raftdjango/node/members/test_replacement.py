@@ -16,7 +16,7 @@ from raftdjango.node.database.installing import Download
 from raftdjango.node.members.changes import MembershipChanges
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.ops.errors import OperationAborted
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.members import (
     await_voters,
     change,
@@ -49,7 +49,7 @@ def lose_disk_and_use_join(cluster, name):
 def lose_log(cluster, name):
     cluster.kill(name)
     for group in cluster.groups:
-        damage.remove_all_segments(cluster.data_dir(name) / group / "log")
+        disk_faults.remove_all_segments(cluster.data_dir(name) / group / "log")
 
 
 def lose_disk_and_address(cluster, name):

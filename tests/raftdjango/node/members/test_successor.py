@@ -18,9 +18,9 @@ from tests.raftdjango.node.database.corruption import (
 )
 from tests.raftdjango.node.members.voters import await_three_voters
 from tests.raftdjango.ops.repair.recovery import recover
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP, make_table, member
-from tests.support.node.notes import NOTE_BYTES, Notes, await_reason, form_with_notes, log_folder
+from tests.support.node.notes import NOTE_BYTES, Notes, await_reason, form_with_notes, log_directory
 from tests.support.simulated_nodes.cluster import Cluster
 
 pytestmark = pytest.mark.extended
@@ -34,15 +34,15 @@ def notes(cluster):
     return notes
 
 
-@pytest.mark.parametrize("harm", damage.OF_THE_LOG)
-def test_leader_with_corrupt_log_rejoins_as_new_member(cluster, notes, harm):
+@pytest.mark.parametrize("fault", disk_faults.OF_THE_LOG)
+def test_leader_with_corrupt_log_rejoins_as_new_member(cluster, notes, fault):
     victim = cluster.leader()
-    log = log_folder(cluster, victim)
+    log = log_directory(cluster, victim)
     was = member(cluster.status(victim), victim)["member"]
     with notes.through(victim).steadily():
         cluster.kill(victim)
-        cluster[victim].process.run(damage.drop_unacknowledged, log)
-        harm(log)
+        cluster[victim].process.run(disk_faults.drop_unacknowledged, log)
+        fault(log)
         segments = {path.name for path in log.glob("*.wal")}
         cluster.start(victim)
         healed = await_healing(cluster, victim)
@@ -52,23 +52,23 @@ def test_leader_with_corrupt_log_rejoins_as_new_member(cluster, notes, harm):
     assert segments <= {path.name for kept in kept_files(healed) for path in kept.glob("*.wal")}
 
 
-def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, notes):
+def test_a_node_that_lost_an_entry_does_not_vote_for_a_candidate_without_it(cluster, notes):
     """Neither the log nor the database shows the loss, and there is no leader to reveal it."""
     leader = cluster.leader()
     victim, behind = cluster.followers()
-    log = log_folder(cluster, victim)
+    log = log_directory(cluster, victim)
     database = cluster.database(victim)
     cluster.kill(behind)
     cluster.stop(victim)
     older = database.read_bytes()
-    path, offsets = damage.records(log)
+    path, offsets = disk_faults.records(log)
     cluster.start(victim)
     notes.through(leader).write()
     cluster.kill()
-    damage.write_at(path, offsets[-1], bytes(damage.records(log)[1][-1] - offsets[-1]))
+    disk_faults.write_at(path, offsets[-1], bytes(disk_faults.records(log)[1][-1] - offsets[-1]))
     cluster.lose_database(victim)
     database.write_bytes(older)
-    damaged = path.read_bytes()
+    corrupt = path.read_bytes()
 
     cluster.start(victim, behind)
     cluster.pass_time(10)
@@ -81,7 +81,7 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, 
     assert "The log is truncated" in reason
     assert "will not vote" in reason
     assert cluster.status(behind)["leader"] is None
-    assert path.read_bytes() == damaged
+    assert path.read_bytes() == corrupt
 
     cluster.start(leader)
     await_healing(cluster, victim)
@@ -113,9 +113,9 @@ def test_leader_heals_after_reading_corrupt_old_entry(monkeypatch):
         behind = cluster.followers()[0]
         cluster.kill(behind)
         notes.through(victim).write()
-        path, offsets = damage.records(log_folder(cluster, victim))
+        path, offsets = disk_faults.records(log_directory(cluster, victim))
         notes.write(5)  # Write more entries than the leader keeps in memory.
-        damage.flip_bit(path, offsets[-1] - 2)
+        disk_faults.flip_bit(path, offsets[-1] - 2)
         cluster.start(behind)
         assert "The log is corrupt" in await_healing(cluster, victim)
         await_three_voters(cluster)
@@ -136,7 +136,7 @@ def test_leader_heals_after_reading_corrupt_old_entry(monkeypatch):
 )
 def test_healing_completes_after_kill_at_any_step(cluster, notes, moment):
     """The node is killed as soon as it has written the file `moment`."""
-    log = log_folder(cluster, "n3")
+    log = log_directory(cluster, "n3")
     path = log.parent / moment
 
     def inode() -> int:
@@ -144,7 +144,7 @@ def test_healing_completes_after_kill_at_any_step(cluster, notes, moment):
 
     with notes.steadily():
         cluster.stop("n3")
-        damage.flip_a_bit_in_the_middle(log)
+        disk_faults.flip_a_bit_in_the_middle(log)
         overwrite_the_header(cluster.database("n3"))
         before = inode()
         cluster.start("n3", wait=False)
@@ -159,7 +159,7 @@ def test_healing_completes_after_kill_at_any_step(cluster, notes, moment):
 def test_two_corrupt_logs_require_manual_recovery(cluster, notes):
     cluster.kill("n2", "n3")
     for name in ("n2", "n3"):
-        damage.flip_a_bit_in_the_middle(log_folder(cluster, name))
+        disk_faults.flip_a_bit_in_the_middle(log_directory(cluster, name))
     cluster.start("n2", "n3")
     cluster.pass_time(10)
     for name in ("n2", "n3"):
@@ -181,8 +181,8 @@ def test_each_of_several_databases_heals_while_the_other_runs(monkeypatch):
             make_table(cluster.client("n1", group))
         cluster.settle()
         cluster.kill("n2", "n3")
-        damage.flip_a_bit_in_the_middle(log_folder(cluster, "n2"))
-        damage.cut_at_a_record(log_folder(cluster, "n3", "ledger"))
+        disk_faults.flip_a_bit_in_the_middle(log_directory(cluster, "n2"))
+        disk_faults.cut_at_a_record(log_directory(cluster, "n3", "ledger"))
         cluster.start("n2", "n3")
         for group in cluster.groups:
             await_three_voters(cluster, group)
@@ -197,7 +197,7 @@ def test_single_node_keeps_corrupt_log_and_advises_recover():
         notes = form_with_notes(cluster)
         notes.write(2)
         cluster.stop("n1")
-        damage.cut_inside_a_record(log_folder(cluster, "n1"))
+        disk_faults.cut_inside_a_record(log_directory(cluster, "n1"))
         with pytest.raises(StartupError, match="raftctl recover"):
             cluster.start()
         assert not list(cluster.directory.rglob("*.damaged*"))

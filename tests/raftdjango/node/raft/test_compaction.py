@@ -25,7 +25,7 @@ from tests.support.node.notes import (
     await_compaction,
     first_index,
     form_with_notes,
-    log_folder,
+    log_directory,
 )
 from tests.support.simulated_nodes.clockwork import Event
 from tests.support.simulated_nodes.cluster import Cluster
@@ -76,20 +76,20 @@ def test_absent_member_catches_up_from_retained_log(cluster):
     notes.write(ENOUGH)
     await_compaction(cluster)
     cluster.settle()
-    lacks = cluster.status(away)["last_index"] + 1
+    first_missing = cluster.status(away)["last_index"] + 1
     cluster.kill(away)
     notes.write(2 * ENOUGH)
     await_held_up(cluster, [away])
     present = cluster.running
-    assert all(1 < first_index(cluster, name) < lacks for name in present)
+    assert all(1 < first_index(cluster, name) < first_missing for name in present)
     # The next leader keeps the entries too, although it does not know the absent member's index.
     cluster.kill()
     cluster.start(*present).leader()
     notes.write(ENOUGH)
     cluster.pass_time(3)
-    assert all(first_index(cluster, name) < lacks for name in present)
+    assert all(first_index(cluster, name) < first_missing for name in present)
     cluster.start(away)
-    await_compaction(cluster, *present, beyond=lacks)
+    await_compaction(cluster, *present, beyond=first_missing)
     await_held_up(cluster, [])
     notes.assert_everywhere()
     assert "Downloaded a snapshot" not in cluster.log_of(away)
@@ -153,7 +153,9 @@ def test_kill_during_compaction_loses_nothing(cluster, file, is_leader):
     """The node is killed just before, or just after, the log's new base file is in place."""
     victim = cluster.leader() if is_leader else cluster.followers()[0]
     notes = Notes(cluster, victim)
-    killing = cluster.begin(cluster.kill_when, victim, (log_folder(cluster, victim) / file).exists)
+    killing = cluster.begin(
+        cluster.kill_when, victim, (log_directory(cluster, victim) / file).exists
+    )
     writing = cluster.begin(notes.write, ENOUGH)
     killing.result()
     cluster.start(victim)

@@ -40,6 +40,6 @@ def test_followers_do_not_wait_for_the_leaders_commit():
         with pytest.raises(ClusterUnavailable):
             cluster.client(leader).refresh(timeout_s=0.2)
 
-        cluster.network.mend()
+        cluster.network.heal()
         assert cluster.client(leader).refresh(timeout_s=NODE_TIMEOUT_S) >= outcome.log_index
         assert len(cluster.rows(leader)) == 2

@@ -66,7 +66,7 @@ class FakeGroup:
         asked, self.asked = self.asked, []
         self.reads.on_outcomes([ReadReady(number, index) for number in asked])
 
-    def refuse(self, reason: Any) -> None:
+    def reject(self, reason: Any) -> None:
         asked, self.asked = self.asked, []
         self.reads.on_outcomes([ReadRefused(number, reason) for number in asked])
 
@@ -98,7 +98,7 @@ def test_each_read_requests_read_index_and_returns_applied_index(view):
 @pytest.mark.parametrize("reason", ["no leader", "leader lost", "no answer"])
 def test_rejected_read_is_retried_at_the_next_sweep(view, reason):
     got = view.ask()
-    view.refuse(reason)
+    view.reject(reason)
     assert (got, view.asked) == ([], [])
     view.pass_time(0.05)
     view.ready(3)
@@ -127,7 +127,7 @@ def test_a_read_waits_until_the_cluster_has_formed(view):
 
 
 @pytest.mark.parametrize(
-    ("state", "why"),
+    ("state", "reason"),
     [
         ({}, "The leader, n1, did not respond"),
         ({"leader": None}, "No leader is known"),
@@ -136,7 +136,7 @@ def test_a_read_waits_until_the_cluster_has_formed(view):
         ({"holder": "process 7"}, "write lock is held by process 7"),
     ],
 )
-def test_timed_out_read_reports_the_cause(view, state, why):
+def test_timed_out_read_reports_the_cause(view, state, reason):
     got = view.ask(timeout_s=1.0)
     for name, value in state.items():
         setattr(view, name, value)
@@ -145,7 +145,7 @@ def test_timed_out_read_reports_the_cause(view, state, why):
     view.pass_time(0.2)
     assert got[0].reason is FailureReason.UNAVAILABLE
     assert got[0].message.startswith("Node me could not catch up before the timeout")
-    assert why in got[0].message
+    assert reason in got[0].message
     view.ready(5)
     assert len(got) == 1, "an outcome that comes later is ignored"
 
@@ -153,19 +153,19 @@ def test_timed_out_read_reports_the_cause(view, state, why):
 def test_read_awaiting_retry_times_out_at_its_deadline(view):
     got = view.ask(timeout_s=1.0)
     view.lead(None, 2)
-    view.refuse("leader lost")
+    view.reject("leader lost")
     view.pass_time(1.1)
     assert "No leader is known" in got[0].message
     assert len(view.reads) == 0
 
 
 def test_stopping_node_fails_all_reads(view):
-    refusal = RequestFailure(FailureReason.STOPPING, "bye")
+    rejection = RequestFailure(FailureReason.STOPPING, "bye")
     asked = view.ask()
     view.lead(None, 2)
     parked = view.ask()
-    view.reads.close(refusal)
-    assert asked == parked == view.ask() == [refusal]
+    view.reads.close(rejection)
+    assert asked == parked == view.ask() == [rejection]
 
 
 def test_read_over_the_limit_is_rejected_as_busy(view):
@@ -174,7 +174,7 @@ def test_read_over_the_limit_is_rejected_as_busy(view):
     assert view.ask()[0].reason is FailureReason.BUSY
     view.ready(1)
     assert view.ask() == []
-    view.refuse("busy")
+    view.reject("busy")
     assert len(view.reads) == 0
 
 
@@ -237,7 +237,7 @@ def test_partitioned_leader_serves_no_stale_consistent_read(cluster):
     with pytest.raises(ClusterUnavailable, match="could not catch up before the timeout"):
         client.refresh(timeout_s=0.2)
     assert cluster.rows(isolated) == []
-    cluster.network.mend()
+    cluster.network.heal()
     client.refresh(timeout_s=NODE_TIMEOUT_S)
     assert cluster.rows(isolated) == [(1, "note 1")]
 

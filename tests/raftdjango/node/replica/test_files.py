@@ -15,7 +15,7 @@ from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartupError
 from raftdjango.node.replica import follower
 from raftdjango.ops.repair.recover import start_new_cluster
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, make_table, write
 from tests.support.node.replicas import add_chain, copies
 from tests.support.simulated_nodes.cluster import Cluster
@@ -46,9 +46,9 @@ def await_reason(cluster, text: str) -> dict:
     return wait_until(found, f"r1 to say {text!r}")
 
 
-def await_copy(cluster, why: str) -> None:
-    pattern = rf"Group default: Downloading a snapshot from \S+ {re.escape(why)}"
-    wait_until(lambda: re.search(pattern, cluster.log_of("r1")), f"r1 to copy: {why}")
+def await_copy(cluster, reason: str) -> None:
+    pattern = rf"Group default: Downloading a snapshot from \S+ {re.escape(reason)}"
+    wait_until(lambda: re.search(pattern, cluster.log_of("r1")), f"r1 to copy: {reason}")
     cluster.assert_equal()
 
 
@@ -73,25 +73,25 @@ def swap_disk(cluster, image) -> None:
 
 
 def test_members_and_replicas_cannot_use_each_others_files(cluster):
-    def refusal(machine) -> str:
-        with pytest.raises(StartupError) as refused:
+    def rejection(machine) -> str:
+        with pytest.raises(StartupError) as rejected:
             cluster.start(machine.name)
-        return str(refused.value)
+        return str(rejected.value)
 
     def replica(name: str, **settings):
         return cluster.add_replica(name, follow="n1", start=False, **settings)
 
-    assert "cannot use the name 'r2'" in refusal(replica("r2", nodes={"r2": "http://r2"}))
-    assert "the DATA_DIR of a member" in refusal(replica("r3", data_dir=cluster.data_dir("n1")))
+    assert "cannot use the name 'r2'" in rejection(replica("r2", nodes={"r2": "http://r2"}))
+    assert "the DATA_DIR of a member" in rejection(replica("r3", data_dir=cluster.data_dir("n1")))
     replica("r4").database.symlink_to(cluster.database("n1"))
-    assert "is in use by n1" in refusal(cluster["r4"])
+    assert "is in use by n1" in rejection(cluster["r4"])
     cluster.stop("n1")
-    assert "it may belong to a member" in refusal(cluster["r4"])
+    assert "it may belong to a member" in rejection(cluster["r4"])
     cluster.start("n1")
     assert not cluster.data_dir("r4").exists()
     cluster.stop("r1")
     member = cluster.add("n2", data_dir=cluster.data_dir("r1"))
-    assert "the DATA_DIR of a replica" in refusal(member)
+    assert "the DATA_DIR of a replica" in rejection(member)
 
 
 def test_consistent_read_waits_for_the_first_snapshot(cluster):
@@ -99,7 +99,7 @@ def test_consistent_read_waits_for_the_first_snapshot(cluster):
     reading = cluster.begin(cluster.start("r2").client("r2").refresh, timeout_s=NODE_TIMEOUT_S)
     cluster.pass_time(1)
     assert not (reading.done() or cluster.status("r2")["may_serve_reads"])
-    cluster.network.mend()
+    cluster.network.heal()
     reading.result()
     assert cluster.rows("r2") == FIRST
 
@@ -108,8 +108,8 @@ def test_lost_or_corrupt_database_is_downloaded_again(cluster):
     cluster.database("r1").unlink()
     await_copy(cluster, "The database file was deleted or replaced")
     cluster.kill("r1")
-    damage.checkpoint(cluster.database("r1"))
-    damage.overwrite_page(cluster.database("r1"), 1)
+    disk_faults.checkpoint(cluster.database("r1"))
+    disk_faults.overwrite_page(cluster.database("r1"), 1)
     cluster.start("r1")
     await_copy(cluster, "The database is corrupt")
 
@@ -206,7 +206,7 @@ def test_another_write_at_the_same_index_term_and_time_is_noticed(
     swap_disk(cluster, image)
     cluster.await_ready("n1")
     assert write_at(time_ms, 3) == state
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.start("r1")
     await_copy(cluster, "The cluster has reverted")
     assert kept_keys(cluster) == [1, 2]

@@ -162,8 +162,8 @@ def test_replica_rejects_snapshot_older_than_data_it_has_served(chain):
         write(chain, chain.client("r2"), 1)
         chain.kill(*away)
         chain.database("r2").unlink()
-        refusal = f"{chain.urls[late]} as a source. The source is behind this replica"
-        wait_until(lambda: refusal in chain.log_of("r2"), "r2 to be refused a copy")
+        rejection = f"{chain.urls[late]} as a source. The source is behind this replica"
+        wait_until(lambda: rejection in chain.log_of("r2"), "r2 to be refused a copy")
         assert copies(chain, "r2") == [1]
     chain.start(*away)
 
@@ -195,7 +195,7 @@ def test_writes_are_made_once_while_machines_die(chain):
     frozen = chain[wait_until(lambda: path(chain, "r2"), "r2's source")[-1]].process
     frozen.paused = True
     await_progress()
-    frozen.go_on()
+    frozen.resume()
 
     goes_on = False
     written = [key for writer in writers for key in writer.finish()]
@@ -290,6 +290,6 @@ def test_a_replica_that_is_away_holds_back_no_compaction(chain, monkeypatch):
     compact(chain, monkeypatch, *chain.names, beyond=applied_index + 1)
     chain.kill("r1")  # r1 still has the entries.
     chain.start("r1")
-    chain["r2"].process.go_on()
+    chain["r2"].process.resume()
     chain.assert_equal()
     assert copies(chain) == [1, 2]

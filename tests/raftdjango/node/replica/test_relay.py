@@ -129,7 +129,7 @@ async def test_a_committed_write_is_never_reported_as_not_written(replica: Repli
     for _ in range(3):
         assert (await replica.next_response()).HasField("applying")
     replica.holder = "process 12 (sqlite3)"
-    await await_until(lambda: replica.answers and replica.answers[-1].error.reason, "a refusal")
+    await await_until(lambda: replica.answers and replica.answers[-1].error.reason, "a rejection")
     assert replica.answers[-1].error.reason == ErrorResponse.UNCERTAIN
     assert "process 12" in replica.answers[-1].error.message
 

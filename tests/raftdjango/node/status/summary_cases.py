@@ -28,12 +28,12 @@ def case(*causes):
     return register
 
 
-def await_member(cluster, name, seen_by="n1", **facts):
+def await_member(cluster, name, seen_by="n1", **fields):
     def found():
         rows = cluster.status(seen_by).get("members", ())
-        return any(row["id"] == name and row.items() >= facts.items() for row in rows)
+        return any(row["id"] == name and row.items() >= fields.items() for row in rows)
 
-    wait_until(found, f"{name} to have {facts}")
+    wait_until(found, f"{name} to have {fields}")
 
 
 def await_state(cluster, name, state):
@@ -119,7 +119,7 @@ def an_election_does_not_end(cluster):
     yield "n1", ""
     await_state(cluster, "n1", "read-only")
     yield "n1", ""
-    cluster.network.mend()
+    cluster.network.heal()
 
 
 @case(ProblemKind.NO_LEADER)
@@ -127,7 +127,7 @@ def a_member_does_not_hear_the_leader(cluster):
     lose(cluster, Heartbeat, AppendEntries, to="n3")
     await_member(cluster, "n3", reason_code="no_leader")
     yield "n1", ""
-    cluster.network.mend()
+    cluster.network.heal()
 
 
 @case(ProblemKind.UNHEARD)
@@ -137,7 +137,7 @@ def a_member_has_not_been_heard_yet(cluster):
     cluster.start("n2")
     await_member(cluster, "n3", seen_by="n2", state="unknown")
     yield "n2", ""
-    cluster.network.mend()
+    cluster.network.heal()
 
 
 @case(ProblemKind.BEHIND)
@@ -155,7 +155,7 @@ def an_observer_gets_its_vote_when_it_has_caught_up(cluster):
     raftctl(cluster, "n1", "promote", node="n4")
     await_member(cluster, "n4", wanted="voter", voter=False)
     yield "n1", ""
-    cluster.network.mend()
+    cluster.network.heal()
     await_member(cluster, "n4", voter=True)
 
 

@@ -149,7 +149,7 @@ def test_partition_between_followers_is_reported_by_all_nodes(cluster):
     _, second, third = roles(cluster)
     cluster.network.cut_between(second, third)
     all_say(cluster, f"Degraded: {second} and {third} cannot reach each other")
-    cluster.network.mend()
+    cluster.network.heal()
     all_say(cluster, "Healthy")
 
 
@@ -185,7 +185,7 @@ def test_a_member_without_processor_time_is_not_responding(cluster):
         row = member(status, starved)
         assert (row["state"], row["is_unresponsive"]) == ("down", True)
         assert status["health"]["problems"][0]["code"] == "down"
-    cluster[starved].process.go_on()
+    cluster[starved].process.resume()
     all_say(cluster, "Healthy")
 
 
@@ -199,7 +199,7 @@ def test_a_failover_is_routine_until_no_leader_can_be_elected(cluster, caplog):
     cluster.network.lose(lambda sender, to, item: isinstance(item, RequestVote))
     cluster.kill(leader)
     wait_until(lambda: "An election is in progress" in cluster.log_of(second), "the election")
-    cluster.network.mend()
+    cluster.network.heal()
     cluster.leader(second, third)
     assert not [warning for warning in warnings_in(caplog) if "no leader" in warning.lower()]
     cluster.await_ready(second)

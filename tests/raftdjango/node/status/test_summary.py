@@ -10,7 +10,7 @@ from raftdjango.node.status.condition import APPLY_DELAY_THRESHOLD_S, ApplyDelay
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.health.overview import Overview
 from raftdjango.wire.status import MemberState
-from tests.support.fake_status import not_ready, own_facts
+from tests.support.fake_status import not_ready, own_report
 
 LATE = {"late": True}
 DOWN = {"state": "down"}
@@ -30,7 +30,7 @@ def cluster(size=3, *, leader="n1", read_only=False, **changes):
         own = {"node": name, **changes.get(name, {})}
         row = {"id": name, "voter": True, "wanted": "voter"}
         row["role"] = "leader" if name == leader else "follower"
-        rows.append(row | own_facts(own, is_behind=own.get("late", False)) | own)
+        rows.append(row | own_report(own, is_behind=own.get("late", False)) | own)
     status = {"node": "n1", "cluster_id": "c", "level": 8, "expected": {}, "members": rows}
     status |= {"leader": leader, "read_only": read_only, **changes.get("n1", {})}
     status["ready"] = rows[0]["state"] == MemberState.UP
@@ -135,7 +135,7 @@ def actions(status, local_problem=""):
 def test_a_healthy_cluster_offers_no_replacement():
     assert actions(cluster(n3=OBSERVER)) == {
         *("transfer n2", "promote n3", "add", "verify"),
-        *(f"{verb} n{number}" for verb in ("resync", "remove") for number in (1, 2, 3)),
+        *(f"{subcommand} n{number}" for subcommand in ("resync", "remove") for number in (1, 2, 3)),
     }
 
 

@@ -35,8 +35,8 @@ def await_advice(cluster, machine, command):
 
 
 def run_advised(cluster, machine, command):
-    verb, _, node = command.partition(" ")
-    raftctl(cluster, machine, verb, node=node)
+    subcommand, _, node = command.partition(" ")
+    raftctl(cluster, machine, subcommand, node=node)
 
 
 @pytest.mark.parametrize("name", CASES)

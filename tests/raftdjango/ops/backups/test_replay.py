@@ -107,8 +107,8 @@ def test_replay_fails_if_an_apply_result_differs(shop: Shop, tmp_path: Path) -> 
     shop.timeline.refresh()
     target = tmp_path / "then"
     target.write_text("an earlier backup")
-    why = rf"entry {wrong} .* \(replay: APPLIED, row count 2; cluster: APPLIED, row count 3\)"
-    with pytest.raises(OperationAborted, match=rf"{why}.*--as-of {last_good}\."):
+    reason = rf"entry {wrong} .* \(replay: APPLIED, row count 2; cluster: APPLIED, row count 3\)"
+    with pytest.raises(OperationAborted, match=rf"{reason}.*--as-of {last_good}\."):
         back_up_as_of(shop.timeline, wrong, target)
     assert [path.read_text() for path in tmp_path.glob("then*")] == ["an earlier backup"]
 

@@ -58,7 +58,7 @@ def directory(settings: Any, tmp_path: Path) -> Path:
     settings.STORAGES = {
         **settings.STORAGES,
         "backups": storage("django.core.files.storage.FileSystemStorage"),
-        "damaging": storage(f"{__name__}.Truncating"),
+        "truncating": storage(f"{__name__}.Truncating"),
         "reversing": storage(f"{__name__}.Reversing"),
     }
     (tmp_path / "file").write_bytes(CONTENT)
@@ -88,23 +88,25 @@ def test_custom_storage_class_processes_the_backup(directory: Path) -> None:
 
 def test_corrupt_upload_is_deleted(directory: Path) -> None:
     with pytest.raises(OperationAborted, match="corrupted during the upload"):
-        upload(find_storage("damaging"), "a", directory / "file", quiet, quiet)
+        upload(find_storage("truncating"), "a", directory / "file", quiet, quiet)
     assert not list((directory / "there").iterdir())
 
 
 @pytest.mark.parametrize(
     ("alias", "reported"),
-    [("default", "visitors.*backups, damaging"), ("none", "backups, damaging")],
+    [("default", "visitors.*backups, truncating"), ("none", "backups, truncating")],
 )
 def test_public_or_unknown_storage_is_rejected(alias: str, reported: str) -> None:
     with pytest.raises(OperationAborted, match=reported):
         find_storage(alias)
 
 
-@pytest.mark.parametrize(("name", "why"), [("../a", "The joined path"), ("none", r"\[Errno 2")])
-def test_storage_errors_are_reported_with_the_file_name(name: str, why: str) -> None:
+@pytest.mark.parametrize(("name", "reason"), [("../a", "The joined path"), ("none", r"\[Errno 2")])
+def test_storage_errors_are_reported_with_the_file_name(name: str, reason: str) -> None:
     with (
-        pytest.raises(OperationAborted, match=f"^The storage reported an error for {name}: {why}"),
+        pytest.raises(
+            OperationAborted, match=f"^The storage reported an error for {name}: {reason}"
+        ),
         downloaded(find_storage("backups"), name, quiet),
     ):
         pass

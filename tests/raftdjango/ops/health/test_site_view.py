@@ -24,7 +24,7 @@ from tests.raftdjango.admin.cluster_page import PAGE, OperatorTestCase, text_of
 from tests.raftdjango.admin.statuses import member, status
 from tests.raftdjango.management.commands.calling import raftctl
 from tests.raftdjango.ops.health.fake_site import site_is
-from tests.support.fake_status import not_ready, own_facts, raftnode_says
+from tests.support.fake_status import not_ready, own_report, raftnode_says
 
 pytestmark = pytest.mark.extended
 
@@ -33,11 +33,11 @@ DOWN = member("n3", state="down")
 
 
 def failing(name: str, kind: ProblemKind, text: str) -> dict[str, Any]:
-    return member(name, **own_facts({"node": name, **not_ready(kind, text)}))
+    return member(name, **own_report({"node": name, **not_ready(kind, text)}))
 
 
 def low(name: str, free: int) -> dict[str, Any]:
-    return member(name, **own_facts({"node": name, "disk_low": f"{free} MiB are free"}))
+    return member(name, **own_report({"node": name, "disk_low": f"{free} MiB are free"}))
 
 
 DIFFERS = failing("n2", ProblemKind.DIFFERS, "its database differs in shop_item")
@@ -172,8 +172,10 @@ def test_a_raftnode_gets_more_time_for_many_databases() -> None:
 
 
 def test_transfer_all_plans_each_database_and_excludes_database_option() -> None:
-    refuse = mock.patch.object(Transfer, "plan", side_effect=[mock.Mock(), OperationAborted("No.")])
-    with raftnode_says(status()), raftnode_says(status(), "other"), refuse as plan:
+    failing_plan = mock.patch.object(
+        Transfer, "plan", side_effect=[mock.Mock(), OperationAborted("No.")]
+    )
+    with raftnode_says(status()), raftnode_says(status(), "other"), failing_plan as plan:
         with pytest.raises(CommandError, match="No"):
             raftctl("transfer", "n2", "--all")
         with pytest.raises(CommandError, match="--all cannot be combined"):
@@ -192,11 +194,11 @@ class PageTests(OperatorTestCase):
         with site_is(statuses):
             return self.client.get(PAGE + query).content.decode()
 
-    def click(self, statuses: dict[str, Any], part: str, verb: str) -> Any:
+    def click(self, statuses: dict[str, Any], part: str, subcommand: str) -> Any:
         """Follow the first link for a subcommand on n2 in a section of a page, and confirm."""
-        link = re.findall(rf'href="(\?verb={verb}&amp;node=n2.*?)"', part)[0]
+        link = re.findall(rf'href="(\?verb={subcommand}&amp;node=n2.*?)"', part)[0]
         form = self.get(statuses, html.unescape(link))
-        fields = {"verb": verb, "node": "n2", "sure": "yes"}
+        fields = {"verb": subcommand, "node": "n2", "sure": "yes"}
         fields["alias"] = re.findall(r'name="alias" value="(.*?)"', form)
         with site_is(statuses):
             target = re.findall(r'action="([^"]*)" class="raft-panel"', form)[0]
@@ -301,11 +303,13 @@ class PageTests(OperatorTestCase):
     def test_replica_rejects_actions_that_need_a_member(self) -> None:
         """A load balancer may fetch the form from a member and submit it to a replica."""
         self.enterContext(mock.patch("raftdjango.ops.subcommands.is_replica", lambda _: True))
-        for verb in ("remove", "resync", "transfer", "verify"):
-            fields = {"verb": verb, "node": "n2", "sure": "yes", "alias": "files"}
+        for subcommand in ("remove", "resync", "transfer", "verify"):
+            fields = {"verb": subcommand, "node": "n2", "sure": "yes", "alias": "files"}
             with site_is(site()):
                 answer = self.client.post(PAGE, fields, follow=True)
-            self.assertContains(answer, f"is a replica, but raftctl {verb} must be run on a member")
+            self.assertContains(
+                answer, f"is a replica, but raftctl {subcommand} must be run on a member"
+            )
 
     def test_error_partway_lists_the_completed_databases(self) -> None:
         results = [AdminResult("It copies."), OperationAborted("Not now.")]

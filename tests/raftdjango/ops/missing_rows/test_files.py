@@ -60,26 +60,26 @@ def scan(m: Any, name: str, content: bytes = b"x") -> Any:
 
 
 def test_preview_reports_rows_whose_file_was_replaced_or_deleted(m, then) -> None:
-    rows = [scan(m, name) for name in ("taken", "anew", "gone", "kept", "shared")]
+    rows = [scan(m, name) for name in ("taken", "recreated", "gone", "kept", "shared")]
     stays = m.Scan.objects.create(file="shared")
     m.Scan.objects.create()
     earlier = then()
     m.Scan.objects.exclude(pk=stays.pk).delete()
-    for name in ("taken", "anew", "gone"):
+    for name in ("taken", "recreated", "gone"):
         storage.delete(name)
     other = scan(m, "taken", b"of somebody else")
     m.Scan.objects.create(file="shared")
-    storage.save("anew", ContentFile(b"of a row in another database"))
+    storage.save("recreated", ContentFile(b"of a row in another database"))
 
     earlier.restore("store.Scan")
 
-    taken, anew, gone = earlier.notes.splitlines()
+    taken, recreated, gone = earlier.notes.splitlines()
     assert taken.startswith(
         f"The restored row store_scan {rows[0].pk} will refer to the file taken, which now belongs "
         f"to store_scan {other.pk}."
     )
-    assert anew.startswith(
-        f"The restored row store_scan {rows[1].pk} will refer to the file anew, which was replaced"
+    assert recreated.startswith(
+        f"The restored row store_scan {rows[1].pk} will refer to the file recreated, which was replaced"
     )
     assert "no longer exist: gone. " in gone
     assert "raftctl history --database default --since 2023-11-14T" in gone

@@ -14,9 +14,9 @@ from raftdjango.node.errors import StartupError
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover as recovering
 from tests.raftdjango.ops.repair.recovery import recover
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP
-from tests.support.node.notes import Notes, log_folder
+from tests.support.node.notes import Notes, log_directory
 from tests.support.simulated_nodes.commands import run_command
 
 pytestmark = pytest.mark.extended
@@ -72,8 +72,8 @@ def test_interrupted_recovery_is_completed_by_the_next_run(cluster, notes, monke
 
 @pytest.mark.parametrize("part", ["note", "raftdjango_state"])
 def test_recover_rejects_corrupt_database_but_accepts_another_members(cluster, notes, part):
-    damage.checkpoint(database := cluster.database("n1"))
-    damage.overwrite_root(database, part)
+    disk_faults.checkpoint(database := cluster.database("n1"))
+    disk_faults.overwrite_root(database, part)
     before = database.read_bytes()
     with pytest.raises(OperationAborted, match=r"is corrupt: .* another member's database"):
         recover(cluster, "n1")
@@ -88,7 +88,7 @@ def test_recover_rejects_corrupt_database_but_accepts_another_members(cluster, n
 @pytest.mark.parametrize("is_checkpointed", [False, True])
 def test_inspecting_the_database_keeps_its_last_write_time(cluster, notes, is_checkpointed):
     if is_checkpointed:
-        damage.checkpoint(cluster.database("n1"))
+        disk_faults.checkpoint(cluster.database("n1"))
     for path in cluster["n1"].directory.glob("db.*"):
         os.utime(path, (10**9, 10**9))
     for _ in range(2):
@@ -104,7 +104,7 @@ def test_recover_keeps_entries_that_are_only_in_the_log(cluster, notes):
     for path in cluster["n2"].directory.glob("db.*"):
         shutil.copy(path, cluster["n1"].directory)
     found = run_command(cluster["n1"], recovering.read_surviving_state, GROUP)
-    with closing(WriteAheadLog.open(log_folder(cluster, "n1"))) as log:
+    with closing(WriteAheadLog.open(log_directory(cluster, "n1"))) as log:
         assert found.applied_index < found.last_index == log.last_index
     assert found.last_term > 0
     assert set(found.other_members) == {"n2", "n3"}

@@ -15,7 +15,7 @@ from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWher
 from raftdjango.ops.subcommands import backups
 from raftdjango.ops.timelines import restore_points
 from tests.raftdjango.applier.replica import sql
-from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of, damage
+from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of, corrupt
 from tests.raftdjango.ops.commands import counts, history, raftctl
 from tests.raftdjango.ops.restore.local_database import create_undo_point, use_database
 
@@ -128,12 +128,12 @@ def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, se
         assert "This is the last entry in the archive." in raftctl(*backup, text)
         assert contents_of(target) == shop.states[last]
     assert json.loads(raftctl(*backup, before, "--json"))["as_of"]["index"] == before
-    for text, why in [
+    for text, reason in [
         ("2025-06-01", "begins after"),
         (99, "ends before"),
         ("soon", "not a recognized time"),
     ]:
-        with pytest.raises(CommandError, match=why):
+        with pytest.raises(CommandError, match=reason):
             raftctl(*backup, text)
     with pytest.raises(CommandError, match="has no archive"):
         raftctl("backup", target, "--as-of", "now")
@@ -147,7 +147,7 @@ def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, se
         ["restore", "--missing-rows", "shop_order", "file"],
         ["restore", "--as-of", "now", "--storage", "backups"],
         ["restore", "--as-of", "now", "--skip-conflicts"],
-        ["backup", "file", "--archive", "folder"],
+        ["backup", "file", "--archive", "directory"],
         ["backup", "file", "--as-of", ""],
     ],
 )
@@ -169,8 +169,8 @@ def test_corrupt_segment_is_reported_with_the_last_restore_point(
     shop.order(clock="13:00")
     shop.flush()
     shop.apply(None)
-    damage(shop, archive_file)
-    damage(shop, shop.base())
+    corrupt(shop, archive_file)
+    corrupt(shop, shop.base())
     shop.flush()
 
     found = history()
@@ -181,7 +181,7 @@ def test_corrupt_segment_is_reported_with_the_last_restore_point(
         *backup, "latest"
     )
     shop.timeline.refresh()
-    damage(shop, shop.timeline.bases[1])
+    corrupt(shop, shop.timeline.bases[1])
     with pytest.raises(
         CommandError, match=f"(?s){archive_file.name} is corrupt.*is entry {sound} "
     ):

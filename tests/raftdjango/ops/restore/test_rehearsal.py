@@ -7,13 +7,13 @@ import pytest
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import rehearsal
-from tests.raftdjango.ops.archives import Shop, damage
+from tests.raftdjango.ops.archives import Shop, corrupt
 
 
 @pytest.mark.django_db
 @pytest.mark.usefixtures("on_a_node")
 @pytest.mark.parametrize(
-    ("fault", "why"),
+    ("fault", "reason"),
     [
         ("", ""),
         ("lag", "is missing entries"),
@@ -23,7 +23,7 @@ from tests.raftdjango.ops.archives import Shop, damage
     ],
 )
 def test_rehearsal_detects_faults_that_would_break_a_restore(
-    shop: Shop, fault: str, why: str
+    shop: Shop, fault: str, reason: str
 ) -> None:
     shop.order()
     if fault == "rows":
@@ -36,11 +36,11 @@ def test_rehearsal_detects_faults_that_would_break_a_restore(
     if fault != "lag":
         shop.flush()
     if fault == "base":
-        damage(shop, base)
+        corrupt(shop, base)
     if not fault:
         assert rehearsal.rehearse("default", open_archive("default")) == last
         return
-    with pytest.raises((ArchiveError, OperationAborted), match=why):
+    with pytest.raises((ArchiveError, OperationAborted), match=reason):
         rehearsal.rehearse("default", open_archive("default"))
 
 

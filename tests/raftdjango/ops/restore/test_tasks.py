@@ -123,8 +123,8 @@ def test_a_backup_without_celery_loses_all_tasks(files, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("verb", "options"), [(Restore, {"file": "f", "missing_rows": ["t"]}), (Adopt, {})]
+    ("subcommand", "options"), [(Restore, {"file": "f", "missing_rows": ["t"]}), (Adopt, {})]
 )
-def test_hold_tasks_is_rejected_where_it_has_no_effect(verb, options) -> None:
+def test_hold_tasks_is_rejected_where_it_has_no_effect(subcommand, options) -> None:
     with pytest.raises(UsageError, match="--hold-tasks"):
-        verb("default", Dialog(), hold_tasks=True, **options).run()
+        subcommand("default", Dialog(), hold_tasks=True, **options).run()

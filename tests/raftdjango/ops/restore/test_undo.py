@@ -21,7 +21,7 @@ from raftdjango.ops.subcommands import restoring
 from raftdjango.sql.integrity import find_corruption
 from tests.raftdjango.ops.archives import Shop, contents_of
 from tests.raftdjango.ops.restore.local_database import create_undo_point
-from tests.support.harness.damage import overwrite_page, root_page
+from tests.support.harness.disk_faults import overwrite_page, root_page
 
 
 @pytest.mark.usefixtures("on_a_node")

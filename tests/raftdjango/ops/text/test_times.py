@@ -87,7 +87,7 @@ def test_time_is_parsed_and_its_formatted_form_round_trips(typed: str, understoo
 
 
 @pytest.mark.parametrize(
-    ("typed", "why"),
+    ("typed", "reason"),
     [
         (
             "15:01",
@@ -111,8 +111,8 @@ def test_time_is_parsed_and_its_formatted_form_round_trips(typed: str, understoo
         ],
     ],
 )
-def test_invalid_ambiguous_or_future_time_is_rejected(typed: str, why: str) -> None:
-    with pytest.raises(OperationAborted, match=why):
+def test_invalid_ambiguous_or_future_time_is_rejected(typed: str, reason: str) -> None:
+    with pytest.raises(OperationAborted, match=reason):
         parse_time(typed, NOW)
 
 
@@ -268,6 +268,6 @@ def test_admin_datetime_format_is_parsed(second: int, unit: int, language: str) 
 
 @FEW
 @given(st.lists(st.sampled_from([*"0129:./-+, T@(", "Dec", "am", "2026", "Z", "UTC", "noon"])))
-def test_arbitrary_text_gives_a_past_time_or_an_error(pieces: list[str]) -> None:
+def test_arbitrary_text_gives_a_past_time_or_an_error(fragments: list[str]) -> None:
     with suppress(OperationAborted):
-        assert parse_time("".join(pieces), NOW) <= NOW
+        assert parse_time("".join(fragments), NOW) <= NOW

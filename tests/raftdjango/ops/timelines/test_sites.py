@@ -138,9 +138,9 @@ def restore_one(tmp_path, monkeypatch):
         pending = Mock(path=tmp_path / "prepared")
         pending.prepare = lambda source, progress: shutil.copy(source, pending.path)
         monkeypatch.setattr(plan, "begin_restore", lambda alias, timeout_s: nullcontext(pending))
-        verb = RestoreVerb(alias, Dialog(), timeout=1, **options)
-        verb.run()
-        return verb
+        subcommand = RestoreVerb(alias, Dialog(), timeout=1, **options)
+        subcommand.run()
+        return subcommand
 
     return restore_one
 
@@ -151,8 +151,8 @@ def test_one_database_is_not_restored_from_a_cluster_that_was_only_migrated(
 ):
     lost = site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=True)
-    verb = restore_one(alias, new.directory / alias, as_of="latest")
-    assert verb.result["as_of"]["timeline"] == lost.names[alias]
+    subcommand = restore_one(alias, new.directory / alias, as_of="latest")
+    assert subcommand.result["as_of"]["timeline"] == lost.names[alias]
 
 
 @pytest.mark.parametrize(
@@ -201,10 +201,13 @@ def warned(*arguments):
     return errors.getvalue()
 
 
-@pytest.mark.parametrize("verb", ["history", "backup"])
-def test_single_database_subcommand_suggests_the_command_for_all(site, tmp_path, verb):
+@pytest.mark.parametrize("subcommand", ["history", "backup"])
+def test_single_database_subcommand_suggests_the_command_for_all(site, tmp_path, subcommand):
     site("a", "09:00").use("09:10")
-    arguments = [verb, *[tmp_path / "one", "--as-of", "2025-06-02 09:15"] * (verb == "backup")]
+    arguments = [
+        subcommand,
+        *[tmp_path / "one", "--as-of", "2025-06-02 09:15"] * (subcommand == "backup"),
+    ]
     assert warned(*arguments, "--database", "other") == warned(*arguments, "-v0") == ""
     command = re.fullmatch(
         r".* only to database default, .* manage.py raftctl (.*)\n", warned(*arguments)

@@ -47,9 +47,9 @@ def test_hostname_that_resolves_to_loopback_fails_before_any_write(
 
     with pytest.raises(
         StartupError, match=r"app1 resolves to 127\.0\.1\.1 on this machine"
-    ) as refused:
+    ) as rejected:
         asyncio.run(start())
-    assert "Set RAFTDJANGO['LISTEN'] to \"0.0.0.0:7001\"" in str(refused.value)
+    assert "Set RAFTDJANGO['LISTEN'] to \"0.0.0.0:7001\"" in str(rejected.value)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -37,8 +37,8 @@ class TestRequests:
             client = await Client.to(node)
             body = encode_batch([HEARTBEAT])
             head = signed(node, body, **{"Content-Length": "", "Transfer-Encoding": "chunked"})
-            pieces = b"".join(b"1\r\n%c\r\n" % byte for byte in body)
-            data = head + pieces + b"0\r\nContent-Type: text/plain\r\n\r\n"
+            chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in body)
+            data = head + chunks + b"0\r\nContent-Type: text/plain\r\n\r\n"
             assert (await client.ask(data))[0] == 200
             assert node.group.items == [HEARTBEAT]
 
@@ -168,7 +168,7 @@ class TestTimeouts:
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
             client.writer.transport.pause_reading()
-            node.group.facts = {"ready": True, "disk_low": "x" * 20_000_000}
+            node.group.reported_status = {"ready": True, "disk_low": "x" * 20_000_000}
             await await_until(lambda: node.server.connections, "the connection")
             client.writer.write(READY)
             await await_until(lambda: not node.server.connections, "a connection to close")
@@ -182,12 +182,12 @@ class TestShutdown:
     ) -> None:
         monkeypatch.setattr(http_server, "STOP_TIMEOUT_S", TIMEOUT_S)
         entered = threading.Event()
-        go_on = threading.Event()
+        resume = threading.Event()
         view = http_server.HttpServer._call_view
 
         def slow(self: Any, *arguments: Any) -> Any:
             entered.set()
-            go_on.wait(TIMEOUT_S)
+            resume.wait(TIMEOUT_S)
             return view(self, *arguments)
 
         async def scenario(node: Node) -> None:
@@ -199,7 +199,7 @@ class TestShutdown:
             await asyncio.to_thread(entered.wait, TIMEOUT_S)
             stopping = asyncio.ensure_future(node.server.stop())
             assert await idle.ended()
-            go_on.set()
+            resume.set()
             assert (await busy.answer())[0] == 404
             assert await busy.ended()
             await stopping

@@ -25,7 +25,7 @@ from raftdjango.node.link.http import server, tls
 from raftdjango.node.link.interface import Forward
 from tests.raftdjango.node.link.http.certificates import issue
 from tests.support.harness import free_ports
-from tests.support.peers.callers import HEARTBEAT, refusal
+from tests.support.peers.callers import HEARTBEAT, rejection
 from tests.support.peers.nodes import Node, make_node
 from tests.support.waiting import TIMEOUT_S, await_until
 
@@ -90,7 +90,7 @@ def test_small_and_large_items_travel_both_ways(run: Any, files: dict[str, str])
             n1.transport.send("n2", HEARTBEAT)
             n1.transport.flush()
             assert link.control.outgoing.is_writable
-            assert not n1.group.cut_off
+            assert not n1.group.disconnected
             assert n1.transport.faults() == {}
 
     run(main())
@@ -192,9 +192,9 @@ def test_a_blocking_request_names_the_fault_too(files: dict[str, str]) -> None:
     node = tls_node("n1", **files)
 
     def scenario() -> None:
-        with new_session("") as session, pytest.raises(OSError, match="SSL") as refused:
+        with new_session("") as session, pytest.raises(OSError, match="SSL") as rejected:
             session.get(https(node), timeout=TIMEOUT_S)
-        assert "Set RAFTDJANGO['CA_FILE']" in describe_failure(refused.value)[1]
+        assert "Set RAFTDJANGO['CA_FILE']" in describe_failure(rejected.value)[1]
 
     served(node, scenario)
 
@@ -254,7 +254,7 @@ def test_clients_that_do_not_finish_a_handshake_harm_nothing(
         for sent in (b"", b"\x16"):
             left_open.append(socket.create_connection(node.server.address))
             left_open[-1].sendall(sent)
-        assert refusal(requests.get(node.url, timeout=TIMEOUT_S)) == (400, "tls_required")
+        assert rejection(requests.get(node.url, timeout=TIMEOUT_S)) == (400, "tls_required")
         assert presented(node)
 
     served(node, scenario, run)

@@ -66,16 +66,16 @@ def test_remembered_ids_are_bounded(core, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("error", "refused"),
+    ("error", "rejected"),
     [
         (NotLeader("n2"), NotAppended.NOT_LEADER),
         (ProposalRefused("busy"), NotAppended.BUSY),
         (ProposalRefused("transferring"), NotAppended.TRANSFERRING),
     ],
 )
-def test_core_errors_map_to_not_appended_reasons(core, error, refused):
+def test_core_errors_map_to_not_appended_reasons(core, error, rejected):
     core.error = error
-    assert intake_of(core).append(b"a", b"1") is refused
+    assert intake_of(core).append(b"a", b"1") is rejected
 
 
 def test_full_queues_are_busy(core):

@@ -156,17 +156,17 @@ def test_rejected_forward_is_still_uncertain_at_deadline(view):
 
 
 def test_a_busy_leader_is_asked_again(view):
-    view.refusal = NotAppended.BUSY
+    view.rejection = NotAppended.BUSY
     view.lead("me", 1)
     view.submit(b"a")
     assert view.appended == []
-    view.refusal = None
+    view.rejection = None
     view.pass_time(0.3)
     assert view.appended == [b"a"]
 
 
 def test_proposal_is_unavailable_if_leader_stays_busy(view):
-    view.refusal = NotAppended.BUSY
+    view.rejection = NotAppended.BUSY
     view.lead("me", 1)
     view.submit(b"a", timeout_s=2)
     view.pass_time(2.1)
@@ -224,7 +224,7 @@ def test_forward_rejected_as_too_large_is_not_retried(view):
 
 
 def test_local_append_rejected_as_too_large_is_not_retried(view):
-    view.refusal = NotAppended.TOO_LARGE
+    view.rejection = NotAppended.TOO_LARGE
     view.lead("me", 1)
     view.submit(b"a")
     assert view.ends[b"a"].reason is FailureReason.TOO_LARGE
@@ -236,7 +236,7 @@ def test_too_large_for_the_next_leader_is_uncertain(view, before, leader):
     """The new leader has a lower limit, but the old leader may have replicated the proposal."""
     view.lead(before, 1)
     view.submit(b"a")
-    view.refusal = NotAppended.TOO_LARGE
+    view.rejection = NotAppended.TOO_LARGE
     view.lead(leader, 2)
     view.pass_time(3)
     if leader != "me":

@@ -100,7 +100,7 @@ def hanging(cluster, seconds: float):
     cluster["hub"].process.paused = True
     cluster.pass_time(seconds)
     yield
-    cluster["hub"].process.go_on()
+    cluster["hub"].process.resume()
 
 
 def lagging(cluster, seconds: float):
@@ -134,7 +134,7 @@ def test_a_replica_leaves_a_source_that_answers_but_gives_no_entries(cluster, fl
     wait_until(lambda: "hub" in way(leaf) and not replica.choice.problem, "r1 to return", 60)
 
 
-def test_replicas_leave_a_member_that_becomes_the_leader_or_is_cut_off_from_it(cluster):
+def test_replicas_leave_a_member_that_becomes_the_leader_or_is_partitioned_from_it(cluster):
     for name in (cluster.left, cluster.right):
         add_chain(cluster, name, f"{name}-top", f"{name}-leaf")
     cluster.kill(former := cluster.leader())
@@ -197,7 +197,7 @@ def test_a_replica_that_reaches_only_the_leader_follows_it(cluster):
     cluster.add_replica("r1", follow=leader)
     cluster.pass_time(15)
     assert (path(cluster, "r1"), problem(cluster, "r1")) == ([leader], "")
-    cluster.network.mend()
+    cluster.network.heal()
     wait_until(lambda: path(cluster, "r1") in ([cluster.left], [cluster.right]), "r1 to move", 30)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.simulated_nodes.clockwork import Violation, sleep
 from tests.support.simulated_nodes.machine import GROUP, Disk
 
@@ -17,13 +17,13 @@ def amid_faults(world) -> None:
         sleep(rng.uniform(0.1, 2))
         if len(world.machines) > 2 and world.are_settled() and not world.is_quiet:
             # The loss of a second log or disk would need an operator.
-            world.is_damaged = True
+            world.is_corrupt = True
             machine = rng.choice(world.machines)
-            harm = rng.choice((_of_the_log, _of_the_log, _of_a_page, _of_the_file, _of_the_wal))
-            world.coverage[f"damage {harm.__name__.strip('_').replace('_', ' ')}"] += 1
-            harm(world, machine, rng)
+            fault = rng.choice((_of_the_log, _of_the_log, _of_a_page, _of_the_file, _of_the_wal))
+            world.coverage[f"corruption {fault.__name__.strip('_').replace('_', ' ')}"] += 1
+            fault(world, machine, rng)
             _await_healing(world, machine)
-            world.is_damaged = False
+            world.is_corrupt = False
 
 
 def _of_the_log(world, machine, rng) -> None:
@@ -42,14 +42,14 @@ def _of_the_log(world, machine, rng) -> None:
     try:
         if behind and rng.random() < 0.6:
             # Only the watermarks reveal this loss, since the database is deleted too.
-            path, offsets = damage.records(log)
-            damage.truncate(path, offsets[max(0, len(offsets) - 1 - rng.randint(1, 30))])
+            path, offsets = disk_faults.records(log)
+            disk_faults.truncate(path, offsets[max(0, len(offsets) - 1 - rng.randint(1, 30))])
             for end in ("", "-wal"):
-                damage.beside(machine.database, end).unlink(missing_ok=True)
+                disk_faults.beside(machine.database, end).unlink(missing_ok=True)
         else:
-            rng.choice(damage.OF_THE_LOG)(log)
+            rng.choice(disk_faults.OF_THE_LOG)(log)
     except LookupError:  # A snapshot has just replaced the log, which has no records yet.
-        damage.remove_all_segments(log)
+        disk_faults.remove_all_segments(log)
     for node in [machine, *behind]:
         node.start()
     sleep(rng.uniform(0, 3))
@@ -60,12 +60,12 @@ def _of_the_log(world, machine, rng) -> None:
 def _of_a_page(world, machine, rng) -> None:
     """Corrupt a page. Unless the page is overwritten, a read or the next comparison notices."""
     name = rng.choice(("sqlite_master", "note", "counter", "ticket"))
-    page = 1 if name == "sqlite_master" else damage.root_page(machine.database, name)
+    page = 1 if name == "sqlite_master" else disk_faults.root_page(machine.database, name)
     is_down = rng.random() < 0.5
     if is_down:
         machine.kill()
-        damage.checkpoint(machine.database)
-    damage.overwrite_page(machine.database, page)
+        disk_faults.checkpoint(machine.database)
+    disk_faults.overwrite_page(machine.database, page)
     machine.start()
     sleep(COMPARE_S)
 
@@ -74,16 +74,16 @@ def _of_the_file(world, machine, rng) -> None:
     if rng.random() < 0.5:
         machine.kill()
     for end in rng.choice((("",), ("", "-wal", "-shm"))):
-        damage.beside(machine.database, end).unlink(missing_ok=True)
+        disk_faults.beside(machine.database, end).unlink(missing_ok=True)
     machine.start()
     sleep(1.5)
 
 
 def _of_the_wal(world, machine, rng) -> None:
     machine.kill()
-    wal = damage.beside(machine.database, "-wal")
+    wal = disk_faults.beside(machine.database, "-wal")
     if size := wal.stat().st_size:
-        damage.flip_bit(wal, rng.randrange(size))
+        disk_faults.flip_bit(wal, rng.randrange(size))
     machine.start()
 
 

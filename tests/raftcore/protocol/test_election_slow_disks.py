@@ -14,6 +14,8 @@ from raftcore.messages import (
 )
 from tests.support.core.cluster import ELECTION_MS, HEARTBEAT_MS, Cluster, candidate, leader, member
 
+pytestmark = pytest.mark.extended
+
 STEP_MS = 20
 """The time that it takes to deliver a message."""
 

@@ -172,6 +172,7 @@ def killed_at_each_operation(
         operations += 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(8))
 def test_state_recovered_after_kill_survives_power_cut(tmp_path: Path, seed: int) -> None:
     # The next process relies on what it reads, so opening the log must make that durable.
@@ -183,6 +184,7 @@ def test_state_recovered_after_kill_survives_power_cut(tmp_path: Path, seed: int
             assert state(log) == found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(8))
 def test_writes_after_kill_survive_power_cut(tmp_path: Path, seed: int) -> None:
     # The new process writes to files that the killed process may not have synced.

@@ -123,6 +123,7 @@ def test_a_flipped_bit_anywhere_loses_nothing_silently(written: Written, flip: i
     assert rejections == written.end - unseen
 
 
+@pytest.mark.extended
 def test_flipped_bit_in_large_last_batch_is_not_a_torn_tail(wide: Written) -> None:
     for position in range(wide.start, wide.end):
         changed = bytearray(wide.bytes)

@@ -309,6 +309,7 @@ def step(node: Replica, what: str, number: int) -> bytes:
     return node.command(row)
 
 
+@pytest.mark.extended
 @given(steps, st.integers(1, 4))
 @settings(max_examples=150, deadline=None)
 def test_keys_do_not_depend_on_the_appliers_cache(

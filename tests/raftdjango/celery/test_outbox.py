@@ -35,6 +35,8 @@ from raftdjango.models import LockPlace
 from tests.raftdjango.celery.fake_broker import Sent
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @shared_task
 def greet(name: str) -> str:

@@ -223,7 +223,7 @@ def test_client_ignores_the_time_of_a_node_that_has_not_heard_from_a_leader(clus
 def test_status_is_json_over_the_channel(cluster):
     status = cluster.client("n2").status(timeout_s=NODE_TIMEOUT_S)
     assert json.loads(json.dumps(status)) == status
-    assert status["queues"]["connections"] == 1
+    assert status["queues"]["connections"] == 2  # The harness also keeps a connection.
 
 
 def test_an_expired_proposal_was_not_written(cluster):

@@ -28,6 +28,8 @@ from tests.support.backend.models import Account, Booking, Tag
 from tests.support.node.wakeups import own_dispatcher
 from tests.support.waiting import TIMEOUT_S, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 def summarize(changes: Iterable[Change]) -> list[tuple[str, Any]]:
     return [(change.action, change.pk) for change in changes]

@@ -24,7 +24,11 @@ from tests.support.backend.block_support import create, has_lock, keeper, names
 from tests.support.backend.helpers import elsewhere, together
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.urls(__name__)]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.urls(__name__),
+]
 urlpatterns = [
     path("", LoginView.as_view()),
     path("non-atomic/", transaction.non_atomic_requests(LoginView.as_view())),

@@ -302,6 +302,7 @@ def test_handover_admits_writes_but_delays_grants_until_it_fails(cluster, n2, n3
     assert (n3.has(b"second"), locks(cluster)["holder"]) == (True, "n3")
 
 
+@pytest.mark.extended
 def test_any_number_of_writes_with_locked_rows_may_wait_for_the_holder(cluster, n2, n3):
     tokens = [b"%d" % key for key in range(sys.getrecursionlimit() // 2)]
     for key, token in enumerate(tokens):

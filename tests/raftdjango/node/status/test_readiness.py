@@ -5,6 +5,8 @@ import pytest
 from tests.support.node.replicas import add_chain
 from tests.support.simulated_nodes.cluster import Cluster
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("role", ["leader", "follower", "replica"])
 def test_idle_node_notices_a_partition(role):

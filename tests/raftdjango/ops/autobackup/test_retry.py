@@ -12,7 +12,7 @@ from raftdjango.ops.autobackup import daily, retry
 from raftdjango.ops.subcommands import services
 from raftdjango.shards.databases import KEYS_ALIAS
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 
 ALIASES = ["default", "shard", KEYS_ALIAS]
 

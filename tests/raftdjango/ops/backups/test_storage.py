@@ -94,7 +94,10 @@ def test_corrupt_upload_is_deleted(directory: Path) -> None:
 
 @pytest.mark.parametrize(
     ("alias", "reported"),
-    [("default", "visitors.*backups, truncating"), ("none", "backups, truncating")],
+    [
+        ("default", "visitors.*backups, reversing, truncating"),
+        ("none", "backups, reversing, truncating"),
+    ],
 )
 def test_public_or_unknown_storage_is_rejected(alias: str, reported: str) -> None:
     with pytest.raises(OperationAborted, match=reported):

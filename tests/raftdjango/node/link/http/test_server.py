@@ -20,6 +20,8 @@ from tests.support.peers.connections import GONE, LIVE, READY, Client, signed, w
 from tests.support.peers.nodes import Node
 from tests.support.waiting import TIMEOUT_S, await_until
 
+pytestmark = pytest.mark.extended
+
 
 class TestRequests:
     def test_pipelined_requests_are_answered_in_order(self) -> None:

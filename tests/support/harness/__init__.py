@@ -14,6 +14,7 @@
 * `prometheus.py` runs `promtool`, and reads the shipped alerts and dashboard.
 * `releases.py` unpacks earlier releases, for tests of upgrades.
 * `forked.py` and `preloaded.py` make Python processes start quickly.
+* `measuring.py` lets coverage.py measure the processes.
 """
 
 from tests.support.harness.cluster import STEADY, Cluster

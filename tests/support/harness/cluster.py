@@ -31,6 +31,7 @@ from raftdjango.conf import Settings
 from raftdjango.entries import FORMAT_VERSION
 from tests.support.harness.databases import Replicas, dump
 from tests.support.harness.forked import ROOT, Process, run_module
+from tests.support.harness.measuring import save_coverage
 from tests.support.harness.ports import free_ports
 from tests.support.harness.worker import Worker
 from tests.support.waiting import TIMEOUT_S, wait_until, wait_while, why_unsettled
@@ -109,6 +110,7 @@ class Cluster:
         for client in self._clients.values():
             client.close()
         self.dismiss_workers()
+        save_coverage(*self._processes)
         for process in self._processes:
             process.kill()
         for process in self._processes:

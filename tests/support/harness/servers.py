@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+from tests.support.harness.measuring import save_coverage
 from tests.support.harness.ports import free_ports
 from tests.support.needs import find
 from tests.support.waiting import wait_until
@@ -76,6 +77,7 @@ class Server:
             self._process = None
 
     def close(self) -> None:
+        save_coverage(self._process)
         self.kill()
 
 

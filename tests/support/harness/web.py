@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from tests.support.harness.forked import ROOT
+from tests.support.harness.measuring import save_coverage
 from tests.support.waiting import TIMEOUT_S
 
 ACTIVATE = 'LISTEN_FDS=1 LISTEN_PID=$$ exec "$@" 3<&0 </dev/null'
@@ -68,6 +69,7 @@ class WebServer:
             self.wait()
 
     def close(self) -> None:
+        save_coverage(self.process)
         self.kill()
         self.listener.close()
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.harness.forked import ROOT, run_module
+from tests.support.harness.measuring import save_coverage
 from tests.support.waiting import TIMEOUT_S
 
 MAIN = "tests.support.harness.worker_main"
@@ -99,6 +100,7 @@ class Worker:
 
     def close(self) -> None:
         """Kill the process and close its pipes. A second call does nothing."""
+        save_coverage(self.process)
         self.kill()
         self._reader.join()
         self._stdout.close()

@@ -58,7 +58,7 @@ class Disk:
         self._canary = path / "lost+found" / "canary"
         path.mkdir(parents=True, exist_ok=True)
         with ExitStack() as stack:
-            self._image = os.memfd_create("raftdjango-power-cuts")
+            self._image = linux.call("memfd_create", b"raftdjango-power-cuts", linux.MFD_CLOEXEC)
             stack.callback(os.close, self._image)
             _format(self._image)
             self.device, self._loop = _attach(self._image)

@@ -1,4 +1,4 @@
-"""The Linux system calls that these tests need and Python 3.11 does not provide."""
+"""The Linux system calls that these tests need and some builds of Python do not provide."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 
 CLONE_NEWNS = 0x20000
+MFD_CLOEXEC = 0x1
 MS_BIND = 0x1000
 MS_REC = 0x4000
 MS_SLAVE = 0x80000

@@ -14,6 +14,7 @@ import pytest
 
 from tests import ROOT
 from tests.raftdjango.ops.conversion import project
+from tests.support.harness.measuring import coverage_variables
 from tests.support.postgresql import running_postgresql
 from tests.system.init.checkout import stop_raftnode
 
@@ -42,7 +43,7 @@ class Site:
         result = subprocess.run(
             ["bash", "-ec", commands],
             cwd=self.directory,
-            env=environment,
+            env=environment | coverage_variables(),
             input=stdin,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

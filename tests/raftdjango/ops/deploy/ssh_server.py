@@ -3,12 +3,16 @@
 import os
 import socket
 import subprocess
+import sys
 import threading
 from contextlib import suppress
 
 import paramiko
 
 from tests.support.needs import find
+
+REMOTE_PYTHON = sys.executable if hasattr(os, "memfd_create") else "/usr/bin/python3"
+"""A deploy needs `os.memfd_create()` on the machines, but conda's Python is built without it."""
 
 
 def configure_client(tmp_path, monkeypatch):

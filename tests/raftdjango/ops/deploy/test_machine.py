@@ -2,7 +2,6 @@
 
 import shlex
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -15,7 +14,7 @@ from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.deploy.machine import Machine
 from raftdjango.ops.deploy.remote import provisioning
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.ops.deploy.ssh_server import Server, configure_client
+from tests.raftdjango.ops.deploy.ssh_server import REMOTE_PYTHON, Server, configure_client
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.needs("ssh")
@@ -40,7 +39,7 @@ def connect(server, *, trust_new_hosts=True):
 
 @pytest.fixture
 def machine(server, monkeypatch):
-    monkeypatch.setattr(machine_module, "PYTHON", sys.executable)
+    monkeypatch.setattr(machine_module, "PYTHON", REMOTE_PYTHON)
     site = Config(name="shop", nodes={"n1": "http://127.0.0.1:1"}).site("n1")
     with closing(Machine(site, connect(server), print)) as machine:
         machine.start()

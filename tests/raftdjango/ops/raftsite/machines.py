@@ -13,7 +13,7 @@ from raftdjango.management.commands import raftsite
 from raftdjango.ops.deploy import machine
 from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.raftsite import manage
-from tests.raftdjango.ops.deploy.ssh_server import Server, configure_client
+from tests.raftdjango.ops.deploy.ssh_server import REMOTE_PYTHON, Server, configure_client
 
 OLD = "a" * 12
 NEW = "b" * 12
@@ -125,7 +125,7 @@ def start_hosts(directory, monkeypatch, cleanup, count=2):
     config = Config(name="shop", nodes=nodes, ssh=addresses, ssh_user="admin")
     monkeypatch.setattr(raftsite, "read_config", lambda: config)
     monkeypatch.setattr(machine.Machine, "check_system", lambda self: True)
-    monkeypatch.setattr(machine, "PYTHON", sys.executable)
+    monkeypatch.setattr(machine, "PYTHON", REMOTE_PYTHON)
     monkeypatch.setattr(manage, "PYTHON", sys.executable)
     bootstrap = machine.BOOTSTRAP.replace("from remote", f"exec({CONFINE!r}); from remote")
     monkeypatch.setattr(machine, "BOOTSTRAP", bootstrap)

@@ -106,6 +106,13 @@ USUAL = [
 ]
 
 
+@pytest.fixture(scope="module", autouse=True)
+def frozen_heap() -> None:
+    """Exclude the objects of earlier tests from the garbage collection that follows each test."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="module")
 def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     find("weed")

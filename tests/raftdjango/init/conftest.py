@@ -1,13 +1,16 @@
+import subprocess
 import tempfile
 from contextlib import chdir
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.init import plan
+from raftdjango.init import plan, project
 from raftdjango.init.requirements import RequirementsPlan
 from tests import ROOT
 from tests.raftdjango.init.small_project import SmallProject
+from tests.support.harness.forked_python import run_python
 from tests.system.init.checkout import stop_raftnode
 
 
@@ -19,8 +22,16 @@ def requirements_plan(monkeypatch):
     return empty_plan
 
 
+def run_child(command, **options):
+    """Fork the children that inspect the project. The steps that change it get new interpreters."""
+    if options["capture_output"]:
+        return run_python(command[1:], cwd=options["cwd"], stdin=options["input"])
+    return subprocess.run(command, **options)
+
+
 @pytest.fixture
 def site(monkeypatch, capfd, requirements_plan):
+    monkeypatch.setattr(project, "subprocess", SimpleNamespace(run=run_child))
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE")
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     # pytest's directories can be too long for the path of a Unix socket.

@@ -1,12 +1,10 @@
 """A project that loads quickly, and on which `init` runs in the test's own process."""
 
-import os
 import sqlite3
-import subprocess
-import sys
 from contextlib import closing
 
 from raftdjango.init.command import main
+from tests.support.harness.forked_python import run_python
 
 MANAGE_PY = """\
 import os
@@ -55,8 +53,9 @@ class SmallProject:
             connection.executescript(script)
 
     def shell(self, code):
-        command = [sys.executable, "manage.py", "shell", "--verbosity=0", "-c", code]
-        return subprocess.check_output(command, env=os.environ, text=True).strip()
+        result = run_python(["manage.py", "shell", "--verbosity=0", "-c", code], cwd=self.root)
+        assert result.returncode == 0, result.stderr.decode()
+        return result.stdout.decode().strip()
 
     def init(self, *arguments, status=0):
         """Run `init` and return its output, with all whitespace reduced to single spaces."""

@@ -13,7 +13,7 @@
 * `encryption.py` sets up TLS and proxies with the manual's code blocks.
 * `prometheus.py` runs `promtool`, and reads the shipped alerts and dashboard.
 * `releases.py` unpacks earlier releases, for tests of upgrades.
-* `forked.py` and `preloaded.py` make Python processes start quickly.
+* `forked.py`, `forked_python.py` and `preloaded.py` make Python processes start quickly.
 * `measuring.py` lets coverage.py measure the processes.
 """
 

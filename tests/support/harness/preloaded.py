@@ -1,36 +1,51 @@
 """The imports that forked processes inherit.
 
-These modules must not read settings on import, because each process has its own settings.
+Each process has its own settings, so a module that reads them on import cannot be preloaded.
 """
-
-# ruff: noqa: F401
 
 from __future__ import annotations
 
 import gc
 import os
+from contextlib import suppress
+from importlib import import_module
+
+MODULES = (
+    "celery.apps.beat",
+    "celery.apps.worker",
+    "celery.bin.celery",
+    "celery.concurrency.prefork",
+    "celery.worker.consumer",
+    "django.contrib.admin.templatetags.admin_list",
+    "django.contrib.auth.hashers",
+    "django.contrib.auth.management",
+    "django.contrib.messages.middleware",
+    "django.contrib.sessions.backends.db",
+    "django.core.management.commands.makemigrations",
+    "django.core.management.commands.migrate",
+    "django.test",
+    "docutils.core",
+    "docutils.parsers.rst.states",
+    "docutils.writers.html4css1",
+    "kombu.transport.redis",
+    "uvloop",
+    "raftdjango.backends.sqlite3.base",
+    "raftdjango.backends.sqlite3.compiler",
+    "raftdjango.events",
+    "raftdjango.management.commands.raftnode",
+    "raftdjango.middleware",
+    "raftdjango.migration_analysis.steps",
+    "raftdjango.node.member",
+    "raftdjango.node.replica.node",
+    "raftdjango.patches.table",
+)
 
 os.environ.pop("DJANGO_SETTINGS_MODULE", None)
+gc.disable()
 
-import celery.apps.beat
-import celery.apps.worker
-import celery.bin.celery
-import celery.concurrency.prefork
-import django.contrib.admin
-import django.contrib.messages.middleware
-import django.contrib.sessions.backends.db
-import django.core.management.commands.migrate
-import django.test
-import docutils.core
-import docutils.parsers.rst.states
-import docutils.writers.html4css1
-import kombu.transport.redis
-import uvloop
-
-import raftdjango.backends.sqlite3.base
-import raftdjango.management.commands.raftnode
-import raftdjango.middleware
-import raftdjango.node.member
-import raftdjango.node.replica.node
+for name in MODULES:
+    with suppress(ModuleNotFoundError):  # Not every environment has the optional packages.
+        import_module(name)
 
 gc.freeze()  # Otherwise the garbage collector of each forked process would scan all of this.
+gc.enable()

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.harness.forked import ROOT
 from tests.support.harness.worker import MAIN
-from tests.support.sources import extract
+from tests.support.sources import CACHE, extract
 
 COMMITS = {"0.1": "28e3a28", "0.2": "15bfbbd", "0.3": "df9d892", "0.4": "e896c45", "0.5": "b502c50"}
 UNNUMBERED = ("0.1", "0.2", "0.3")
@@ -37,6 +37,7 @@ def unpack(release: str, directory: Path) -> Path:
             f"{made.stderr.decode().strip()}. In a shallow clone, run: git fetch --unshallow"
         )
     extract(archive, directory)
+    _share_bytecode(directory, CACHE / "bytecode" / commit)
     if not (directory / "tests/support").exists():
         _add_todays_module_names(directory)
     if release in UNNUMBERED:
@@ -46,6 +47,17 @@ def unpack(release: str, directory: Path) -> Path:
         metadata.parent.mkdir()
         metadata.write_text("Metadata-Version: 2.1\nName: raftdjango\nVersion: 0.1.0\n")
     return directory
+
+
+def _share_bytecode(root: Path, cache: Path) -> None:
+    """Link the `__pycache__` directories to a cache, because compiling a release takes seconds.
+
+    The bytecode is valid for every copy, since `git archive` gives each file the commit's time.
+    """
+    for package in {path.parent for path in root.glob("raft*/**/*.py")}:
+        shared = cache / package.relative_to(root)
+        shared.mkdir(parents=True, exist_ok=True)
+        (package / "__pycache__").symlink_to(shared)
 
 
 def _add_todays_module_names(root: Path) -> None:

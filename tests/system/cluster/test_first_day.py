@@ -15,6 +15,7 @@ import pytest
 
 from raftdjango.node.errors import StartupError
 from raftdjango.node.startup_checks import check_permissions
+from tests.support import waiting
 from tests.support.harness import Cluster
 from tests.support.waiting import TIMEOUT_S, wait_until, wait_while
 
@@ -210,4 +211,6 @@ def test_node_is_not_ready_until_it_has_caught_up(tmp_path: Path) -> None:
         cluster.worker("n1").call("given", "away", 800)
         committed = cluster.await_status("n1")["commit_index"]
         cluster.start("n3")
-        assert cluster.await_ready("n3")["applied_index"] >= committed
+        # Poll rapidly, so that a brief period of premature readiness is not missed.
+        with mock.patch.object(waiting, "PAUSE_S_MAX", waiting.PAUSE_S_MIN):
+            assert cluster.await_ready("n3")["applied_index"] >= committed

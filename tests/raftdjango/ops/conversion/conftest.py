@@ -14,6 +14,7 @@ import pytest
 
 from tests import ROOT
 from tests.raftdjango.ops.conversion import project
+from tests.support.harness.forked_python import run_python
 from tests.support.harness.measuring import coverage_variables
 from tests.support.postgresql import running_postgresql
 from tests.system.init.checkout import stop_raftnode
@@ -31,8 +32,8 @@ class Site:
         with path.open("a") as file:
             file.write(text)
 
-    def run(self, commands, *, stdin="", status=0):
-        environment = {
+    def _environment(self):
+        return coverage_variables() | {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
             "PGHOST": "127.0.0.1",
@@ -40,10 +41,12 @@ class Site:
             "PGUSER": "site",
             "PGDATABASE": self.database,
         }
+
+    def run(self, commands, *, stdin="", status=0):
         result = subprocess.run(
             ["bash", "-ec", commands],
             cwd=self.directory,
-            env=environment | coverage_variables(),
+            env=self._environment(),
             input=stdin,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -56,8 +59,11 @@ class Site:
         return self.run('python manage.py shell --no-imports -c "$(cat)"', stdin=code)
 
     def convert(self, options="", *, status=0):
-        command = f"python -m raftdjango convert new.sqlite3 --settings mysite.settings {options}"
-        return self.run(command, status=status)
+        command = f"-m raftdjango convert new.sqlite3 --settings mysite.settings {options}"
+        result = run_python(command.split(), cwd=self.directory, env=self._environment())
+        output = (result.stdout + result.stderr).decode()
+        assert result.returncode == status, output
+        return output
 
     def output_files(self):
         return [path.name for path in self.directory.glob("new.sqlite3*")]

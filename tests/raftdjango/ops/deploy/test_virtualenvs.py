@@ -7,11 +7,12 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from raftdjango.ops.deploy import source
-from raftdjango.ops.deploy.remote import durable, releases, virtualenvs
+from raftdjango.ops.deploy.remote import durable, pip_settings, releases, virtualenvs
 from raftdjango.ops.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.packages.uv_projects import find_uv
@@ -61,6 +62,22 @@ def root():
         }
         write_wheel(index, "tool", "1", files)
         yield root
+
+
+@pytest.fixture(scope="module", autouse=True)
+def cached_pip_settings():
+    """Ask pip for its settings only once per environment, because pip is slow to start."""
+    read = pip_settings.read
+    results = {}
+
+    def read_once(site, python, environment):
+        key = frozenset(environment.items())
+        if key not in results:
+            results[key] = read(site, python, environment)
+        return dict(results[key])
+
+    with mock.patch.object(pip_settings, "read", read_once):
+        yield
 
 
 @pytest.fixture

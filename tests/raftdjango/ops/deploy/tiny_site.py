@@ -14,6 +14,7 @@ from raftdjango.ops.deploy.remote import analysis, installed
 from raftdjango.ops.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
 from tests import ROOT
+from tests.support.harness.forked_python import run_python
 
 MANAGE = """\
 import os
@@ -85,15 +86,14 @@ class TinySite:
 
     def _run(self, command, *, cwd, environment, user=None, stdin=None):
         self.process_count += 1
-        return subprocess.run(
-            [sys.executable, *command[1:]],
-            cwd=cwd,
-            env={**os.environ, **environment},
-            stdin=stdin,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
+        options = {"cwd": cwd, "env": os.environ | environment}
+        if environment["PYTHONPATH"] != str(ROOT):  # Another release needs a new interpreter.
+            command = [sys.executable, *command[1:]]
+            return subprocess.run(command, stdin=stdin, capture_output=True, text=True, **options)
+        result = run_python(command[1:], stdin=stdin.read() if stdin else b"", **options)
+        result.stdout = result.stdout.decode()
+        result.stderr = result.stderr.decode()
+        return result
 
     def call(self, function, *args):
         try:

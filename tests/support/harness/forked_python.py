@@ -1,0 +1,68 @@
+"""A quick substitute for `subprocess.run([sys.executable, ...])`, which forks the process.
+
+The process has already imported Django and raftdjango, so it ignores `PYTHONPATH`. Use a new
+interpreter to test imports, another release, or what happens when the interpreter exits.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryFile
+
+from django.conf import settings
+from django.db import connections
+
+from tests.support.harness.forked import Forked
+from tests.support.waiting import TIMEOUT_S
+
+
+def run_python(
+    arguments: Sequence[str], *, cwd: Path, env: Mapping[str, str] = os.environ, stdin: bytes = b""
+) -> subprocess.CompletedProcess[bytes]:
+    """Run `SCRIPT ...`, `-c CODE`, `-m MODULE ...` or `-P -m MODULE`, and capture its output."""
+    with TemporaryFile() as source, TemporaryFile() as stdout, TemporaryFile() as stderr:
+        source.write(stdin)
+        source.seek(0)
+        process = Forked(
+            [__name__, *arguments], cwd=cwd, env=env, stdin=source, stdout=stdout, stderr=stderr
+        )
+        try:
+            status = process.wait(TIMEOUT_S)
+        finally:
+            process.kill()
+        stdout.seek(0)
+        stderr.seek(0)
+        return subprocess.CompletedProcess(arguments, status, stdout.read(), stderr.read())
+
+
+def _main() -> None:
+    match sys.argv[1:]:
+        case ["-P", "-m", module]:
+            sys.argv = [module]
+            runpy.run_module(module, run_name="__main__", alter_sys=True)
+        case ["-m", module, *arguments]:
+            sys.argv = [module, *arguments]
+            sys.path.insert(0, str(Path.cwd()))
+            runpy.run_module(module, run_name="__main__", alter_sys=True)
+        case ["-c", code]:
+            sys.argv = ["-c"]
+            sys.path.insert(0, "")
+            exec(code, {"__name__": "__main__"})
+        case [script, *_]:
+            del sys.argv[0]
+            sys.path.insert(0, str(Path(script).absolute().parent))
+            runpy.run_path(script, run_name="__main__")
+
+
+if __name__ == "__main__":
+    try:
+        _main()
+    finally:
+        # A forked process exits without finalizers, which would leave SQLite's WAL files behind.
+        if settings.configured:
+            connections.close_all()

@@ -32,6 +32,7 @@ from raftdjango.node.raft.opening import open_group
 from raftdjango.node.sole_member import check_logs
 from tests.support.harness import Cluster
 from tests.support.harness.forked import ROOT
+from tests.support.harness.measuring import save_coverage
 from tests.support.harness.ports import free_ports
 from tests.support.node.wakeups import next_changes
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -108,6 +109,7 @@ class Project:
             )
 
     def close(self) -> None:
+        save_coverage(*self._users)
         for user in self._users:
             with suppress(BrokenPipeError), user:
                 user.kill()

@@ -28,6 +28,7 @@ from raftdjango.conf import Settings
 from raftdjango.entries import FORMAT_VERSION, ApplyResultKind
 from tests.support.harness import ROOT, Process, free_ports
 from tests.support.harness.forked import run_module
+from tests.support.harness.measuring import save_coverage
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
 from tests.support.waiting import TIMEOUT_S, wait_until
 
@@ -116,6 +117,7 @@ class Machine:
     def close(self) -> None:
         for client in self.clients:
             client.close()
+        save_coverage(self.process)
         if self.process is not None and self.process.poll() is None:
             self.process.kill()
             self.process.wait()

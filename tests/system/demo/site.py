@@ -14,6 +14,7 @@ import requests
 
 from demo_site.supervisor import child_environment
 from tests.support.harness.forked import ROOT, Process, run_module
+from tests.support.harness.measuring import save_coverage
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.demo.ports import free_layout
 
@@ -91,6 +92,10 @@ class Site:
         for name in [name for name in self._running if name[0] in nodes]:
             self._running[name].kill()
             self._running.pop(name).wait(TIMEOUT_S)
+
+    def close(self) -> None:
+        save_coverage(*self._running.values())
+        self.kill(*NODES)
 
     def manage(self, node: str, command: str, *arguments: str) -> str:
         """Run a command of `manage.py`, and return its last line."""

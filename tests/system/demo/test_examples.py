@@ -40,7 +40,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         site.migrate()
         yield site
     finally:
-        site.kill(*NODES)
+        site.close()
 
 
 @pytest.mark.needs("dig", "curl")

@@ -111,14 +111,19 @@ def test_twine_accepts_both_files(dist: Path) -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("file", [WHEEL, SDIST])
-def test_a_new_project_writes_a_row_with_what_pip_installs(
-    file: str, dist: Path, tmp_path: Path
-) -> None:
+def test_a_new_project_writes_a_row_with_what_pip_installs(dist: Path, tmp_path: Path) -> None:
     target = tmp_path / "installed"
     project = tmp_path / "project"
     offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-compile")
-    python("-m", "pip", "install", *offline, "--target", target, dist / file, cwd=tmp_path)
+    python("-m", "pip", "install", *offline, "--target", target, dist / SDIST, cwd=tmp_path)
+    # Installing the wheel would give the same files, so one project tests both distributions.
+    with zipfile.ZipFile(dist / WHEEL) as wheel:
+        for name in wheel.namelist():
+            if not name.endswith("/RECORD"):
+                assert (target / name).read_bytes() == wheel.read(name), name
+    installed = {str(path.relative_to(target)) for path in target.glob("raft*/**/*.py")}
+    assert installed <= names_in(dist / WHEEL)
+
     env = os.environ | {"PYTHONPATH": str(target)}
     env.pop("DJANGO_SETTINGS_MODULE", None)
     python("-m", "django", "startproject", project.name, cwd=tmp_path, env=env)

@@ -99,24 +99,22 @@ def chown_to_nobody(path: Path) -> None:
 
 
 @as_root
-@pytest.mark.parametrize(
-    "left", ["raft", "raft/lock", "raft/default", "raft/default/log/lock", "db.sqlite3", "."]
-)
-def test_startup_error_names_a_path_left_by_root(directory: Path, left: str) -> None:
+def test_startup_error_names_a_path_left_by_root(directory: Path) -> None:
     with Cluster(directory, size=1) as cluster:
         cluster.start()
         cluster.leader()
         cluster.stop("n1")
     files = directory / "n1"
-    chown_to_nobody(files)
-    assert as_nobody(files / "db.sqlite3") == ""
-    os.chown(files / left, 0, 0)
-    (files / left).chmod(0o700)
-    said = as_nobody(files / "db.sqlite3")
-    assert said.startswith(
-        f"{files / left} is owned by root, but this process is running as nobody."
-    )
-    assert f"must own everything in {files / 'raft'}" in said
+    for left in ("raft", "raft/lock", "raft/default", "raft/default/log/lock", "db.sqlite3", "."):
+        chown_to_nobody(files)
+        assert as_nobody(files / "db.sqlite3") == ""
+        os.chown(files / left, 0, 0)
+        (files / left).chmod(0o700)
+        said = as_nobody(files / "db.sqlite3")
+        assert said.startswith(
+            f"{files / left} is owned by root, but this process is running as nobody."
+        )
+        assert f"must own everything in {files / 'raft'}" in said
 
 
 @as_root

@@ -117,6 +117,8 @@ def test_nodes_start_from_stored_files_and_accept_writes(release, cluster):
     assert_takes_writes(cluster, facts["rows"])
     migrated = cluster.manage("n2", "migrate", "--skip-checks")
     assert migrated.returncode == 0, migrated.stderr
+    if has(release, "0.5"):
+        assert_cache_entries_channel_messages_and_job_runs_are_used(cluster, facts)
     cluster.assert_quiet_logs()
 
 
@@ -187,14 +189,7 @@ def test_stored_tasks_are_delivered(release, cluster):
         assert worker.call("receive_tasks", queue, len(tasks)) == tasks
 
 
-@pytest.mark.cluster
-@pytest.mark.parametrize("release", ["0.5"])
-def test_stored_cache_entries_channel_messages_and_job_runs_are_used(release, cluster):
-    facts = unpack(release, cluster.directory)
-    cluster.start()
-    cluster.settle()
-    migrated = cluster.manage("n1", "migrate", "--skip-checks")
-    assert migrated.returncode == 0, migrated.stderr
+def assert_cache_entries_channel_messages_and_job_runs_are_used(cluster, facts):
     cluster.assert_equal()
     worker = cluster.worker("n3")
 

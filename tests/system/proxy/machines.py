@@ -189,6 +189,15 @@ class Machine:
             response.body = response.read()
             return response
 
+    def count_failed_probes(self, peer):
+        with closing(http.client.HTTPConnection("127.0.0.1")) as connection:
+            connection.sock = socket.socket(socket.AF_UNIX)
+            connection.sock.connect(self.proxy.admin_socket)
+            # On a Unix socket, Caddy expects an empty host.
+            connection.request("GET", "/reverse_proxy/upstreams", headers={"Host": ""})
+            failures = {row["address"]: row["fails"] for row in json.load(connection.getresponse())}
+        return failures[f"{peer.host}:{self.proxy.forwarding.port}"]
+
     def echo(self, *arguments, **options):
         """Send a request, and return it as the application saw it."""
         response = self.request(*arguments, **options)

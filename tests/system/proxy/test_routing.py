@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from raftdjango.ops.proxy import routing
-from raftdjango.ops.proxy.routing import HEALTH_TIMEOUT
+from raftdjango.ops.proxy.handlers import reverse_proxy, route
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("caddy")
@@ -80,19 +80,15 @@ def test_a_request_is_not_sent_again_if_the_peer_dies_while_it_runs(start, metho
     assert [path for machine in (n1, *peers) for path in machine.paths] == ["/hang"]
 
 
-@pytest.mark.parametrize("fault", ["killed", "frozen", "switching"])
+@pytest.mark.parametrize("fault", ["killed", "switching"])
 def test_a_peer_is_avoided_before_its_health_check_fails(start, monkeypatch, fault):
     # Only the first health check runs, and a failed probe excludes its peer for the whole test.
     monkeypatch.setattr(routing, "HEALTH_INTERVAL", "1h")
-    if fault == "frozen":
-        monkeypatch.setattr(routing, "HEALTH_TIMEOUT", HEALTH_TIMEOUT)
     n1, n2, _ = start()
     n1.switching.touch()
     wait_until(lambda: n1.echo()["node"] == "n2", "a request to n2")
     if fault == "killed":
         n2.caddy.kill()
-    elif fault == "frozen":
-        n2.caddy.freeze()
     else:
         n2.switching.touch()
     for _ in range(20):
@@ -100,8 +96,29 @@ def test_a_peer_is_avoided_before_its_health_check_fails(start, monkeypatch, fau
         assert (seen["node"], seen["body"]) == ("n3", "order")
 
 
+def test_each_silent_peer_is_probed_once_and_then_avoided(create, monkeypatch):
+    """Both peers are silent, because a working peer could miss the timeout on a busy machine."""
+    monkeypatch.setattr(routing, "HEALTH_TIMEOUT", "500ms")
+    monkeypatch.setattr(routing, "HEALTH_INTERVAL", "1h")
+    monkeypatch.setattr(routing, "_health_check", lambda *args: None)
+    n1, n2, n3 = create()
+    # n2 does not complete the TLS handshake. n3 completes it, but never responds.
+    n2.caddy.start()
+    n2.caddy.freeze()
+    n3.stop_web_server()
+    stall = route(reverse_proxy(f"unix/{n3.proxy.web_socket}", transport={}))
+    n3.caddy.config["apps"]["http"]["servers"]["peers"]["routes"] = [stall]
+    n3.caddy.start()
+    n1.caddy.start()
+    n1.switching.touch()
+    for _ in range(20):
+        seen = n1.echo(body="order")
+        assert (seen["node"], seen["body"]) == ("n1", "order")
+        assert [n1.count_failed_probes(peer) for peer in (n2, n3)] == [1, 1]
+
+
 def test_requests_wait_for_a_stopped_web_server_but_health_checks_do_not(start, monkeypatch):
-    monkeypatch.setattr(routing, "HEALTH_TIMEOUT", HEALTH_TIMEOUT)
+    monkeypatch.setattr(routing, "HEALTH_TIMEOUT", "200ms")
     (n1,) = start(1)
     n1.stop_web_server()
     with closing(n1.connect()) as connection:

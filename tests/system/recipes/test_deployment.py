@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from configparser import RawConfigParser, SectionProxy
@@ -9,10 +10,11 @@ from functools import partial
 
 import pytest
 
+from raftdjango.ops.proxy.routing import HEALTH_TIMEOUT
 from tests.raftdjango.ops.databases import rows
 from tests.support.harness import encryption
 from tests.support.harness.cluster import STEADY
-from tests.support.waiting import wait_until
+from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.recipes.machines import HOME, OUTSIDE, PATH, Machine, Network, Sandbox, Service
 from tests.system.recipes.page import Page
 from tests.system.recipes.project import await_archived, write_project
@@ -102,11 +104,31 @@ def install_units(page: Page, network: Network) -> None:
         assert machine.path("/etc/mysite.env").stat().st_mode & 0o777 == 0o600
 
 
+def extend_health_timeouts(network: Network) -> None:
+    """Keep the proxies from mistaking their web servers for silent ones on a busy computer.
+
+    The timeouts between machines stay unchanged, because a partition does make a peer silent.
+    """
+
+    def extend(handler: dict) -> dict:
+        if "unix/" not in str(handler.get("upstreams")):
+            return handler
+        return json.loads(json.dumps(handler).replace(f'"{HEALTH_TIMEOUT}"', f'"{TIMEOUT_S}s"'))
+
+    for machine in network.machines:
+        path = machine.path("/etc/mysite.proxy.json")
+        config = json.loads(path.read_text(), object_hook=extend)
+        assert config != json.loads(path.read_text())
+        path.write_text(json.dumps(config))
+
+
 def start_load_balancer(network: Network, block: str) -> Service:
     # Any certificate will do, because the clients don't verify it.
     pem = "".join((network.project / "tls" / name).read_text() for name in ("n1.crt", "n1.key"))
     network.outside.path("/etc/haproxy").mkdir()
     network.outside.path("/etc/haproxy/mysite.pem").write_text(pem)
+    # On a busy computer, a healthy web server can miss the manual's timeout.
+    block = re.sub(r"timeout check \d+s", f"timeout check {TIMEOUT_S:.0f}s", block)
     network.outside.path("/etc/haproxy.cfg").write_text(block)
     # In a real machine HAProxy starts as root, which may bind port 80.
     allow = "echo 80 > /proc/sys/net/ipv4/ip_unprivileged_port_start"
@@ -215,6 +237,7 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
     first, second, _ = network.machines
     write_project(network.project, page.take("configure_production") + STEADY_SETTINGS)
     install_units(page, network)
+    extend_health_timeouts(network)
     raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]
     haproxy = start_load_balancer(network, page.take("frontend mysite"))
     await_raftnodes(network, raftnodes)

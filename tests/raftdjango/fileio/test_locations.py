@@ -47,7 +47,7 @@ pytestmark = [
 ]
 
 BACKENDS = {
-    "folder": "django.core.files.storage.FileSystemStorage",
+    "local": "django.core.files.storage.FileSystemStorage",
     "s3": "storages.backends.s3.S3Storage",
     "google": "storages.backends.gcloud.GoogleCloudStorage",
     "azure": "storages.backends.azure_storage.AzureStorage",
@@ -63,8 +63,8 @@ def case(kind: str, label: str = "", **options: Any) -> Any:
 
 
 RACES = [
-    case("folder"),
-    case("folder", allow_overwrite=True),
+    case("local"),
+    case("local", allow_overwrite=True),
     *(
         case(kind, file_overwrite=overwrite)
         for kind in ("s3", "google")
@@ -129,7 +129,7 @@ def storage_backend(request: Any, settings: Any, monkeypatch: Any, tmp_path: Pat
     """An empty storage with the alias "there"."""
     kind, options = request.param
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
-    if kind == "folder":
+    if kind == "local":
         (tmp_path / "there").mkdir()
         usual = {"location": tmp_path / "there"}
     elif kind == "s3":
@@ -220,7 +220,7 @@ def test_the_archive_is_written_merged_pruned_and_backed_up(
     assert list(retention.merge(timeline, waiting, machine="n1", check_stop=lambda: None))
     timeline.refresh()
     retention.delete_merged(timeline, lambda: None)
-    assert retention.prune(timeline, lambda piece: True, lambda: None) == base
+    assert retention.prune(timeline, lambda file: True, lambda: None) == base
     timeline.refresh()
     assert (timeline.bases, len(timeline.segments)) == ([base], 2)
     assert not timeline.is_intact(base._replace(name=f"{base.name}-gone"))
@@ -326,13 +326,13 @@ def test_backup_fails_and_keeps_a_file_of_another_restore_point(
 def test_corrupt_upload_is_deleted(
     storage_backend: Any, shop: Shop, monkeypatch: Any, kept: int | None
 ) -> None:
-    def damage() -> None:
+    def corrupt() -> None:
         with storage_backend.open(NAME) as file:
             data = file.read()
         # SQLite would not detect the changed byte.
         storage_backend.save(NAME, ContentFile(data[:-1] + b"?" if kept is None else data[:kept]))
 
-    once(monkeypatch, storage_backend, "_save", "after", damage)
+    once(monkeypatch, storage_backend, "_save", "after", corrupt)
     with pytest.raises(CommandError, match="corrupted during the upload and has been deleted"):
         back_up()
     assert files() == []
@@ -366,7 +366,7 @@ def test_two_machines_share_the_work_of_all_databases(
     assert files() == sorted(f"{alias}.sqlite3" for alias in results)
 
 
-@pytest.mark.parametrize("storage_backend", [case("folder")], indirect=True)
+@pytest.mark.parametrize("storage_backend", [case("local")], indirect=True)
 def test_the_keys_of_shards_are_read_after_the_other_backups(
     storage_backend: Any, shop: Shop, monkeypatch: Any
 ) -> None:

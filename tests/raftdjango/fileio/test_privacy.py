@@ -101,8 +101,8 @@ def test_public_acl_is_rejected_and_the_suggested_fix_works(
 ) -> None:
     for name, value in everywhere.items():
         setattr(settings, name, value)
-    told = privacy_error(settings, new)
-    assert '"default_acl" to None and "object_parameters"' in told
+    message = privacy_error(settings, new)
+    assert '"default_acl" to None and "object_parameters"' in message
     options = new["OPTIONS"] | {"default_acl": None, "object_parameters": {}}
     assert not privacy_error(settings, new | {"OPTIONS": options})
 
@@ -136,9 +136,9 @@ def test_privacy_check_uses_the_effective_acl(settings: Any) -> None:
 def test_public_bucket_is_rejected_and_the_suggested_fix_works(
     settings: Any, alias: str, public: Config, new: Config
 ) -> None:
-    told = privacy_error(settings, new, **{alias: public})
-    assert f"STORAGES[{alias!r}]" in told
-    (option,) = [option for option in new["OPTIONS"] if f'Set "{option}" to a private' in told]
+    message = privacy_error(settings, new, **{alias: public})
+    assert f"STORAGES[{alias!r}]" in message
+    (option,) = [option for option in new["OPTIONS"] if f'Set "{option}" to a private' in message]
     assert not privacy_error(settings, new | {"OPTIONS": new["OPTIONS"] | {option: "own"}})
 
 

@@ -400,14 +400,14 @@ class Cluster:
         among = names or self.running
         seen: dict[str, dict[str, Any]] = {}
 
-        def why_not() -> str:
+        def unsettled_reason() -> str:
             for alias in reversed(self.databases):
                 seen.update({name: self.status(name, alias) for name in among})
-                if why := why_unsettled(seen):
-                    return f"in the database {alias}, {why}"
+                if reason := why_unsettled(seen):
+                    return f"in the database {alias}, {reason}"
             return ""
 
-        wait_while(why_not, f"{', '.join(among)} to settle", timeout_s)
+        wait_while(unsettled_reason, f"{', '.join(among)} to settle", timeout_s)
         return seen[among[0]]["leader"]
 
     def assert_equal(self, *names: str) -> None:

@@ -12,7 +12,7 @@ import yaml
 from tests.support.harness.forked import ROOT
 from tests.support.needs import find
 
-FOLDER = ROOT / "raftdjango/monitoring"
+MONITORING = ROOT / "raftdjango/monitoring"
 
 
 def promtool(*arguments: object, stdin: str = "") -> str:
@@ -25,13 +25,13 @@ def promtool(*arguments: object, stdin: str = "") -> str:
 
 
 def alerts() -> list[dict[str, Any]]:
-    groups = yaml.safe_load((FOLDER / "alerts.yml").read_text())["groups"]
+    groups = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"]
     return [rule for group in groups for rule in group["rules"]]
 
 
 def dashboard_queries() -> list[str]:
     """Return the queries of all panels, with values in place of Grafana's variables."""
-    panels = json.loads((FOLDER / "dashboard.json").read_text())["panels"]
+    panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
     values = {"job": "raftdjango", "group": "default", "__rate_interval": "1m"}
     return [
         re.sub(r"\$(\w+)", lambda found: values[found[1]], target["expr"])

@@ -22,7 +22,7 @@ from tests.support.shop.notes import note
 
 ACCOUNT = Account._meta.label
 NOTE = Note._meta.label
-PIECE = 4 * 1024 * 1024
+CHUNK_BYTES = 4 * 1024 * 1024
 
 
 @on_change(Account, Note)
@@ -108,6 +108,6 @@ def watch_until(last_file: str, after: int) -> list[tuple[str, int, int]]:
 def ballast(size: int) -> None:
     """Write `size` bytes to the log, using a table that has no subscription."""
     item, _ = Item.objects.get_or_create(name="")
-    for letter in itertools.islice(itertools.cycle("ab"), size // PIECE):
-        Item.objects.filter(pk=item.pk).update(name=letter * PIECE)
+    for letter in itertools.islice(itertools.cycle("ab"), size // CHUNK_BYTES):
+        Item.objects.filter(pk=item.pk).update(name=letter * CHUNK_BYTES)
     item.delete()

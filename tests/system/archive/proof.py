@@ -99,7 +99,7 @@ def lose_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
 def pause_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
     """Make the storage unresponsive while writes continue and a node is stopped."""
     if cluster.server is None:
-        return "a folder cannot be paused"
+        return "a directory cannot be paused"
     cluster.server.signal(signal.SIGSTOP)
     time.sleep(rng.uniform(4, 8))
     nemesis.progress(cluster, *cluster.names)
@@ -279,7 +279,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--moments", type=int, default=100)
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
-    parser.add_argument("--folder", dest="has_s3", action="store_false", help="in place of S3")
+    parser.add_argument(
+        "--no-s3", dest="has_s3", action="store_false", help="archive to a directory"
+    )
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="archive-"))
     sys.stdout.write(f"seed {options.seed}, in {directory}\n")

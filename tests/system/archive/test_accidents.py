@@ -84,8 +84,8 @@ def test_idle_site_starts_new_timeline_when_a_clone_extends_its_timeline(tmp_pat
         foreign = replace(last, index=last.index + 1, cluster_ms=last.cluster_ms + 1)
         write_segment(timeline, [foreign], after_ms=last.cluster_ms, machine="n1")
         wait_until(lambda: list(directory.glob("default/*-2/bases/*.base")), "a fork")
-        told = cluster.raftctl("n1", "backup", str(tmp_path / "then"), "--as-of", "latest")
-        assert f"selected timeline is {timeline.cluster_id.hex()}-2" in told
+        output = cluster.raftctl("n1", "backup", str(tmp_path / "then"), "--as-of", "latest")
+        assert f"selected timeline is {timeline.cluster_id.hex()}-2" in output
         assert not problem(cluster, "")
 
 

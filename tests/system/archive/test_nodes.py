@@ -33,7 +33,7 @@ def test_missing_directory_loses_no_entry_and_diverged_node_writes_no_base_backu
         mounts = {name: tmp_path / name / "mount" for name in cluster.names}
         cluster.own_settings = {name: {"ARCHIVE": str(path)} for name, path in mounts.items()}
         cluster.start_and_migrate()
-        cluster.worker("n1").call("create_item", "without a folder")
+        cluster.worker("n1").call("create_item", "without a directory")
         for name in cluster.names:
             wait_until(
                 lambda n=name: "does not exist" in cluster.await_status(n)["archive"]["error"], "it"
@@ -53,7 +53,7 @@ def test_missing_directory_loses_no_entry_and_diverged_node_writes_no_base_backu
         right = cluster.leader()
         timeline = archived(cluster, right, directory)
         for base in timeline.bases:
-            assert items_in_base(timeline, base.last, tmp_path / "base") == {"without a folder"}
+            assert items_in_base(timeline, base.last, tmp_path / "base") == {"without a directory"}
         last = timeline.segments[-1].last
         assert len(list(timeline.entries(1, last))) == last
         assert timeline.segments[0].machine == wrong

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.needs("weed")]
 
 
 def test_point_in_time_backups_match_the_database_at_that_time(tmp_path):
-    told = prove(
+    report = prove(
         tmp_path,
         workloads=("bank", "unique", "parents"),
         faults=("kill-writer", "change-schema", "restore"),
@@ -20,4 +20,4 @@ def test_point_in_time_backups_match_the_database_at_that_time(tmp_path):
         moments=10,
         seed=random.randrange(1_000_000),
     )
-    assert told[-1].startswith("10 of ")
+    assert report[-1].startswith("10 of ")

@@ -88,16 +88,16 @@ def chromium() -> Iterator[Any]:
         browser.close()
 
 
-def note_errors(page: Any, complaints: list[str]) -> None:
-    page.on("pageerror", lambda error: complaints.append(str(error)))
-    page.on("console", lambda m: m.type == "error" and complaints.append(m.text))
+def note_errors(page: Any, errors: list[str]) -> None:
+    page.on("pageerror", lambda error: errors.append(str(error)))
+    page.on("console", lambda m: m.type == "error" and errors.append(m.text))
 
 
 @pytest.fixture
 def new_page(chromium: Any) -> Iterator[Callable[..., Any]]:
     """A function that opens a page for a new visitor. Script or console errors fail the test."""
     with ExitStack() as stack:
-        complaints: list[str] = []
+        errors: list[str] = []
 
         def make(**options: Any) -> Any:
             context = chromium.new_context(
@@ -106,11 +106,11 @@ def new_page(chromium: Any) -> Iterator[Callable[..., Any]]:
             stack.callback(context.close)
             page = context.new_page()
             page.set_default_timeout(TIMEOUT_S * 1000)
-            note_errors(page, complaints)
+            note_errors(page, errors)
             return page
 
         yield make
-        assert complaints == []
+        assert errors == []
 
 
 @pytest.fixture(scope="session")

@@ -51,20 +51,20 @@ def tabs(running: Sites, chromium: Any) -> Iterator[tuple[list[Any], list[str]]]
         context.set_default_timeout(TIMEOUT_S * 1000)
         context.add_init_script(IMPATIENT)
         pages = [context.new_page(), context.new_page()]
-        complaints = []
+        errors = []
         for page in pages:
-            note_errors(page, complaints)
+            note_errors(page, errors)
         running.log_in(pages[0])
-        yield pages, complaints
+        yield pages, errors
 
 
 @pytest.fixture
 def open_page(sites: Sites, tabs: tuple[list[Any], list[str]]) -> Iterator[Open]:
     """A function that opens the page of one machine in the next tab."""
-    pages, complaints = tabs
+    pages, errors = tabs
     unused = iter(pages)
     cookies = pages[0].context.cookies()
-    complaints.clear()
+    errors.clear()
 
     def opened(name: str) -> Any:
         page = next(unused)
@@ -75,7 +75,7 @@ def open_page(sites: Sites, tabs: tuple[list[Any], list[str]]) -> Iterator[Open]
     for page in pages:
         page.goto("about:blank")
     pages[0].context.add_cookies(cookies)
-    assert complaints == []
+    assert errors == []
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.cluster
 Fault = Callable[[Machines], None]
 
 
-def go_on(machines: Machines, *names: str) -> None:
+def await_writes(machines: Machines, *names: str) -> None:
     """Wait until the clients have made more writes on one of these nodes."""
 
     def index() -> int:
@@ -38,13 +38,13 @@ def others(machines: Machines, name: str) -> list[str]:
 
 def kill_leader(machines: Machines) -> None:
     machines.kill(leader := machines.leader())
-    go_on(machines, *others(machines, leader))
+    await_writes(machines, *others(machines, leader))
     machines.start(leader)
 
 
 def stall_leader(machines: Machines) -> None:
     machines.signal(signal.SIGSTOP, leader := machines.leader())
-    go_on(machines, *others(machines, leader))
+    await_writes(machines, *others(machines, leader))
     machines.signal(signal.SIGCONT, leader)
 
 
@@ -58,22 +58,23 @@ def kill_scheduler(machines: Machines) -> None:
     machines.run("beat", active)
 
 
-def copy_while_the_broker_is_down(machines: Machines) -> None:
+def send_snapshot_while_the_broker_is_down(machines: Machines) -> None:
     """Compact unsent changes out of the log, so that n3 receives them in a snapshot."""
     machines.broker.kill()
-    go_on(machines)
+    await_writes(machines)
     machines.call("n1", "ballast", LOG_COMPACT_BYTES * 5 // 4)
     # With its whole log, n3 would need no snapshot.
     wait_until(
         lambda: all(machines.await_status(name)["log_first_index"] > 1 for name in machines.names),
         "all nodes to compact their logs",
     )
-    copies = machines.log_of("n3").count("Downloaded a snapshot")
+    downloads = machines.log_of("n3").count("Downloaded a snapshot")
     machines.kill("n3")
     machines.lose_database("n3")
     machines.start("n3")
     wait_until(
-        lambda: machines.log_of("n3").count("Downloaded a snapshot") > copies, "n3 to take a copy"
+        lambda: machines.log_of("n3").count("Downloaded a snapshot") > downloads,
+        "n3 to download a snapshot",
     )
     machines.broker.start()
 
@@ -89,7 +90,7 @@ def count_changes(directory: Path, broker: Broker, faults: Iterable[Fault]) -> N
         watcher = machines.worker("n2").begin("watch_until", str(last), start)
         clients = [machines.worker(n).begin("change_until", str(stop), n) for n in ("n1", "n2")]
         for fault in faults:
-            go_on(machines)
+            await_writes(machines)
             fault(machines)
             for name in machines.names:
                 machines.await_ready(name)
@@ -99,7 +100,7 @@ def count_changes(directory: Path, broker: Broker, faults: Iterable[Fault]) -> N
         machines.run("worker", "n3")
         wait_until(
             lambda: len({note["id"] for note in machines.notes("change")}) >= changed.total(),
-            "a task for each change",
+            "a task for change change",
             timeout_s=180 + changed.total() / 2,
         )
         tasks = {note["id"]: note for note in machines.notes("change")}.values()
@@ -112,7 +113,7 @@ def count_changes(directory: Path, broker: Broker, faults: Iterable[Fault]) -> N
         of_notes = [task for task in tasks if task["model"].endswith("Note")]
         expected = sorted(
             ([task["action"], task["pk"], task["index"]] for task in of_notes),
-            key=lambda each: (each[2], each[1]),
+            key=lambda change: (change[2], change[1]),
         )
         assert watcher.result() == expected
         assert machines.call("n3", "watch_until", str(last), start) == expected
@@ -124,7 +125,7 @@ def count_changes(directory: Path, broker: Broker, faults: Iterable[Fault]) -> N
 
 
 def test_no_change_is_lost(tmp_path: Path) -> None:
-    faults = [kill_leader, copy_while_the_broker_is_down]
+    faults = [kill_leader, send_snapshot_while_the_broker_is_down]
     count_changes(tmp_path, Redis(tmp_path / "broker"), faults)
 
 
@@ -132,7 +133,7 @@ def test_no_change_is_lost(tmp_path: Path) -> None:
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("broker", [Redis, RabbitMQ])
 def test_no_change_is_lost_in_many_faults(tmp_path: Path, broker: Callable[[Path], Broker]) -> None:
-    faults = [copy_while_the_broker_is_down]
+    faults = [send_snapshot_while_the_broker_is_down]
     faults += [kill_leader, stall_leader, kill_all_nodes, kill_scheduler] * 3
     random.Random(broker.__name__).shuffle(faults)
     count_changes(tmp_path, broker(tmp_path / "broker"), faults)

@@ -29,7 +29,7 @@ from tests.system.celery_suite.expected import ALL, BRIEF, DATABASES, DIFFERENCE
 from tests.system.django_suite.live.outcomes import FAILED, OUTCOMES_VARIABLE, PASSED, Outcomes
 
 LOGS = ROOT / "artifacts/logs"
-FOLDER = "t/integration/"
+SUITE_PREFIX = "t/integration/"
 REDIS, CLUSTER = "redis", "raftdjango"
 
 
@@ -94,7 +94,7 @@ def start(labels: Sequence[str], environment: dict[str, str], log: Path) -> subp
     command += [f"-p{plugin}" for plugin in (*plugins, "no:cacheprovider")]
     with log.open("wb") as output:
         return subprocess.Popen(
-            [*command, *(FOLDER + label for label in labels)],
+            [*command, *(SUITE_PREFIX + label for label in labels)],
             cwd=celery,
             env=environment | variables,
             stdin=subprocess.DEVNULL,
@@ -112,7 +112,7 @@ def report(redis: Outcomes, cluster: Outcomes) -> int:
         print(f"{name} fails with both.")
     unexplained = 0
     for name, said in differences(redis, cluster):
-        reason = DIFFERENCES.get(name.removeprefix(FOLDER).partition("[")[0])
+        reason = DIFFERENCES.get(name.removeprefix(SUITE_PREFIX).partition("[")[0])
         if cluster.tests.get(name) == PASSED and redis.tests.get(name) == FAILED:
             reason = "That is no fault of the cluster."
         elif reason is None:

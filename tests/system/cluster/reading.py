@@ -34,25 +34,25 @@ def read_value(name: str, level: str, *, block: bool = False) -> int:
         return sum(Item.objects.filter(name=name).values_list("value", flat=True))
 
 
-def count_up_writing_down(stop_file: str, name: str, told_file: str) -> int:
-    """Write 1, 2, 3 and so on, and record each acknowledged value in `told_file`."""
+def count_up_writing_down(stop_file: str, name: str, acknowledged_file: str) -> int:
+    """Write 1, 2, 3 and so on, and record each acknowledged value in `acknowledged_file`."""
     value = 0
-    told = Path(told_file)
+    acknowledged = Path(acknowledged_file)
     while not Path(stop_file).exists():
         value += 1
         write_value(name, value)
-        partial = told.with_suffix(".new")
+        partial = acknowledged.with_suffix(".new")
         partial.write_text(str(value))
-        partial.replace(told)
+        partial.replace(acknowledged)
     return value
 
 
-def read_after(stop_file: str, name: str, told_file: str) -> list[list[int]]:
+def read_after(stop_file: str, name: str, acknowledged_file: str) -> list[list[int]]:
     """Repeat a linearizable read. Return (last acknowledged value, value read) pairs."""
     seen = []
-    told = Path(told_file)
+    acknowledged = Path(acknowledged_file)
     while not Path(stop_file).exists():
-        before = int(told.read_text()) if told.exists() else 0
+        before = int(acknowledged.read_text()) if acknowledged.exists() else 0
         seen.append([before, read_value(name, "linearizable")])
     return seen
 

@@ -258,7 +258,7 @@ def large_block(name: str, notes: int, size: int) -> None:
     Note.objects.bulk_create(Note(account=account, text="x" * size) for _ in range(notes))
 
 
-def in_pieces(name: str, notes: int, size: int, pause: str) -> None:
+def write_in_chunks(name: str, notes: int, size: int, pause: str) -> None:
     """Insert notes in chunks. After two chunks, create `pause` and wait for its removal."""
     account = Account.objects.create(name=name)
     stage = large_inserts.stage

@@ -13,7 +13,7 @@ import requests
 from raftdjango.ops.health import lock_advice
 from raftdjango.ops.health.activity import Activity, parse_activity
 from tests.support.harness import STEADY, WorkerError
-from tests.support.harness.prometheus import FOLDER, promtool, samples
+from tests.support.harness.prometheus import MONITORING, promtool, samples
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.cluster.sites import NEVER_S, Site
 
@@ -128,7 +128,7 @@ def test_a_lost_lock_and_a_conflict_are_counted(site: Site, case: str) -> None:
 def test_all_released_alerting_and_dashboard_metrics_are_exported(site: Site) -> None:
     leader = site.name(2)
     site.cluster.raftctl(leader, "backup", str(site.directory / "backup.sqlite3"))
-    used = (FOLDER / "alerts.yml").read_text() + (FOLDER / "dashboard.json").read_text()
+    used = (MONITORING / "alerts.yml").read_text() + (MONITORING / "dashboard.json").read_text()
     # Only a node with TLS exports the certificate metric. It is checked in
     # tests/raftdjango/node/link/http/test_tls.py.
     named = set(re.findall(r"raftdjango_(\w+)", used)) - {"certificate_seconds_left"}

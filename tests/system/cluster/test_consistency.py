@@ -60,24 +60,26 @@ def test_linearizable_reads_see_acknowledged_writes_during_failover(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     stop = tmp_path / "stop"
-    told = tmp_path / "told"
+    last_write = tmp_path / "last_write"
 
     def reached(value: int) -> bool:
-        return told.exists() and int(told.read_text()) >= value
+        return last_write.exists() and int(last_write.read_text()) >= value
 
     # An application process keeps running while its raftnode is restarted.
-    writer = cluster.worker("n1").begin("count_up_writing_down", str(stop), "counter", str(told))
+    writer = cluster.worker("n1").begin(
+        "count_up_writing_down", str(stop), "counter", str(last_write)
+    )
     readers = [
-        cluster.worker(name).begin("read_after", str(stop), "counter", str(told))
+        cluster.worker(name).begin("read_after", str(stop), "counter", str(last_write))
         for name in cluster.names
     ]
     for _ in range(2):
-        now = int(told.read_text()) if told.exists() else 0
+        now = int(last_write.read_text()) if last_write.exists() else 0
         wait_until(lambda now=now: reached(now + 20), "writes")
         lost = cluster.leader()
         cluster.kill(lost)
         cluster.start(lost)
-    now = int(told.read_text())
+    now = int(last_write.read_text())
     wait_until(lambda: reached(now + 20), "writes under the last leader")
     stop.touch()
     writer.result()

@@ -204,10 +204,10 @@ def test_restore_discards_earlier_writes_and_keeps_later_writes(
         assert restored.result().returncode == 0, restored.result().stderr
     wait_until(all_write, "new rows of all")
     stop.touch()
-    told = {name: writer.result()["acknowledged"] for name, writer in writers.items()}
+    writes = {name: writer.result()["acknowledged"] for name, writer in writers.items()}
     cluster.assert_equal()
     left = reader.call("items", "amid")
-    for name, acknowledged in told.items():
+    for name, acknowledged in writes.items():
         stayed = [item for item in acknowledged if item in left]
         assert 0 < len(stayed) < len(acknowledged), name
         assert stayed == acknowledged[-len(stayed) :], name
@@ -233,9 +233,9 @@ def test_row_changed_by_another_program_is_detected_and_resynced(cluster: Cluste
         worker.call("create_item", "row-c")
     rejected = raftctl(cluster, victim, "backup", str(cluster.directory / "wrong"))
     assert "on another machine" in rejected.stderr
-    told = raftctl(cluster, other, "verify")
-    assert told.returncode == 1
-    assert f"{victim}: has diverged in project_item\n" in told.stdout
+    verified = raftctl(cluster, other, "verify")
+    assert verified.returncode == 1
+    assert f"{victim}: has diverged in project_item\n" in verified.stdout
     resynced = raftctl(cluster, victim, "resync", "--yes")
     assert resynced.returncode == 0, resynced.stderr
     assert worker.call("items", "row") == {"row-a": 1, "row-b": 0}

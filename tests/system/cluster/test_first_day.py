@@ -74,22 +74,22 @@ def as_nobody(database: Path) -> str:
     """Run the raftnode's permission check as `nobody`. Return the error, or "" on success."""
     reader, writer = os.pipe()
     if not (child := os.fork()):
-        said = ""
+        text = ""
         try:
             os.setgroups([])
             os.setgid(NOBODY)
             os.setuid(NOBODY)
             check_permissions(database.parent / "raft" / "default", database)
         except BaseException as error:
-            said = f"{'' if isinstance(error, StartupError) else repr(error)}{error}"
+            text = f"{'' if isinstance(error, StartupError) else repr(error)}{error}"
         finally:
-            os.write(writer, said.encode())
+            os.write(writer, text.encode())
             os._exit(0)
     os.close(writer)
     os.waitpid(child, 0)
-    said = os.read(reader, 10_000).decode()
+    text = os.read(reader, 10_000).decode()
     os.close(reader)
-    return said
+    return text
 
 
 def chown_to_nobody(path: Path) -> None:
@@ -110,11 +110,11 @@ def test_startup_error_names_a_path_left_by_root(directory: Path) -> None:
         assert as_nobody(files / "db.sqlite3") == ""
         os.chown(files / left, 0, 0)
         (files / left).chmod(0o700)
-        said = as_nobody(files / "db.sqlite3")
-        assert said.startswith(
+        text = as_nobody(files / "db.sqlite3")
+        assert text.startswith(
             f"{files / left} is owned by root, but this process is running as nobody."
         )
-        assert f"must own everything in {files / 'raft'}" in said
+        assert f"must own everything in {files / 'raft'}" in text
 
 
 @as_root
@@ -159,9 +159,9 @@ def test_failed_session_save_returns_503_and_keeps_the_session(tmp_path: Path) -
         assert status == 200
         cluster.kill("n2", "n3")
         for session in (cookie, ""):  # An existing session, and then a new session.
-            status, retry_after, said, _ = impatient.call("remember", "lost", session)
+            status, retry_after, text, _ = impatient.call("remember", "lost", session)
             assert (status, retry_after) == (503, "5")
-            assert "try again in a few seconds" in said
+            assert "try again in a few seconds" in text
         log = (tmp_path / "n1" / "worker.log").read_text()
         assert "503 for /remember/lost because the session could not be saved: " in log
         assert "session was deleted" not in log
@@ -191,13 +191,13 @@ def test_status_on_another_node_reports_a_node_that_stopped_applying(tmp_path: P
         worker.call("create_item", "after")
         wait_until(lambda: "has stopped applying" in cluster.log_of("n3"), "n3 to stop applying")
 
-        def why_unreported() -> str:
-            said = cluster.raftctl("n1", "status")
-            rows = [line.endswith("not ready") for line in said.splitlines() if "http://" in line]
-            is_named = "n3 is not ready. The node has stopped applying entries" in said
-            return "" if is_named and rows == [False, False, True] else f"the status is\n{said}"
+        def unexpected_status() -> str:
+            text = cluster.raftctl("n1", "status")
+            rows = [line.endswith("not ready") for line in text.splitlines() if "http://" in line]
+            is_named = "n3 is not ready. The node has stopped applying entries" in text
+            return "" if is_named and rows == [False, False, True] else f"the status is\n{text}"
 
-        wait_while(why_unreported, "n3 to be the only node that is not ready")
+        wait_while(unexpected_status, "n3 to be the only node that is not ready")
 
 
 def test_node_is_not_ready_until_it_has_caught_up(tmp_path: Path) -> None:

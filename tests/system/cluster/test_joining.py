@@ -41,12 +41,12 @@ def test_split_brain_and_duplicate_node_id_are_reported(bare_cluster: Cluster, t
     cluster.start("n3", options=["--join"])
     wait_until(lambda: "n2 is already a member" in cluster.log_of("n3"), "n3 to be rejected")
 
-    def why_not_ready() -> str:
+    def not_ready_reason() -> str:
         response = requests.get(f"{cluster.urls['n3']}/raft/v1/health/ready", timeout=60)
         assert response.status_code == 503
         return response.json()["detail"]
 
-    wait_until(lambda: "NODE_ID" in why_not_ready(), "the health check to give the advice")
+    wait_until(lambda: "NODE_ID" in not_ready_reason(), "the health check to give the advice")
     cluster.worker("n2").call("create_item", "undisturbed")
     cluster.assert_equal("n1", "n2")
     cluster.assert_quiet_logs()

@@ -107,7 +107,7 @@ def test_inserts_fail_after_the_largest_key_until_the_sequence_is_reset(
     six[1].call("delete_items")
     six[1].call("execute", RESETS["update"])
     shared.assert_equal()
-    assert max(generate_keys(six, "anew")) < HIGH
+    assert max(generate_keys(six, "restarted")) < HIGH
 
 
 def test_generated_keys_continue_after_a_fixtures_keys(

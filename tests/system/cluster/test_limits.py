@@ -61,7 +61,7 @@ def test_staged_chunks_survive_a_crash_of_all_nodes(bare_cluster: Cluster, tmp_p
     pause = tmp_path / "pause"
     cluster.start_and_migrate()
     large = cluster.worker("n1")
-    large.begin("in_pieces", "large", 60, 100_000, str(pause))
+    large.begin("write_in_chunks", "large", 60, 100_000, str(pause))
     wait_until(pause.exists, "two chunks")
     cluster.worker("n1").call("hooks")  # Other writes succeed while the insert is paused.
     assert notes_and_staged() == (0, 42)

@@ -70,7 +70,7 @@ def test_connections_beyond_the_hard_limit_fail_and_existing_ones_work(tmp_path)
             connect(cluster, 3 * OPEN_FILES_RESERVED, idle)
             cluster.settings["COMMIT_TIMEOUT_S"] = 5
             with pytest.raises(Exception, match=r"limit of open files\. Raise the hard limit"):
-                cluster.worker("n1").call("create_item", "refused", timeout_s=TIMEOUT_S)
+                cluster.worker("n1").call("create_item", "rejected", timeout_s=TIMEOUT_S)
             # This write forces the log to open a new segment.
             early.call("large_block", "meanwhile", 20, 1024 * 1024)
         cluster.settings["COMMIT_TIMEOUT_S"] = 30

@@ -214,7 +214,7 @@ def test_older_releases_are_rejected_and_the_advice_works(
 
     # The new release is installed, but the raftnode has not been restarted yet.
     cluster.roots["n3"] = ROOT
-    assert OLD_NODE in rejection_message(cluster.worker("n3"), "create_item", "refused")
+    assert OLD_NODE in rejection_message(cluster.worker("n3"), "create_item", "rejected")
     assert OLD_NODE in cluster.manage("n3", "raftctl", "status").stderr
     can_add_machines = release != "0.1"  # That release had neither joins nor replicas.
     if can_add_machines:
@@ -244,8 +244,8 @@ def test_older_releases_are_rejected_and_the_advice_works(
     old_worker = describe_old_app_release("" if release in releases.UNNUMBERED else f"{release}.0")
     upgrade("n2")
     cluster.await_ready("n2")
-    assert old_worker in rejection_message(at_n2, "create_item", "refused")
-    assert old_worker in rejection_message(at_n2, "four_tables", "refused")
+    assert old_worker in rejection_message(at_n2, "create_item", "rejected")
+    assert old_worker in rejection_message(at_n2, "four_tables", "rejected")
     assert old_worker in cluster.log_of("n2")
     assert old_worker in cluster.raftctl("n2", "status")
     cluster.worker("n2").call("create_item", "kept 3")
@@ -262,7 +262,7 @@ def test_older_releases_are_rejected_and_the_advice_works(
     worker = cluster.worker("n1")
     worker.call("create_item", "kept 4")
     assert sorted(worker.call("items", "kept")) == [f"kept {n}" for n in (1, 2, 3, 4)]
-    assert worker.call("items", "refused") == {}
+    assert worker.call("items", "rejected") == {}
     assert [row["id"] for row in cluster.await_status("n1")["members"]] == cluster.names
     cluster.assert_equal()
     cluster.assert_quiet_logs()

@@ -27,12 +27,12 @@ for app in ("booking", "discovery"):
 for app in ("raftdjango_shards", "measurements"):
     call_command("migrate", app)
 """
-"""A plain `migrate` takes twice as long, as it records the other apps' migrations in each shard."""
+"""A plain `migrate` takes twice as long, as it records the other apps' migrations in connection shard."""
 CATCH_UP = """
 from django.db import connections
 from raftdjango.consistency import linearizable
 with linearizable():
-    print([each.introspection.table_names() for each in connections.all()])
+    print([connection.introspection.table_names() for connection in connections.all()])
 """
 LEAD = """
 from django.conf import settings
@@ -134,7 +134,7 @@ class Site:
         return wait_until(answer, f"an answer to {method} {path}")[0]
 
     def catch_up(self) -> None:
-        """Wait until each node shows all writes of the database `default`."""
+        """Wait until connection node shows all writes of the database `default`."""
         for node in NODES:
             self.insist(node, "GET", "kv/anything?consistent=true")
 

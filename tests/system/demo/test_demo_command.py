@@ -57,13 +57,13 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
 HOLD = """
 import fcntl, os, pathlib, sys, time
 from demo_site.processes import register_process
-folder = pathlib.Path(os.environ["DEMO_FOLDER"]) / os.environ["RAFTDJANGO_NODE_ID"]
+directory = pathlib.Path(os.environ["DEMO_FOLDER"]) / os.environ["RAFTDJANGO_NODE_ID"]
 if sys.argv[1] == "node":
-    lock = (folder / "raft").mkdir(parents=True) or (folder / "raft/lock").open("w")
+    lock = (directory / "raft").mkdir(parents=True) or (directory / "raft/lock").open("w")
     fcntl.flock(lock, fcntl.LOCK_EX)
     print(os.getpid(), file=lock, flush=True)
 else:
-    register_process(folder)
+    register_process(directory)
 print("up", flush=True)
 time.sleep(600)
 """

@@ -145,8 +145,8 @@ def run_labels(directory: Path, labels: list[str], options: list[str]) -> int:
         ):
             run = future.result()
             runs.append(run)
-            verdict = "failed" if run.code else "passed"
-            line = f"{run.label:24} {verdict}: {run.tests} tests, {run.skipped} skipped"
+            status = "failed" if run.code else "passed"
+            line = f"{run.label:24} {status}: {run.tests} tests, {run.skipped} skipped"
             print(f"{line}, {run.seconds:.1f} s", flush=True)
             if run.code:
                 print(run.output, flush=True)

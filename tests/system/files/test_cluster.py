@@ -62,12 +62,12 @@ def test_files_survive_kills_a_new_machine_and_a_backup(cluster, tmp_path):
     backup = tmp_path / "backup.sqlite3"
     cluster.raftctl(leader, "backup", str(backup), "--database", "files")
     with closing(sqlite3.connect(backup)) as connection:
-        pieces = connection.execute(
+        chunks = connection.execute(
             "SELECT data FROM raft_file JOIN raft_file_piece USING (content) WHERE name = ? "
             "ORDER BY start",
             [name],
         )
-        assert hashlib.sha256(b"".join(data for (data,) in pieces)).hexdigest() == digest
+        assert hashlib.sha256(b"".join(data for (data,) in chunks)).hexdigest() == digest
     uploader.call("upload", "later", 1)
     cluster.raftctl(first, "restore", str(backup), "--database", "files", "--yes")
     assert (uploader.call("exists", "later"), uploader.call("download", name)) == (False, digest)

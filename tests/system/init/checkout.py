@@ -14,7 +14,7 @@ from tests import ROOT
 
 
 class Checkout:
-    """The environment can import the test suite's packages, but installers cannot modify them."""
+    """A project whose environment can import the test suite's packages, but not modify them."""
 
     def __init__(self, directory: Path) -> None:
         self.root = directory / "mysite"

@@ -1,4 +1,4 @@
-"""A small project that is laid out as cookiecutter-django lays out its projects.
+"""A small project with the layout that cookiecutter-django generates.
 
 It has a settings package, django-environ, allauth, WhiteNoise, Celery and `ATOMIC_REQUESTS`. It
 expects PostgreSQL at `$DATABASE_URL`, and its production settings expect Redis.

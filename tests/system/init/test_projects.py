@@ -1,4 +1,4 @@
-"""Each project is set up as a new user would do it, and nothing provides Redis."""
+"""Set up each project as a new user would, without a Redis server."""
 
 import re
 import subprocess

@@ -34,7 +34,7 @@ def main() -> int:
     )
     parser.add_argument("--faults", nargs="+", choices=["none", "yields", "lock", "kill"])
     parser.add_argument("--mistake", choices=MISTAKES, default="", help="plant it in the workers")
-    parser.add_argument("--judge", type=Path, help="no run: judge the folder of a round again")
+    parser.add_argument("--judge", type=Path, help="only recheck an earlier round's directory")
     options = parser.parse_args()
     if options.judge:
         return judge_again(options.judge.absolute())

@@ -138,10 +138,10 @@ def _run(
     record.live_keys = program.live_keys
     record.answers = program.answers
     record.keys = program.keys
-    record.refusal = program.refusal
+    record.rejection = program.rejection
     record.index = _commit_index(local, record) if written.committed else None
     record.last = _applied(local)
-    if not record.refusal.startswith("CommitUncertain"):
+    if not record.rejection.startswith("CommitUncertain"):
         record.proposal = None
     note(record)
 

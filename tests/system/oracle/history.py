@@ -47,7 +47,7 @@ class Record:
     """The value of `Program.live_keys` when the program ended or proposed its commit."""
     reserved_keys: dict[str, int] = field(default_factory=dict)
     """The keys that `yield_lock()` has reserved, with the node's applied index at that time."""
-    refusal: str = ""
+    rejection: str = ""
     """An error that stock SQLite would not raise. `answers` has the results before the error."""
     proposal: tuple[str, int] | None = None
     """The id and the expiry of a write-set with an unknown outcome."""
@@ -56,7 +56,7 @@ class Record:
 
     @property
     def is_complete(self) -> bool:
-        return self.last is not None and not self.refusal
+        return self.last is not None and not self.rejection
 
 
 def load(directory: Path) -> list[Record]:

@@ -16,7 +16,7 @@ from tests.system.oracle.history import Record, Round
 from tests.system.oracle.models import Key, Part
 from tests.system.oracle.steps import COMPOUND, CREATING, SINGLE
 
-REFUSALS = (TransactionConflict, ClusterUnavailable, CommitUncertain)
+REJECTIONS = (TransactionConflict, ClusterUnavailable, CommitUncertain)
 STEPS = CREATING | SINGLE | COMPOUND
 IN_BLOCKS = [*SINGLE, *2 * [*CREATING, *COMPOUND]]
 WORDS = "a b B c d e f g h k m n p".split()  # noqa: SIM905
@@ -31,7 +31,7 @@ class Program:
     def __init__(self, record: Record, round_: Round, *, keys_given: bool = False) -> None:
         self.random = Random(record.seed)
         self.answers: list[str] = []
-        self.refusal = ""
+        self.rejection = ""
         self.after_step: Callable[[], None] = lambda: None
         self._is_abandoned = False
         self._first_live = 0
@@ -89,9 +89,9 @@ class Program:
         except Exception as error:
             self._failed("end", error)
         else:
-            if self.refusal and not self._is_abandoned:
-                self.refusal = ""
-                self.answers.append("end: it returned, though it had been refused")
+            if self.rejection and not self._is_abandoned:
+                self.rejection = ""
+                self.answers.append("end: it returned, though it had been rejected")
             else:
                 self._tell("end", "returned")
 
@@ -154,12 +154,12 @@ class Program:
     def _failed(self, name: str, error: Exception) -> None:
         self._first_live = len(self._new)
         said = f"{type(error).__name__}: {error.args[0] if error.args else ''}"
-        if isinstance(error, REFUSALS):
-            self.refusal = self.refusal or said
+        if isinstance(error, REJECTIONS):
+            self.rejection = self.rejection or said
         self._tell(name, said)
 
     def _tell(self, name: str, answer: Any) -> None:
-        if not self.refusal:
+        if not self.rejection:
             text = ascii(answer)
             if len(text) > SHOWN_MAX:
                 text = f"{text[:SHOWN_MAX]}... {blake2b(text.encode(), digest_size=8).hexdigest()}"

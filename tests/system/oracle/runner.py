@@ -214,7 +214,7 @@ class Run:
     def _count(self, records: list[Record], is_calm: bool) -> None:
         self.counts["calm rounds" if is_calm else "rounds with faults"] += 1
         for record in records:
-            outcome = record.refusal.partition(":")[0] or "wrote nothing"
+            outcome = record.rejection.partition(":")[0] or "wrote nothing"
             self.counts["committed" if record.index else outcome] += 1
             self.counts["committed with reserved keys"] += bool(
                 record.index and record.reserved_keys
@@ -234,11 +234,11 @@ def _unexpected_failures(records: list[Record], *, has_yields: bool) -> Iterator
             conflicts = ("TransactionConflict", "ConstraintConflict")
         elif record.conditions.startswith("DEFERRED"):
             conflicts = ("TransactionConflict",)
-        has_lost_key = bool(re.search(r"assigned to a new (?!oracle\.Part )", record.refusal))
-        if has_lost_key or (record.refusal and not record.refusal.startswith(conflicts)):
+        has_lost_key = bool(re.search(r"assigned to a new (?!oracle\.Part )", record.rejection))
+        if has_lost_key or (record.rejection and not record.rejection.startswith(conflicts)):
             yield (
-                f"Program {record.seed} ({record.conditions}) was refused without a fault, "
-                f"after {[answer[:100] for answer in record.answers]}: {record.refusal}"
+                f"Program {record.seed} ({record.conditions}) was rejected without a fault, "
+                f"after {[answer[:100] for answer in record.answers]}: {record.rejection}"
             )
 
 

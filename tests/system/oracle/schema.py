@@ -21,7 +21,7 @@ RAW = [
     "CREATE VIEW oracle_view AS SELECT name, uses, body FROM oracle_tag LEFT JOIN oracle_note ON label = name",
     "CREATE VIRTUAL TABLE oracle_text USING fts5(body)",
     "CREATE VIRTUAL TABLE oracle_search USING fts5(body, content=oracle_note, content_rowid=id)",
-    "CREATE TRIGGER oracle_refuse BEFORE INSERT ON oracle_note WHEN new.body LIKE 'a %' "
+    "CREATE TRIGGER oracle_reject BEFORE INSERT ON oracle_note WHEN new.body LIKE 'a %' "
     "BEGIN SELECT RAISE(ABORT, 'no such notes'); END",
     f"CREATE TRIGGER oracle_index AFTER INSERT ON oracle_note BEGIN {_INDEX} END",
     f"CREATE TRIGGER oracle_reindex AFTER UPDATE ON oracle_note BEGIN {_UNINDEX} {_INDEX} END",

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.recipes.machines import Network, why_impossible
+from tests.system.recipes.machines import Network, unsupported_reason
 
 
 @pytest.fixture
 def network(tmp_path: Path) -> Iterator[Network]:
     """Three machines on which nothing runs yet."""
-    if reason := why_impossible():
+    if reason := unsupported_reason():
         pytest.skip(reason)
     with closing(Network(tmp_path)) as network:
         network.connect()

@@ -32,7 +32,7 @@ OUTSIDE = "10.0.0.9"
 """The address of the clients, the load balancer and the broker."""
 
 
-def why_impossible() -> str:
+def unsupported_reason() -> str:
     """Return the reason this computer cannot simulate machines, or an empty string."""
     if missing := [name for name in PROGRAMS if not shutil.which(name, path=PATH)]:
         return f"needs {', '.join(missing)}"

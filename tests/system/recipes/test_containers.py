@@ -89,7 +89,7 @@ def orders(network: Network, machine: Machine) -> list[str] | None:
     return body["orders"] if status == 200 else None
 
 
-def share_folders(network: Network) -> None:
+def share_directories(network: Network) -> None:
     """Give all machines the `/archive` and `/backup` of `outside`, as NFS would."""
     for machine, directory in product(network.machines, ("/archive", "/backup")):
         machine.path(directory).rmdir()
@@ -139,7 +139,7 @@ class Compose:
 def test_compose_recipe_works(network: Network) -> None:
     page = Page("guides/containers.md")
     write_project(network.project, page.take("configure_production"))
-    share_folders(network)
+    share_directories(network)
     hosts = [Compose(page, machine, f"n{n}") for n, machine in enumerate(network.machines, 1)]
     first = hosts[0]
     raftnodes = [host.up("raftnode") for host in hosts]
@@ -232,7 +232,7 @@ def test_kubernetes_recipe_works(network: Network) -> None:
     page = Page("guides/containers.md")
     settings = page.take("configure_production") + page.take('"LISTEN"')
     write_project(network.project, settings)
-    share_folders(network)
+    share_directories(network)
     nodes = manifests(page)["StatefulSet", "mysite"]
     pods = [Pod(network, nodes["template"]["spec"], n) for n in range(nodes["replicas"])]
     first, second, third = pods

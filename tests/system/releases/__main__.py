@@ -19,9 +19,9 @@ from tests.support.harness import ROOT, Cluster, applied_index, dump, releases
 from tests.support.harness.forked import run_module
 from tests.support.waiting import wait_until
 from tests.system.releases.stored import (
-    ANY_FOLDER,
     BROKER_SETTINGS,
     FILES_WITH_PATHS,
+    PLACEHOLDER_DIRECTORY,
     SETTINGS,
     STORED_JOB,
     archived_index,
@@ -90,17 +90,17 @@ def back_up(cluster: Cluster) -> None:
 
 def work(cluster: Cluster, release: str) -> None:
     """Perform every kind of write, kill the nodes, and store their files."""
-    facts: dict[str, Any] = {}
+    metadata: dict[str, Any] = {}
     first, second = cluster.worker("n1"), cluster.worker("n2")
     if has(release, "0.3"):
         cluster.add_replica("r1", "n1", start=False)
         cluster.roots["r1"] = cluster.roots["n1"]
         cluster.start("r1")
-        facts["watched_from"], _ = first.call("changes", None)
+        metadata["watched_from"], _ = first.call("changes", None)
     second.call("write_rows", "early")
     cluster.assert_equal()
-    facts["earlier_rows"] = first.call("read_all")
-    facts["earlier_index"] = applied_index(cluster.database("n1"))
+    metadata["earlier_rows"] = first.call("read_all")
+    metadata["earlier_index"] = applied_index(cluster.database("n1"))
     if release != "0.1":
         back_up(cluster)
         cluster.raftctl("n1", "verify")
@@ -122,21 +122,21 @@ def work(cluster: Cluster, release: str) -> None:
         first.call("change_schema", release != "0.1")
         cluster.assert_equal("n1", "n2")
         if has(release, "0.4"):
-            facts["tasks"] = first.call("send_tasks")
+            metadata["tasks"] = first.call("send_tasks")
         if has(release, "0.5"):
-            facts["cache"] = first.call("fill_cache")
-            facts["messages"] = first.call("send_messages")
+            metadata["cache"] = first.call("fill_cache")
+            metadata["messages"] = first.call("send_messages")
             job = cluster.manage("n1", "raftonce", *STORED_JOB, "--", "true")
             assert job.returncode == 0, job.stderr
         second.call("insert", "last")
         cluster.assert_equal("n1", "n2", *cluster.replicas)
-        facts["rows"] = first.call("read_all")
-        facts["index"] = applied_index(cluster.database("n1"))
+        metadata["rows"] = first.call("read_all")
+        metadata["index"] = applied_index(cluster.database("n1"))
         if has(release, "0.3"):
             wait_until(lambda: not any(cluster.data_dir("n2").rglob("*01.wal")), "a compaction")
-            _, facts["changes"] = first.call("changes", facts["watched_from"])
+            _, metadata["changes"] = first.call("changes", metadata["watched_from"])
             archive = cluster.directory / "archive"
-            wait_until(lambda: archived_index(archive) == facts["index"], "the archive")
+            wait_until(lambda: archived_index(archive) == metadata["index"], "the archive")
         cluster.dismiss_workers()
         cluster.kill(*cluster.machines)
         # Closing the last connection would move the -wal file into the database.
@@ -147,11 +147,11 @@ def work(cluster: Cluster, release: str) -> None:
         }
     for name in files:
         if name.endswith(FILES_WITH_PATHS):
-            files[name] = files[name].replace(bytes(cluster.directory), ANY_FOLDER)
+            files[name] = files[name].replace(bytes(cluster.directory), PLACEHOLDER_DIRECTORY)
         assert bytes(cluster.directory.parent) not in files[name], (
             f"{name} has a path of this machine"
         )
-    pack(release, files, facts)
+    pack(release, files, metadata)
 
 
 def make(release: str, directory: Path) -> None:

@@ -13,11 +13,11 @@ SETTINGS = "tests.system.releases.shop.settings"
 BROKER_SETTINGS = "tests.system.releases.shop.broker_settings"
 STORED_JOB = ("--name", "report", "--every", "999999d")
 """The `raftonce` options of a job whose interval is so long that it is never due again."""
-FACTS = "facts.json"
+METADATA = "facts.json"
 """The data that the release itself read from its database, with the log indexes."""
 FILES_WITH_PATHS = ("database-path", ".lock")
 """The suffixes of the files that contain the path of the nodes' directory."""
-ANY_FOLDER = b"/srv"
+PLACEHOLDER_DIRECTORY = b"/srv"
 """The placeholder that replaces the nodes' directory in the stored files."""
 WHOLE_SIZE = "RAFTDJANGO.size"
 """The header that records a file's size including its trailing zeros."""
@@ -32,8 +32,8 @@ def archive_of(release: str) -> Path:
     return Path(__file__).with_name("files") / f"{release}.tar.xz"
 
 
-def pack(release: str, files: dict[str, bytes], facts: dict[str, Any]) -> None:
-    files = files | {FACTS: json.dumps(facts, indent=1).encode()}
+def pack(release: str, files: dict[str, bytes], metadata: dict[str, Any]) -> None:
+    files = files | {METADATA: json.dumps(metadata, indent=1).encode()}
     archive_of(release).parent.mkdir(exist_ok=True)
     with tarfile.open(archive_of(release), "w:xz") as archive:
         # The nodes' copies of one file compress best side by side.
@@ -55,8 +55,8 @@ def unpack(release: str, directory: Path) -> dict[str, Any]:
             path.write_bytes(archive.extractfile(member).read())
             os.truncate(path, int(member.pax_headers[WHOLE_SIZE]))
             if path.name.endswith(FILES_WITH_PATHS):
-                path.write_bytes(path.read_bytes().replace(ANY_FOLDER, bytes(directory)))
-    return json.loads((directory / FACTS).read_text())
+                path.write_bytes(path.read_bytes().replace(PLACEHOLDER_DIRECTORY, bytes(directory)))
+    return json.loads((directory / METADATA).read_text())
 
 
 def archived_index(archive: Path) -> int:

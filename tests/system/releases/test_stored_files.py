@@ -49,14 +49,12 @@ def read_log(node):
 
 @each_release
 def test_stored_files_contain_the_cases_that_other_tests_rely_on(release, tmp_path):
-    facts = unpack(release, tmp_path)
+    metadata = unpack(release, tmp_path)
     applied = applied_index(tmp_path / "n3/db.sqlite3")
-    assert applied < read_log(tmp_path / "n3")[-1].index == facts["index"]
+    assert applied < read_log(tmp_path / "n3")[-1].index == metadata["index"]
     outcomes = dump(tmp_path / "n1/db.sqlite3")["raftdjango_outcome"]
-    unapplied = [
-        decode_apply_result(verdict) for _, _, index, verdict in outcomes if index > applied
-    ]
-    assert CONFLICTS[release] <= {verdict.message for verdict in unapplied}
+    unapplied = [decode_apply_result(result) for _, _, index, result in outcomes if index > applied]
+    assert CONFLICTS[release] <= {result.message for result in unapplied}
     assert (read_log(tmp_path / "n2")[0].index > 1) == has(release, "0.3"), "a compacted log"
 
 
@@ -104,28 +102,28 @@ def assert_takes_writes(cluster, rows):
 def test_nodes_start_from_stored_files_and_accept_writes(release, cluster):
     if has(release, "0.3"):
         cluster.add_replica("r1", "n2", start=False)
-    facts = unpack(release, cluster.directory)
+    metadata = unpack(release, cluster.directory)
     cluster.start(*cluster.machines)
     cluster.await_level("n1")
     cluster.settle(*cluster.machines)
 
     for name in cluster.machines:
-        assert cluster.worker(name).call("read_all") == facts["rows"], name
+        assert cluster.worker(name).call("read_all") == metadata["rows"], name
         # A node that downloaded a snapshot would show the rows without having opened its own files.
         assert not re.search("Download(ed|ing) a snapshot", cluster.log_of(name))
     wait_until(lambda: cluster.await_status("n3")["health"]["state"] == "healthy", "health")
-    assert_takes_writes(cluster, facts["rows"])
+    assert_takes_writes(cluster, metadata["rows"])
     migrated = cluster.manage("n2", "migrate", "--skip-checks")
     assert migrated.returncode == 0, migrated.stderr
     if has(release, "0.5"):
-        assert_cache_entries_channel_messages_and_job_runs_are_used(cluster, facts)
+        assert_cache_entries_channel_messages_and_job_runs_are_used(cluster, metadata)
     cluster.assert_quiet_logs()
 
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", ["0.3", "0.4", "0.5"])
 def test_subscription_and_archive_continue_after_upgrade(release, cluster):
-    facts = unpack(release, cluster.directory)
+    metadata = unpack(release, cluster.directory)
     # The stored archive gets older every day.
     cluster.settings |= {"ARCHIVE": str(cluster.directory / "archive"), "ARCHIVE_DAYS": 36500}
     cluster.start()
@@ -133,14 +131,14 @@ def test_subscription_and_archive_continue_after_upgrade(release, cluster):
     worker = cluster.worker("n3")
     keys = [keys["shop_account"] for keys in worker.call("insert", "new")]
 
-    index, seen = worker.call("changes", facts["watched_from"])
-    assert seen[:-2] == facts["changes"] != []
+    index, seen = worker.call("changes", metadata["watched_from"])
+    assert seen[:-2] == metadata["changes"] != []
     assert [change[1:] for change in seen[-2:]] == [["insert", key] for key in keys]
 
     rows = worker.call("read_all")
     archive = cluster.directory / "archive"
     wait_until(lambda: archived_index(archive) >= index, "the new entries in the archive")
-    for moment, then in [(facts["earlier_index"], facts["earlier_rows"]), (index, rows)]:
+    for moment, then in [(metadata["earlier_index"], metadata["earlier_rows"]), (index, rows)]:
         cluster.raftctl("n3", "restore", "--as-of", str(moment), "--yes")
         assert worker.call("read_all") == then
 
@@ -159,13 +157,13 @@ def test_subscription_and_archive_continue_after_upgrade(release, cluster):
     ],
 )
 def test_new_cluster_restores_data_of_an_earlier_release(release, source, tmp_path):
-    facts = unpack(release, tmp_path / "old")
+    metadata = unpack(release, tmp_path / "old")
     if source == "backup":
-        rows = facts["earlier_rows"]
+        rows = metadata["earlier_rows"]
         arguments = [tmp_path / "old/backup.sqlite3"]
     else:
-        rows = facts["rows"]
-        arguments = ["--archive", tmp_path / "old/archive", "--as-of", facts["index"]]
+        rows = metadata["rows"]
+        arguments = ["--archive", tmp_path / "old/archive", "--as-of", metadata["index"]]
     with Cluster(tmp_path, 1, django_settings=SETTINGS, COMMIT_TIMEOUT_S=30) as cluster:
         cluster.start()
         cluster.await_level("n1")
@@ -177,7 +175,7 @@ def test_new_cluster_restores_data_of_an_earlier_release(release, source, tmp_pa
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", ["0.4", "0.5"])
 def test_stored_tasks_are_delivered(release, cluster):
-    facts = unpack(release, cluster.directory)
+    metadata = unpack(release, cluster.directory)
     cluster.django_settings = BROKER_SETTINGS
     cluster.start()
     cluster.settle()
@@ -185,22 +183,22 @@ def test_stored_tasks_are_delivered(release, cluster):
     assert migrated.returncode == 0, migrated.stderr
     assert len(dump(cluster.database("n3"))["raft_queued_task"]) == 3
     worker = cluster.worker("n3")
-    for queue, tasks in facts["tasks"].items():
+    for queue, tasks in metadata["tasks"].items():
         assert worker.call("receive_tasks", queue, len(tasks)) == tasks
 
 
-def assert_cache_entries_channel_messages_and_job_runs_are_used(cluster, facts):
+def assert_cache_entries_channel_messages_and_job_runs_are_used(cluster, metadata):
     cluster.assert_equal()
     worker = cluster.worker("n3")
 
-    assert worker.call("read_cache", ["counter", "offer", "page"]) == facts["cache"]
-    assert len(facts["cache"]) == 3
+    assert worker.call("read_cache", ["counter", "offer", "page"]) == metadata["cache"]
+    assert len(metadata["cache"]) == 3
     assert worker.call("increment_cached_counter") == 42
 
     # The new message reaches the channel only through the stored group membership.
     message = {"type": "shop.opened"}
     worker.call("send_to_group", message)
-    assert worker.call("receive_messages", 3) == [*facts["messages"], repr(message)]
+    assert worker.call("receive_messages", 3) == [*metadata["messages"], repr(message)]
 
     # The stored run has already claimed this interval. Otherwise, `false` would run and fail.
     job = cluster.manage("n3", "raftonce", *STORED_JOB, "--verbosity", "2", "--", "false")

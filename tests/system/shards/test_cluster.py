@@ -247,5 +247,5 @@ def test_shard_can_be_added_with_a_rolling_restart(cluster: Cluster) -> None:
         status = statuses(cluster, "n1")["shard_2"]
         return status if len(status["peer_faults"]) == 2 and not status["ready"] else None
 
-    assert not wait_until(has_heard_both, "both to refuse shard_2")["being_added"]
+    assert not wait_until(has_heard_both, "both to reject shard_2")["being_added"]
     restart(cluster, "n2", "n3", count=3)

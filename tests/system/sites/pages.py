@@ -47,7 +47,7 @@ class Pages(Site):
             answer = user.post(f"{page}/edit/", form | {"body": "final", "slug": slug}, (200, 302))
             if answer.status_code == 200:
                 if "already in use" not in answer.text:
-                    raise Failed(f"the new slug of {title} is refused for another reason")
+                    raise Failed(f"the new slug of {title} is rejected for another reason")
                 change.clear()
         if (user.number + number) % 3 == 0:
             with user.changing(title, None):

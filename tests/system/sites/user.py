@@ -85,8 +85,8 @@ class User:
             self._server += 1
             raise Failed(f"{method} {path}: {type(error).__name__}") from error
         if answer.status_code not in expect:
-            told = (
+            details = (
                 answer.text[:300] if answer.status_code >= 500 else answer.headers.get("Location")
             )
-            raise Failed(f"{method} {path}: {answer.status_code} {told or ''}")
+            raise Failed(f"{method} {path}: {answer.status_code} {details or ''}")
         return answer

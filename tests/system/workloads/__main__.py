@@ -34,7 +34,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--replicas", action="store_true", help="add three, with clients")
     parser.add_argument("--previous-release", action="store_true", help="run it on two nodes")
     parser.add_argument("--seed", type=int)
-    parser.add_argument("--judge", type=Path, help="no run: judge what one has left in a folder")
+    parser.add_argument("--judge", type=Path, help="only recheck an earlier run's directory")
     options = parser.parse_args(arguments)
     if options.judge:
         report = again(options.judge)
@@ -61,7 +61,7 @@ def main(arguments: list[str] | None = None) -> int:
         return 1
     tell(narrate(report))
     if report.wrong:
-        tell(f"What clients were told: {directory / HISTORY}")
+        tell(f"Client history: {directory / HISTORY}")
         tell(f"Judge it again: python -m tests.system.workloads --judge {directory}")
     else:
         shutil.rmtree(directory)

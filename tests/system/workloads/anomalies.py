@@ -81,7 +81,7 @@ def _cycles(
     transactions: Sequence[Transaction], edges: list[Edge], later: list[Edge]
 ) -> Iterator[Anomaly]:
     """Yield cycles, simplest first, skipping components that contain a reported cycle."""
-    told: list[set[int]] = []
+    reported: list[set[int]] = []
     kinds = [{WW}, {WW, WR}, {WW, WR, RW}]
     if later:
         kinds += [{WW, WR, RW, SESSION}, {WW, WR, RW, SESSION, REALTIME}]
@@ -90,10 +90,10 @@ def _cycles(
             graph = _graph([e for e in [*edges, *later] if e.kind in allowed], serializable)
             for knot in graph.knots():
                 members = {number for number, _ in knot}
-                if any(cycle <= members for cycle in told):
+                if any(cycle <= members for cycle in reported):
                     continue
                 found = [e for _, e, _ in graph.shortest_cycle(knot) if e is not None]
-                told.append({edge.source for edge in found})
+                reported.append({edge.source for edge in found})
                 yield _anomaly(transactions, found, with_snapshots=serializable)
 
 

@@ -292,5 +292,5 @@ def _text(elements: Elements | None) -> str:
     """Format the end of a list, which is its most informative part."""
     if elements is None:
         return "?"
-    left_out = f"{len(elements) - SHOWN_MAX} more, " if len(elements) > SHOWN_MAX else ""
-    return left_out + " ".join(map(str, elements[-SHOWN_MAX:]))
+    omitted = f"{len(elements) - SHOWN_MAX} more, " if len(elements) > SHOWN_MAX else ""
+    return omitted + " ".join(map(str, elements[-SHOWN_MAX:]))

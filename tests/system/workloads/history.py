@@ -54,9 +54,9 @@ class Operation:
 
     def __str__(self) -> str:
         end = "?" if self.returned is None else f"{self.returned:.6f}"
-        told = f" gives {json.dumps(self.result)}" if self.ok else f" {self.outcome} {self.error}"
+        ending = f" gives {json.dumps(self.result)}" if self.ok else f" {self.outcome} {self.error}"
         argument = json.dumps(self.argument)
-        return f"[{self.called:.6f}, {end}] {self.process}: {self.action} {argument}{told}"
+        return f"[{self.called:.6f}, {end}] {self.process}: {self.action} {argument}{ending}"
 
 
 class Recorder:

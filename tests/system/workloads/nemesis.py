@@ -16,7 +16,7 @@ from pathlib import Path
 
 from tests.support.waiting import wait_until
 from tests.system.workloads.cluster import WorkloadCluster
-from tests.system.workloads.damage import damage_log, damage_page, delete_database
+from tests.system.workloads.corruption import corrupt_log, corrupt_page, delete_database
 from tests.system.workloads.long_migration import long_migration
 from tests.system.workloads.slow_syncs import slow_syncs
 from tests.system.workloads.snapshots import copy_disk, put_disk_back
@@ -143,7 +143,7 @@ def isolate_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
         assert not more, f"{leader} committed {more} entries alone"
     finally:
         cluster.links.heal()
-    return f"{leader} was cut off in term {before}, {successor} led in term {after}"
+    return f"{leader} was partitioned in term {before}, {successor} led in term {after}"
 
 
 def isolate_follower(cluster: WorkloadCluster, rng: random.Random) -> str:
@@ -161,7 +161,7 @@ def isolate_follower(cluster: WorkloadCluster, rng: random.Random) -> str:
         assert not more, f"{name} heard of {more} entries"
     finally:
         cluster.links.heal()
-    return f"{name} was cut off and heard of nothing after {alone}"
+    return f"{name} was partitioned and received nothing after {alone}"
 
 
 def slow_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
@@ -282,7 +282,7 @@ def resync(cluster: WorkloadCluster, rng: random.Random) -> str:
         )
         return str(status["differs"])
 
-    why = differs()
+    reason = differs()
     if rng.random() < 0.5:
         cluster.kill(name)
         cluster.start(name)
@@ -290,7 +290,7 @@ def resync(cluster: WorkloadCluster, rng: random.Random) -> str:
     cluster.raftctl(name, "resync", "--yes")
     with closing(sqlite3.connect(f"file:{cluster.database(name)}?mode=ro", uri=True)) as found:
         assert not found.execute("SELECT * FROM auth_group").fetchall()
-    return f"{name} took another's copy, since {why.partition('. ')[0]}"
+    return f"{name} downloaded a snapshot because {reason.partition('. ')[0]}"
 
 
 def restore(cluster: WorkloadCluster, rng: random.Random) -> str:
@@ -368,8 +368,8 @@ FAULTS: dict[str, Fault] = {
     "long-migration": long_migration,
     "stuck-entry": stuck_entry,
     "replace-machine": replace_machine,
-    "damage-log": damage_log,
-    "damage-page": damage_page,
+    "corrupt-log": corrupt_log,
+    "corrupt-page": corrupt_page,
     "delete-database": delete_database,
     "copy-disk": copy_disk,
     "put-disk-back": put_disk_back,

@@ -110,7 +110,7 @@ def run(plan: Plan, directory: Path) -> Report:
         cluster.assert_equal(*cluster.machines)
         cluster.assert_quiet_logs()
     except BaseException as error:
-        for text in (f"What clients were told: {directory / HISTORY}", *logged_errors(cluster)):
+        for text in (f"Client history: {directory / HISTORY}", *logged_errors(cluster)):
             error.add_note(text)
         error.add_note(f"Run it again: {plan.line()}")
         raise
@@ -187,8 +187,8 @@ def narrate(report: Report) -> str:
         for name, began, until, proof in report.faults
     ]
     for name in report.plan.workloads:
-        verdict = "WRONG" if report.explain(name) else "good"
-        lines.append(f"{name:<20} {verdict:<6} {report.counts(name)}")
+        status = "WRONG" if report.explain(name) else "good"
+        lines.append(f"{name:<20} {status:<6} {report.counts(name)}")
         lines += [re.sub(r"^", "    ", text, flags=re.MULTILINE) for text in _wrong(report, name)]
     return "\n".join(lines)
 

@@ -52,7 +52,7 @@ NEEDS_PROOF = sorted(
     FAULTS.keys()
     - {"kill-follower", "kill-clients", "pause-clients", "change-schema", "replace-machine"}
     - {"resync", "restore", "recover", "long-migration", "slow-disk"}
-    - {"stuck-entry", "damage-page", "damage-log", "delete-database"}
+    - {"stuck-entry", "corrupt-page", "corrupt-log", "delete-database"}
     - {"copy-disk", "put-disk-back", "wrong-clock"}
 )
 """The excluded faults are confirmed by the harness's own waits, or by checking real databases."""

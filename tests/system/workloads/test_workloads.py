@@ -19,7 +19,7 @@ FAULTS = (
     "isolate-follower",
     "no-majority",
     "replace-machine",
-    "damage-log",
+    "corrupt-log",
 )
 
 
@@ -34,7 +34,7 @@ def test_a_workload_shows_no_violation(report: Report, name: str) -> None:
     wrong = report.explain(name)
     assert not wrong, (
         f"{name} ({report.counts(name)}):\n{wrong}\n"
-        f"What clients were told: {report.directory / HISTORY}\nRun it again: {report.plan.line()}"
+        f"Client history: {report.directory / HISTORY}\nRun it again: {report.plan.line()}"
     )
 
 

@@ -148,7 +148,7 @@ class RootedSite(Site):
 
 
 class Host:
-    """One machine. This class also takes the place of `Machine`."""
+    """A simulated machine, which also implements the interface of `Machine`."""
 
     def __init__(self, fleet, node, root):
         self.fleet = fleet
@@ -494,7 +494,7 @@ class Fleet:
             self.add_host(f"n{number}")
 
     def add_host(self, node, url=None):
-        """Create an empty machine, in place of the node's former machine if there is one."""
+        """Create an empty machine for a node, replacing any existing machine."""
         self.config.nodes[node] = url or f"https://{node}.invalid:7001"
         self._hosts_created += 1
         self.hosts[node] = Host(self, node, self.directory / str(self._hosts_created))
@@ -565,7 +565,7 @@ class Fleet:
             assert host.caddy.loaded == (None if self.config.web else host.caddy.generate_config())
 
     def require_availability(self):
-        """Fail at any later step at which the site cannot write or nobody serves visitors."""
+        """From now on, assert at every step that the site can write and serves visitors."""
         self.on_step = lambda kind: self.assert_available()
 
     def assert_available(self):
@@ -597,7 +597,7 @@ class Fleet:
         return len(self.running_members()) > len(self.members) // 2
 
     def settle(self):
-        """Let empty raftnodes join the cluster or, if they reach no member, form another one."""
+        """Let empty raftnodes join the cluster, or form a new cluster if no member is reachable."""
         running = [host for host in self.hosts.values() if RAFTNODE in host.running]
         empty = [host for host in running if not host.cluster]
         if not self.running_members() and len(empty) > len(self.config.nodes) // 2:

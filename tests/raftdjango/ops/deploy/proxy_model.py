@@ -115,7 +115,7 @@ class Network:
 
 
 class Balancer:
-    """Is as slow as the settings allow, and fails the test whenever a request could fail."""
+    """The slowest balancer that the settings allow. It fails the test if a request could fail."""
 
     def __init__(self, fleet):
         self.fleet = fleet

@@ -23,7 +23,7 @@ def migration_step(number, **fields):
 
 
 class Schema:
-    """Takes the place of `make_plan()` and of `manage.py raftcutover`."""
+    """A substitute for `make_plan()` and `manage.py raftcutover`."""
 
     def __init__(self, fleet):
         self.fleet = fleet
@@ -32,7 +32,7 @@ class Schema:
         self.is_atomic = True
         self.retired = {}
         self.applied_on = {}
-        """The migrations that each node has waited for. A slow node may have no more than these."""
+        """The migrations that each node has waited for. A slow node may not have applied any others."""
         self._results = {}
 
     def make_plan(self, machine, config, release_id, *, keep_migrations):

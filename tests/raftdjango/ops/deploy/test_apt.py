@@ -1,4 +1,4 @@
-"""The real apt-get, which downloads a package from a directory into a private root."""
+"""Tests in which the real apt-get downloads a package from a directory into a private root."""
 
 import fcntl
 import hashlib

@@ -1,4 +1,4 @@
-"""Whatever happens during a cutover, no code runs on a schema that it does not fit."""
+"""Whatever happens during a cutover, no code runs against an incompatible schema."""
 
 import itertools
 import random
@@ -308,7 +308,7 @@ def test_a_rollback_does_not_silently_undo_other_changes(fleet, monkeypatch):
 
 
 def interrupt(fleet, fault, count, **project):
-    """Deploy with a fault at the given step of the cutover. Return whether it has that step."""
+    """Deploy with a fault at the given step of the cutover. Return whether that step was reached."""
     steps = itertools.count()
     fleet.dialog.messages.clear()
 

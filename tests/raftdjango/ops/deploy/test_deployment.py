@@ -1,4 +1,4 @@
-"""Whole deploys to simulated machines."""
+"""Tests of complete deploys to simulated machines."""
 
 import itertools
 import json

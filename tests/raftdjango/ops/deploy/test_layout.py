@@ -1,4 +1,4 @@
-"""Finding a project's data, with real settings and real files."""
+"""Tests of how a deploy finds a project's data, with real settings and real files."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""Logins with the real `ssh`, and remote calls through it."""
+"""Tests of logins and remote calls through the real `ssh` client."""
 
 import shlex
 import subprocess

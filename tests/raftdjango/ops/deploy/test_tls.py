@@ -51,7 +51,8 @@ def assert_all_trust_each_other(hosts):
         server_context.load_cert_chain(
             server_host.paths["cert_file"], server_host.paths["key_file"]
         )
-        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+        up = ssl.MemoryBIO()
+        down = ssl.MemoryBIO()
         name = HOSTS[server_host.node].strip("[]")
         client = client_context.wrap_bio(down, up, server_hostname=name)
         server = server_context.wrap_bio(up, down, server_side=True)

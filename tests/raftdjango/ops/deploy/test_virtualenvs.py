@@ -1,4 +1,4 @@
-"""The real uv builds releases as another user."""
+"""Tests that build releases with the real uv, as an unprivileged user."""
 
 import hashlib
 import os

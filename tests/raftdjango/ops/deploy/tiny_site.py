@@ -55,7 +55,7 @@ def model(label, *fields):
 
 
 class TinySite:
-    """Stands in for a `Machine`, and runs the remote functions as the current user."""
+    """A substitute for `Machine` that runs the remote functions as the current user."""
 
     node = "n1"
 

@@ -59,13 +59,13 @@ class Result:
         """Yield the lines of this label's report."""
         live = self.live
         entries = Counter(self.live.entries)
-        verdict = "failed" if self.problems else "equal"
+        status = "failed" if self.problems else "equal"
         passed = len(live.of(PASSED))
         before = len(self.stock.of(PASSED))
         yield (
-            f"{self.label:20} {verdict}: {passed} passed (stock {before}); "
-            f"{entries['tests']} entries, {entries['blind']} of them blind, {entries['refused']} "
-            f"refused; {entries['flushes']} of flushes; nodes compared {entries['comparisons']} times; "
+            f"{self.label:20} {status}: {passed} passed (stock {before}); "
+            f"{entries['tests']} entries, {entries['blind']} of them blind, {entries['rejected']} "
+            f"rejected; {entries['flushes']} of flushes; nodes compared {entries['comparisons']} times; "
             f"{self.seconds:.1f} s, {live.seconds.get('flushing', 0):.1f} of them flushing, "
             f"{live.seconds.get('comparing', 0):.1f} comparing"
         )
@@ -74,7 +74,7 @@ class Result:
                 yield f"  fails on both: {name}"
         for name in live.of(SKIPPED):
             if name in self.stock.of(PASSED):
-                yield f"  left out: {name}: {live.reasons[name]}"
+                yield f"  omitted: {name}: {live.reasons[name]}"
         for problem in self.problems:
             yield f"  {problem}"
 
@@ -101,7 +101,7 @@ def run(title: str, suite: Suite, labels: Sequence[str]) -> int:
         f"{entries} entries went through the log, not counting flushes."
     )
     if failed:
-        print(f"Not as stock SQLite: {', '.join(failed)}.  The nodes' folders: {home}")
+        print(f"Different from stock SQLite: {', '.join(failed)}. The nodes' directories: {home}")
         return 1
     shutil.rmtree(home)
     print("All as stock SQLite, and the nodes equal, row for row.")
@@ -134,12 +134,12 @@ def judge(stock: Outcomes, live: Outcomes, moved: int) -> Iterator[str]:
     if not live.entries.get("tests"):
         yield "Nothing that the tests wrote went through the log."
     elif moved < own:
-        yield f"The tests were told of {own} entries, and the logs of the nodes have grown by {moved}."
+        yield f"The tests counted {own} entries, and the logs of the nodes have grown by {moved}."
 
 
-def _run(process: Process, told: Path, own: Mapping[str, str]) -> tuple[Outcomes, str]:
+def _run(process: Process, report: Path, own: Mapping[str, str]) -> tuple[Outcomes, str]:
     """Run a process, and return its test outcomes and its output."""
-    outcomes = told.with_name(f"{told.name}.json")
+    outcomes = report.with_name(f"{report.name}.json")
     done = subprocess.run(
         process.command,
         cwd=process.directory,
@@ -151,7 +151,7 @@ def _run(process: Process, told: Path, own: Mapping[str, str]) -> tuple[Outcomes
         check=False,
         timeout=LABEL_S_MAX,
     )
-    told.with_name(f"{told.name}.log").write_text(done.stdout)
+    report.with_name(f"{report.name}.log").write_text(done.stdout)
     if not outcomes.exists():
         return Outcomes(), done.stdout
     return Outcomes.read(outcomes), done.stdout

@@ -10,7 +10,7 @@ from tests.system.django_suite.live.run import judge
 REASON = "a reason"
 
 
-def told(outcome: str | None, reason: str = "", **entries: int) -> Outcomes:
+def reported(outcome: str | None, reason: str = "", **entries: int) -> Outcomes:
     tests = {} if outcome is None else {"a.test": outcome}
     return Outcomes(tests, {"a.test": reason}, entries or {"tests": 1}, declared=[REASON])
 
@@ -18,16 +18,16 @@ def told(outcome: str | None, reason: str = "", **entries: int) -> Outcomes:
 @pytest.mark.parametrize(
     ("stock", "live", "equal"),
     [
-        (told(PASSED), told(PASSED), True),
-        (told(FAILED), told(FAILED), True),
-        (told(FAILED), told(PASSED), True),
-        (told(SKIPPED), told(PASSED), True),
-        (told(PASSED), told(SKIPPED, REASON), True),
-        (told(PASSED), told(SKIPPED, "another"), False),
-        (told(PASSED), told(None), False),
-        (told(PASSED), told(FAILED), False),
-        (told(SKIPPED), told(FAILED), False),
-        (told(None), told(FAILED), False),
+        (reported(PASSED), reported(PASSED), True),
+        (reported(FAILED), reported(FAILED), True),
+        (reported(FAILED), reported(PASSED), True),
+        (reported(SKIPPED), reported(PASSED), True),
+        (reported(PASSED), reported(SKIPPED, REASON), True),
+        (reported(PASSED), reported(SKIPPED, "another"), False),
+        (reported(PASSED), reported(None), False),
+        (reported(PASSED), reported(FAILED), False),
+        (reported(SKIPPED), reported(FAILED), False),
+        (reported(None), reported(FAILED), False),
     ],
 )
 def test_only_unexpected_outcomes_are_reported_as_differences(
@@ -48,11 +48,11 @@ def test_failed_subtest_marks_the_test_as_failed() -> None:
 
 
 def test_label_whose_tests_wrote_no_entries_is_reported() -> None:
-    (problem,) = judge(told(PASSED), told(PASSED, flushes=9), moved=20)
+    (problem,) = judge(reported(PASSED), reported(PASSED, flushes=9), moved=20)
     assert "Nothing that the tests wrote" in problem
 
 
 def test_entries_missing_from_the_log_are_reported() -> None:
-    (problem,) = judge(told(PASSED), told(PASSED, tests=5, flushes=4), moved=8)
+    (problem,) = judge(reported(PASSED), reported(PASSED, tests=5, flushes=4), moved=8)
     assert "9 entries" in problem
-    assert not list(judge(told(PASSED), told(PASSED, tests=5, flushes=4), moved=9))
+    assert not list(judge(reported(PASSED), reported(PASSED, tests=5, flushes=4), moved=9))

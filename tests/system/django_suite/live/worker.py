@@ -112,12 +112,12 @@ class CountingClient(SocketClient):
 
     def propose(self, proposal_id: bytes, command: bytes, **how: Any) -> Outcome:
         outcome = super().propose(proposal_id, command, **how)
-        verdict = outcome.apply_result
-        applied = verdict.kind is ApplyResultKind.APPLIED
+        result = outcome.apply_result
+        applied = result.kind is ApplyResultKind.APPLIED
         with self._lock_of_all:
-            self.counted[self.kind if applied else "refused"] += 1
+            self.counted[self.kind if applied else "rejected"] += 1
             if not applied:
-                self.counted[f"{verdict.kind.name} {verdict.table} {verdict.message}"] += 1
+                self.counted[f"{result.kind.name} {result.table} {result.message}"] += 1
             self.counted["blind"] += applied and self.kind == "tests" and _is_blind(command)
         return outcome
 

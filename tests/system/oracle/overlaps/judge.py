@@ -34,7 +34,7 @@ class Judge:
         for alias in ALIASES:
             yield from self._run_one_by_one(alias)
         for program in self._programs:
-            reason = self._why_failed(program) if program["error"] else "committed"
+            reason = self._failure_reason(program) if program["error"] else "committed"
             self.counts[reason] += 1
             if not reason:
                 yield f"Stock SQLite lets this program through: {program}"
@@ -59,7 +59,7 @@ class Judge:
             if [*map(list, stock.execute("SELECT * FROM cell"))] != self._after[alias]:
                 yield f"The database {alias} ends with other rows: {self._after[alias]}"
 
-    def _why_failed(self, program):
+    def _failure_reason(self, program):
         """Return the reason that justifies a program's failure, or "" if there is none."""
         (failed,) = [step for step in program["steps"] if step.get("failed")]
         alias = failed["alias"]
@@ -115,12 +115,12 @@ class Judge:
                         if other_step["action"] == "write"
                     ]
                     for write in writes:
-                        self._is_refused(other, write)
-                if self._is_refused(own, step):
+                        self._is_rejected(other, write)
+                if self._is_rejected(own, step):
                     return True
         return False
 
-    def _is_refused(self, stock, step):
+    def _is_rejected(self, stock, step):
         try:
             self._execute(stock, step)
         except sqlite3.OperationalError as error:

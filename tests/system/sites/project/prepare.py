@@ -36,9 +36,14 @@ def main(rounds: int, users: int, stock: int) -> None:
         parent = home.add_child(instance=article(title=f"round-{number}"))
         # Treebeard adds the first child through a different code path, which has its own race.
         parent.add_child(instance=article(title="first", body="final")).save_revision().publish()
-        for title, pieces in ((f"book-{number}", stock), (f"last-{number}", 1)):
+        for title, quantity in ((f"book-{number}", stock), (f"last-{number}", 1)):
             product = create("catalogue.Product", title=title, product_class=books)
-            offer = {"partner": partner, "partner_sku": title, "price": 10, "num_in_stock": pieces}
+            offer = {
+                "partner": partner,
+                "partner_sku": title,
+                "price": 10,
+                "num_in_stock": quantity,
+            }
             create("partner.StockRecord", product=product, **offer)
     connection.cursor().execute("PRAGMA journal_mode = WAL")
     connection.close()

@@ -97,9 +97,11 @@ class Parents(Workload):
                 violations.append(f"deleted twice: {', '.join(map(str, found))}")
         for operation in operations:
             violations += _judge_birth(operation, deletes, parents, children)
-        refused = sum("child" in o.action and o.failed for o in operations)
+        rejected = sum("child" in o.action and o.failed for o in operations)
         missing = (
-            [] if refused and any(o.ok for found in deletes.values() for o in found) else ["a race"]
+            []
+            if rejected and any(o.ok for found in deletes.values() for o in found)
+            else ["a race"]
         )
         return Findings(violations, missing)
 

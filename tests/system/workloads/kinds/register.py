@@ -73,11 +73,11 @@ class Registers(Workload):
             return Register.objects.get(pk=key).value
 
     def judge(self, operations: Sequence[Operation], final: Any) -> Findings:
-        told = [_linear(operation) for operation in operations if not operation.failed]
+        candidates = [_linear(operation) for operation in operations if not operation.failed]
         try:
-            found = find_counterexample(told)
+            found = find_counterexample(candidates)
         except Undecided as undecided:
-            return Findings([], [f"a verdict: {undecided}"])
+            return Findings([], [f"a result: {undecided}"])
         actions = {operation.action for operation in operations if operation.ok}
         missing = [a for a in ("read", "write", "compare") if a not in actions]
         if not any(operation.ok and operation.result is True for operation in operations):

@@ -53,13 +53,13 @@ class UniqueNames(Workload):
         ]
         for name, part in by_name.items():
             violations += _judge_name(part, owners.get(name, [None])[0])
-        refused = sum(_refused(operation) for operation in operations)
+        rejected = sum(_is_rejected(operation) for operation in operations)
         found = sum(o.ok and not o.result[1] for o in operations)
-        missing = [] if refused and found else ["a race lost by create, and by get_or_create"]
+        missing = [] if rejected and found else ["a race lost by create, and by get_or_create"]
         return Findings(violations, missing)
 
 
-def _refused(operation: Operation) -> bool:
+def _is_rejected(operation: Operation) -> bool:
     return operation.error.startswith(("IntegrityError", "ConstraintConflict"))
 
 
@@ -71,7 +71,7 @@ def _judge_name(part: list[Operation], owner: Any) -> list[str]:
             violations.append(f"the owner is {owner}: {operation}")
         elif operation.failed and mine == owner:
             violations.append(f"failed, but is the owner: {operation}")
-        elif _refused(operation) and not any(
+        elif _is_rejected(operation) and not any(
             other is not operation
             and other.outcome is not Outcome.FAIL
             and operation.returned is not None

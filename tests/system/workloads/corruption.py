@@ -12,7 +12,7 @@ from tests.system.workloads.cluster import WorkloadCluster
 HEALED = "healed itself from a snapshot"
 
 
-def damage_log(cluster: WorkloadCluster, rng: random.Random) -> str:
+def corrupt_log(cluster: WorkloadCluster, rng: random.Random) -> str:
     """Kill a node, corrupt its log or identity file, and restart it."""
     harm = rng.choice(disk_faults.OF_THE_LOG)
 
@@ -24,7 +24,7 @@ def damage_log(cluster: WorkloadCluster, rng: random.Random) -> str:
     return _healed(cluster, rng.choice(cluster.names), act)
 
 
-def damage_page(cluster: WorkloadCluster, rng: random.Random) -> str:
+def corrupt_page(cluster: WorkloadCluster, rng: random.Random) -> str:
     """Overwrite a page that no client reads, and let `raftctl verify` find it."""
 
     def act(name: str) -> None:

@@ -20,7 +20,7 @@ from raftdjango.node.errors import StartupError
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.subcommands.repairs import Recover
-from tests.support.harness import damage
+from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import form_with_notes
 from tests.support.simulated_nodes.cluster import Cluster
@@ -86,7 +86,7 @@ def interrupted_after(module, function: str):
 
 def test_corrupt_files_are_kept_unchanged_and_never_overwritten(cluster):
     machine = cluster["n1"]
-    damage.write_at(machine.database, 0, b"not a database")
+    disk_faults.write_at(machine.database, 0, b"not a database")
     Path(f"{machine.database}-journal").write_bytes(b"journal")
     for _ in range(3):
         before = contents(machine.directory)
@@ -190,7 +190,7 @@ def test_links_to_another_disk_stay_in_place(cluster, tmp_path):
 def test_recover_continues_without_a_corrupt_log(cluster):
     machine = cluster["n1"]
     notes = cluster.rows("n1")
-    damage.flip_a_bit_in_the_middle(machine.settings.group_dir(GROUP) / "log")
+    disk_faults.flip_a_bit_in_the_middle(machine.settings.group_dir(GROUP) / "log")
     with pytest.raises(OperationAborted, match="is corrupt") as error:
         recover(machine)
     follow_advice(machine, str(error.value))

@@ -135,7 +135,10 @@ class FakeClient:
 
 @contextmanager
 def raftnode_says(status: dict[str, Any] | None, alias: str = "default") -> Iterator[None]:
-    """Fake an alias's raftnode status, or no response if `status` is None. Writes still work."""
+    """Fake the status of a database's raftnode.
+
+    If `status` is None, the raftnode does not respond to status requests. Writes still work.
+    """
     before = status_module.node_client
 
     def client(asked: str) -> Any:

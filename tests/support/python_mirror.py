@@ -1,4 +1,4 @@
-"""A stand-in for the builds of Python that uv downloads, made from conda-forge's Python."""
+"""A substitute for the Python builds that uv downloads, based on conda-forge's Python."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from tests import LOGS, ROOT
 from tests.support import needs, stages
 
 LANES_AT_ONCE = 2
-"""Real clusters often wait for a timer. A second stage uses the processors meanwhile."""
+"""Two stages run at once, because tests of real clusters spend much time waiting for timers."""
 
 
 class Run:

@@ -57,7 +57,7 @@ def copy(tmp_path: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory that `make dist` fills, but built with this environment's setuptools."""
+    """The distributions that `make dist` builds, but built with this environment's setuptools."""
     sources = copy_sources(tmp_path_factory.mktemp("sources"))
     python("-m", "build", "--no-isolation", cwd=sources)
     return sources / "dist"
@@ -116,7 +116,8 @@ def test_a_new_project_writes_a_row_with_what_pip_installs(dist: Path, tmp_path:
     project = tmp_path / "project"
     offline = ("--no-index", "--no-deps", "--no-build-isolation", "--no-compile")
     python("-m", "pip", "install", *offline, "--target", target, dist / SDIST, cwd=tmp_path)
-    # Installing the wheel would give the same files, so one project tests both distributions.
+    # The wheel has the same files as the installed source distribution, so testing one of them
+    # covers both.
     with zipfile.ZipFile(dist / WHEEL) as wheel:
         for name in wheel.namelist():
             if not name.endswith("/RECORD"):

@@ -36,7 +36,7 @@ class WrappedAutoField(models.BigAutoField):  # type: ignore[type-arg]
 
 
 class RawDateField(models.Field):  # type: ignore[type-arg]
-    """Leaves all conversion to the driver, by its declared type."""
+    """A field that lets the driver convert values according to the column's declared type."""
 
     def db_type(self, connection: Any) -> str:
         return "date"

@@ -77,7 +77,7 @@ def stored(table: str, key: Any) -> list[Any]:
 def overtake(work: Callable[[], Any]) -> None:
     """Run `work` in another thread just before the next transaction is proposed.
 
-    The transaction's locks are released first, without its knowledge.
+    The transaction's locks are released first, but the transaction is not notified.
     """
     original = Committer.propose
 

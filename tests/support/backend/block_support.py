@@ -76,7 +76,8 @@ def given_way_at(part: str, *, skip: int = 0) -> Iterator[list[str]]:
     def step() -> None:
         if met and watchdog.ident is None:
             watchdog.start()
-            watchdog.join(1)  # It may wait for this very statement.
+            # Use a timeout, because the thread may be waiting for this statement to finish.
+            watchdog.join(1)
 
     driver.set_trace_callback(began)
     driver.set_progress_handler(step, 1)
@@ -92,7 +93,7 @@ def given_way_at(part: str, *, skip: int = 0) -> Iterator[list[str]]:
 
 @contextmanager
 def beside(function: Callable[[], Any]) -> Iterator[Future[Any]]:
-    """Run the function in another thread, and wait for it at the end."""
+    """Run the function in another thread, and wait for that thread when the block ends."""
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(elsewhere, function)
         yield future

@@ -28,7 +28,7 @@ def far_key() -> int:
 
 
 def elsewhere(function: Callable[[], Any]) -> Any:
-    """Run `function` in another thread, and so on other connections. Return its result."""
+    """Run `function` in another thread, which has its own connections. Return the result."""
     result: list[Any] = []
     errors: list[BaseException] = []
 

@@ -100,7 +100,10 @@ def start(
 
 
 def candidate(name: str = "a", voters: str = "abc", **options: Any) -> Member:
-    """Return a node that has won its pre-vote and requests votes. A single voter wins at once."""
+    """Return a node that has won its pre-vote and is requesting votes.
+
+    If the node is the only voter, it is already the leader.
+    """
     node = member(name, voters, **options)
     node.tick()
     for voter in voters:

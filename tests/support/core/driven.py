@@ -47,7 +47,7 @@ class Member:
         self.disk = disk
         self.now_ms = now_ms
         self.slow_disk = self.slow_state = False
-        """Set these to hold back disk writes, or applies and snapshot installs, respectively."""
+        """`slow_disk` holds back disk writes. `slow_state` holds back the state machine."""
         self.applied: list[Entry] = []
         self.snapshots: dict[SnapshotMeta, tuple[Entry, ...]] = {}
         """The applied entries that each stored snapshot contains."""

@@ -309,7 +309,8 @@ class Cluster:
     def raftctl(self, name: str, *arguments: str, timeout_s: float = TIMEOUT_S) -> str:
         """Run `raftctl` on a node, assert that it succeeds, and return what it printed."""
         if name in self.running and "--timeout" not in " ".join(arguments):
-            arguments += ("--timeout=60",)  # By default a busy raftnode gets only three seconds.
+            # The default timeout of three seconds is too short on a busy machine.
+            arguments += ("--timeout=60",)
         done = self.manage(name, "raftctl", *arguments, timeout_s=timeout_s)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout

@@ -115,7 +115,7 @@ def cut_inside_a_record(log: Path) -> None:
 
 
 def zero_the_last_record(log: Path) -> None:
-    """Leave exactly what a crash before the last write would have left."""
+    """Put the log in the state that a crash just before its last write would have caused."""
     path, offsets = records(log)
     write_at(path, offsets[-2], bytes(offsets[-1] - offsets[-2]))
 

@@ -93,9 +93,10 @@ def make_certificates(cluster: Cluster) -> Path:
 def encrypted(
     cluster: Cluster, proxy: str = "", edit: Callable[[str], str] = str
 ) -> Iterator[None]:
-    """Set up TLS for nodes that have not started yet, either built in or with a proxy each.
+    """Set up TLS for nodes that have not started yet.
 
-    `edit` can modify the proxy's configuration block.
+    Each node either uses the built-in TLS or gets its own proxy. `edit` can modify the proxy's
+    configuration block.
     """
     for name in cluster.names:
         if proxy:
@@ -129,7 +130,7 @@ def _proxy(cluster: Cluster, name: str, proxy: str, edit: Callable[[str], str]) 
 
 
 def _localized(text: str, cluster: Cluster, name: str, *, as_n1: bool = False) -> str:
-    """Substitute the cluster's addresses and paths. With `as_n1`, `name` takes n1's place."""
+    """Substitute the cluster's addresses and paths. With `as_n1`, also replace n1 with `name`."""
     for number, node in enumerate([name] if as_n1 else cluster.names, 1):
         text = text.replace(f"10.0.0.{number}:7001", urlsplit(cluster.urls[node]).netloc)
     text = text.replace("10.0.0.1", "127.0.0.1")

@@ -18,7 +18,10 @@ from pathlib import Path
 from typing import IO, Any
 
 ROOT = Path(__file__).resolve().parents[3]
-"""The repository. `tests.ROOT` is unavailable if a third-party `tests` package shadows ours."""
+"""The repository's root directory.
+
+`tests.ROOT` is unavailable if another project's `tests` package shadows this one.
+"""
 
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(["tests.support.harness.preloaded"])

@@ -34,7 +34,8 @@ def allow_udp(port: int) -> None:
     """Let a server with `SO_REUSEADDR` receive UDP on a port, which stays reserved."""
     with socket.socket(fileno=os.dup(_reserved[port])) as udp:
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        udp.connect(udp.getsockname())  # Now this socket receives no datagrams from others.
+        # Connect the socket to itself, so that it does not receive the server's datagrams.
+        udp.connect(udp.getsockname())
 
 
 def _reserve(port: int) -> bool:

@@ -47,5 +47,6 @@ for name in MODULES:
     with suppress(ModuleNotFoundError):  # Not every environment has the optional packages.
         import_module(name)
 
-gc.freeze()  # Otherwise the garbage collector of each forked process would scan all of this.
+# Otherwise the garbage collector of each forked process would scan all preloaded objects.
+gc.freeze()
 gc.enable()

@@ -16,7 +16,7 @@ from tests.support.harness.measuring import save_coverage
 from tests.support.waiting import TIMEOUT_S
 
 ACTIVATE = 'LISTEN_FDS=1 LISTEN_PID=$$ exec "$@" 3<&0 </dev/null'
-"""A shell command that passes its standard input to a program in the way that systemd would."""
+"""A shell command that hands the socket on its standard input to a program, as systemd would."""
 
 
 class WebServer:

@@ -1,4 +1,4 @@
-"""A fake group for `Proposals`, in which the test plays leader, log and applier."""
+"""A fake group for `Proposals`. The test acts as the leader, the log and the applier."""
 
 from __future__ import annotations
 

@@ -56,7 +56,8 @@ def make_unheard_successor(cluster):
     """Wipe n3, and cut its outgoing links so that after starting it can only receive."""
     wipe(cluster, "n3")
     cluster.network.cut |= {("n3", "n1"), ("n3", "n2")}
-    # A leader that remembers the log of the former n3 would make its successor stop listening.
+    # Restart the other nodes. A leader that remembered how much of the log the old n3 had would
+    # make the new n3 stop accepting messages.
     cluster.kill()
     cluster.start("n1", "n2").leader()
 

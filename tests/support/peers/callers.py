@@ -1,4 +1,4 @@
-"""A fake peer that signs like a node, and sends whatever a test gives it."""
+"""A fake peer that signs its requests as a node does, and sends whatever the test specifies."""
 
 from __future__ import annotations
 

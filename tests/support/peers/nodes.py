@@ -84,7 +84,7 @@ class Group:
 
 @dataclass
 class Node:
-    """A raftnode as its endpoints see it."""
+    """The parts of a raftnode that its HTTP endpoints use."""
 
     settings: Settings
     groups: dict[str, Group]

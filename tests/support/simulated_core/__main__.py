@@ -1,4 +1,7 @@
-"""Soak: `python -m tests.support.simulated_core SEEDS [--first N] [--jobs J] [--trace]`."""
+"""Run the simulator with many seeds.
+
+Usage: `python -m tests.support.simulated_core SEEDS [--first N] [--jobs J] [--trace]`
+"""
 
 from __future__ import annotations
 

@@ -155,7 +155,7 @@ class Summary:
     elapsed_s: float = 0.0
     coverage: Counter[str] = field(default_factory=Counter)
     slowest_service: tuple[int, int] = (0, 0)
-    """The longest time until a cluster served again, in microseconds, and its seed."""
+    """The longest recovery time in microseconds, and the seed that caused it."""
     failure: str = ""
 
     @property

@@ -195,7 +195,8 @@ class Clients:
         if leader in up and choice < 0.7:
             machine = leader
         elif choice < 0.9:
-            # Pick a node that believes it leads, even if it is partitioned and its term is old.
+            # Pick a node that considers itself the leader, even if it is partitioned and its term
+            # is old.
             machine = rng.choice([m for m in up if m.core.role is Role.LEADER] or up)
         return self.know_only or machine
 

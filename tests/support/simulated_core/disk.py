@@ -181,7 +181,8 @@ class _Files(PowerCutDisk):
     def write(self, file: io.FileIO, data: bytes, offset: int) -> None:
         self._fail(errno.ENOSPC)
         super().write(file, data, offset)
-        # Rewriting a forgotten range makes it dirty again. Its earlier contents stay on record.
+        # Rewriting a range after a failed sync makes it dirty again. Keep its earlier contents, so
+        # that a power cut can restore them.
         path = Path(str(file.name))
         for write in [write for write in self._forgotten if write[0] == path]:
             if offset <= write[1] and write[1] + len(write[2]) <= offset + len(data):

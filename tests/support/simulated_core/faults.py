@@ -297,7 +297,10 @@ class Faults:
                 world.cut(frozenset({(node, other), (other, node)}))
 
     def _worst(self, size: int) -> list[str] | None:
-        """Choose a minority to fail so that, among the rest, the longest log is not the latest."""
+        """Choose a minority of the nodes to fail.
+
+        Among the remaining nodes, the longest log must not be the most up-to-date log.
+        """
         machines = self.world.machines
         ends = {
             name: (machine.handed_out[-1].term, len(machine.handed_out))

@@ -89,7 +89,8 @@ class FileShelf(Shelf):
 
     def put_at_crash(self, rng: random.Random, meta: SnapshotMeta, content: bytes) -> None:
         if self.disk.error is not None or meta.index in self.flipped:
-            # After replacing a corrupt snapshot, the test could not tell if it is still corrupt.
+            # If a corrupt snapshot were being replaced, the test could not tell which version had
+            # survived.
             return
         self.disk.files.error = None
         self._ever[meta] = content

@@ -60,7 +60,7 @@ class Plan:
     faults: tuple[str, ...]
     fault_every_us: int
     duel: bool
-    """Whether the faults end with `Faults.duel`, so that the longest log may not be the latest."""
+    """Whether the last fault is `Faults.duel`, after which the longest log may be outdated."""
     remaining_trouble: str
     # The network.
     loss: float

@@ -20,9 +20,9 @@ SERVE_WITHIN_US = 30 * ELECTION_TIMEOUT_MS * MS
 """How long a cluster may take to resume service once a majority is healthy."""
 COMMANDS_SERVED = 3
 RECORDED_EVERY = 48
-"""One seed in this many is recorded, since recording makes a run about ten times slower."""
+"""The interval between recorded seeds. Recording makes a run about ten times slower."""
 EVENTS_MAX = 400_000
-"""About forty times the events of a typical run. Exceeding it indicates a livelock."""
+"""The limit on events, about forty times the usual number. Exceeding it indicates a livelock."""
 
 
 @dataclass(frozen=True, slots=True)

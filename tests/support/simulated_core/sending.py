@@ -49,8 +49,8 @@ class Sending:
         stored = machine.shelf.find(meta)
         newest = machine.shelf.newest
         if stored is None and newest is not None and newest.index > meta.index:
-            # Newer snapshots evicted this snapshot, but crashes kept them from being reported to
-            # the core.
+            # Newer snapshots have evicted this snapshot, but the core was not told about them
+            # because the node crashed.
             self.world.coverage["snapshot that newer ones had replaced"] += 1
             machine.shelf.lost = True
         if stored is None and not machine.shelf.lost:

@@ -23,7 +23,10 @@ class Waiting:
         self._commands: dict[int, list[tuple[int, Told]]] = {}
         """The term and result callback of each pending command, by index."""
         self._reads: dict[int, tuple[str, Told, int]] = {}
-        """Each read's key and callback, and the highest commit index at its start, by read id."""
+        """The pending reads by id.
+
+        Each has a key, a callback, and the highest commit index at the time when the read began.
+        """
 
     def for_command(self, place: tuple[int, int], told: Told) -> None:
         """Call `told` with the outcome of the command at this index and term."""

@@ -147,7 +147,7 @@ class Accidents(Cluster):
         self[name].start()
 
     def lose_writes(self, name: str) -> None:
-        """Leave writes on only one machine, by a sequence that random steps rarely produce."""
+        """Leave some writes on only one machine. Random steps rarely produce this situation."""
         behind, rolled_back = self.rng.sample([member for member in MEMBERS if member != name], 2)
         self.restart(name)
         self.pass_time(2)

@@ -1,4 +1,4 @@
-"""One event loop for many simulated processes, on which time jumps from event to event.
+"""One event loop for many simulated processes. Its clock jumps from each event to the next.
 
 A process's threads are greenlets, each of which runs until it waits. Everything therefore runs in
 one OS thread, in an order that only the seed determines. The loop runs while the test waits.
@@ -99,7 +99,7 @@ class Loop(asyncio.AbstractEventLoop):
         self.threads: dict[Thread, None] = {}
         """The threads that belong to no process."""
         self._tasks: list[asyncio.Task] = []
-        """All tasks. Garbage-collecting an unfinished task would run its `finally` clauses."""
+        """Keeps all tasks alive, because collecting a task would run its `finally` clauses."""
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._order = itertools.count()
 

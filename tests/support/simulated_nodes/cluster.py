@@ -44,7 +44,7 @@ SEED = int(os.environ.get("RAFTDJANGO_SEED", "0"))
 """Determines election results and message delays. A test must pass with every seed."""
 STATUS_TIMEOUT_S = 0.01
 REPORT_POLL_S = 0.25
-"""The pause between checks that depend on the members' reports, which are sent once a second."""
+"""The polling interval for conditions that depend on the members' once-a-second reports."""
 
 
 def running_on() -> str:

@@ -13,8 +13,8 @@ from tests.support.simulated_nodes.machine import Machine
 def run_command(machine: Machine, function, *arguments, **options):
     """Call a function of `raftdjango.ops` in a new process of a machine, and return its result.
 
-    The function finds the machine's settings, files and raftnode in place of Django's. Only one
-    command may run at a time.
+    The function uses the simulated machine's settings, files and raftnode instead of Django's
+    settings. Only one command may run at a time.
     """
     process = Process(machine.cluster.loop, machine.name)
     process.machine = machine

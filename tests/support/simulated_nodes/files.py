@@ -56,7 +56,7 @@ def write_by_hand(world, machine) -> None:
     staying = len(world.machines) - len(world.leaving)
     if staying > 2 and not world.coverage[BY_HAND] and machine.serves:
         if machine.group().state.opened.connection.in_transaction:
-            return  # The applier is in a slow entry, and has SQLite's write lock.
+            return  # The applier is applying a slow entry, and holds SQLite's write lock.
         with closing(sqlite3.connect(machine.database)) as shell:
             if not shell.execute("PRAGMA table_info(note)").fetchall():
                 return  # A power cut lost the table, and it has not been reapplied yet.

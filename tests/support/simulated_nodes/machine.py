@@ -166,7 +166,8 @@ class Machine:
     def put_image(self, image: Path) -> None:
         """Replace the disk of a stopped machine with an image, and give it a new boot id."""
         self.wipe()
-        self.power_cuts += 2  # A new boot id. Its parity decides what the next power cut loses.
+        # Change the boot id but keep its parity, which determines what the next power cut loses.
+        self.power_cuts += 2
         shutil.copytree(image, self.directory, dirs_exist_ok=True)
 
     def move(self, url: str) -> None:

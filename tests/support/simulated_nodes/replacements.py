@@ -1,4 +1,4 @@
-"""The steps of replacing a machine, a fault that interrupts them, and their invariant."""
+"""The steps of replacing a machine, a fault that interrupts a replacement, and a safety check."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def interrupt_a_replacement(world, machine: Machine) -> None:
 
 
 def checked_change_membership(core: RaftCore, changes, now_ms: int):
-    """Stand in for `RaftCore.change_membership`, and check that a promotion adds no risk."""
+    """Replace `RaftCore.change_membership`, and check that each promotion is safe."""
     before = core.status(now_ms)
     position = _change_membership(core, changes, now_ms)
     voters = core.membership.voters

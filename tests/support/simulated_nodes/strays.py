@@ -15,7 +15,7 @@ from tests.support.simulated_nodes.machine import Machine
 from tests.support.simulated_nodes.workers import Worker
 
 MEETING_S = 100.0
-"""Long enough for the one-minute pause of a node that was killed three times at one entry."""
+"""Longer than the one-minute backoff of a node that was killed three times at the same entry."""
 
 
 def amid_faults(world) -> None:
@@ -85,7 +85,8 @@ def _yields(machine: Machine) -> bool:
 def _watch(world, copy: Machine) -> None:
     if copy.serves and copy.status()["cluster_id"]:
         raise Violation(f"a copy of its settings has taken the place of {copy.settings.node_id}")
-    # A lagging node may yield until it has caught up, and its status says so.
+    # A lagging node may defer to the other cluster until it has caught up, but its status must
+    # report the lag.
     for machine in world.machines:
         if _yields(machine) and "may be behind" not in machine.status()["not_ready_reason"]:
             raise Violation(f"{machine.name} yields to a lone machine: {machine.state()}")

@@ -86,7 +86,8 @@ class End:
         if not self._loop.network.loses(self.process.name, other.process.name):
             other._arrived.append(self._on_the_way.popleft())
             other.process.after(0, other._read)
-        elif not self.is_closed:  # Otherwise the other end only notices the silence.
+        # Retransmit, unless this end is closed. In that case, the other end has to time out.
+        elif not self.is_closed:
             self._loop.in_the_world(RESEND_S, self._arrive)
 
     def _read(self) -> None:

@@ -81,7 +81,8 @@ def _reject_at_random(world) -> None:
             continue
         group = machine.group()
         if current := group.state.opened.applier.current:
-            # As the manual says, the operator vouches only for machines that had no power cut.
+            # As the manual requires, the operator names a machine as restarted only if a power cut
+            # cannot have hidden that it applied the entry.
             restarted = [node.name for node in world.machines if current[0] not in world.applied]
             request = StuckEntry(index=current[0], restarted=restarted)
             machine.process.run(group.rejection.reject, request)

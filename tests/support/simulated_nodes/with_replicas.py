@@ -103,7 +103,7 @@ class WorldWithReplicas(World):
         if self.is_quiet:
             return
         self.loop.in_the_world(rng.expovariate(1 / FAULT_S), self._disturb_replicas)
-        # Most replicas are leaves, whose faults prove little.
+        # Most replicas are leaves of the tree, whose failures affect no other replica.
         replica = rng.choice(fleet.running)
         replica = rng.choice([replica, *(n for n in replica.way_up() if isinstance(n, Replica))])
         fault = rng.choice(REPLICA_FAULTS)

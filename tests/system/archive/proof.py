@@ -43,7 +43,7 @@ LATENESS_MS = 1500
 
 
 class Sighting(NamedTuple):
-    """The contents of a node's database file at a point in time."""
+    """The contents of a node's database file when the witness read it."""
 
     cluster_id: bytes
     index: int
@@ -64,7 +64,7 @@ class ArchivingCluster(WorkloadCluster):
 
 
 def kill_writer(cluster: ArchivingCluster, rng: random.Random) -> str:
-    """Kill the archiving node, and keep it down until another node has taken over."""
+    """Kill the node that writes the archive, and keep it down until another node takes over."""
 
     def writer(name: str) -> str | None:
         return (cluster.status(name).get("archive") or {}).get("writer")
@@ -78,7 +78,7 @@ def kill_writer(cluster: ArchivingCluster, rng: random.Random) -> str:
 
 
 def lose_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
-    """Take the storage offline while writes continue and a node is killed."""
+    """Take the storage offline, and kill a node while writes continue."""
     directory = cluster.directory / "archive"
     if cluster.server:
         cluster.server.kill()
@@ -97,7 +97,7 @@ def lose_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
 
 
 def pause_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
-    """Make the storage unresponsive while writes continue and a node is stopped."""
+    """Make the storage unresponsive, and stop a node while writes continue."""
     if cluster.server is None:
         return "a directory cannot be paused"
     cluster.server.signal(signal.SIGSTOP)
@@ -220,7 +220,10 @@ def prove(
 
 
 def _wait_for(archive: Archive, condition: Callable[[Timeline], object]) -> None:
-    """Wait until the newest timeline meets a condition. Listing it often would load the server."""
+    """Wait until the newest timeline meets a condition.
+
+    Poll slowly, because frequent listings would put load on the server.
+    """
     wait_until(lambda: time.sleep(LOOK_S) or any(map(condition, archive.timelines()[-1:])), "it")
 
 

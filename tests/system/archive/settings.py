@@ -1,4 +1,4 @@
-"""The workloads' settings, with the storage "archive" on the S3 server of `ARCHIVE_S3`."""
+"""The workloads' settings, plus an "archive" storage on the S3 server that `ARCHIVE_S3` names."""
 
 from __future__ import annotations
 

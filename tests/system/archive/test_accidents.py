@@ -28,7 +28,10 @@ def problem(cluster, words):
 
 
 def restart(cluster):
-    """A node checks the other timelines at startup, and then only twice a minute."""
+    """Restart the node so that it checks the other timelines.
+
+    A running node checks them only twice a minute.
+    """
     cluster.dismiss_workers()
     assert cluster.stop("n1") == 0
     cluster.start()
@@ -79,7 +82,8 @@ def test_idle_site_starts_new_timeline_when_a_clone_extends_its_timeline(tmp_pat
     with Cluster(tmp_path, 1, COMMIT_TIMEOUT_S=30, ARCHIVE=str(directory)) as cluster:
         cluster.start_and_migrate()
         archived(cluster, "n1", directory)
-        timeline = archived(cluster, "n1", directory)  # Includes the base backup's entry.
+        # Wait again, to include the log entry that records the base backup.
+        timeline = archived(cluster, "n1", directory)
         (last,) = timeline.entries(timeline.end.last, timeline.end.last)
         foreign = replace(last, index=last.index + 1, cluster_ms=last.cluster_ms + 1)
         write_segment(timeline, [foreign], after_ms=last.cluster_ms, machine="n1")

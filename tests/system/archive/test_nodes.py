@@ -38,7 +38,7 @@ def test_missing_directory_loses_no_entry_and_diverged_node_writes_no_base_backu
             wait_until(
                 lambda n=name: "does not exist" in cluster.await_status(n)["archive"]["error"], "it"
             )
-        # Change a value in one node's database unnoticed. That node is the first to archive.
+        # Silently corrupt a value in the database of the node that will archive first.
         wrong, _ = cluster.followers()
         cluster.assert_equal()
         assert cluster.stop(wrong) == 0

@@ -207,7 +207,7 @@ def take_screenshot(demo: Demo, browser: Any) -> None:
     page.fill("[name=password]", "admin")
     page.keyboard.press("Enter")
     page.wait_for_selector("[data-state=live] .raft-health.raft-healthy")
-    # Let the load from starting the browser and logging in drop out of the round-trip times.
+    # Wait until the browser's startup and the login no longer affect the round-trip times.
     page.wait_for_timeout(5000)
     table = page.locator(".raft-databases").bounding_box()
     clip = {"x": 0, "y": 0, "width": SCREENSHOT_WIDTH, "height": table["y"] + table["height"] + 24}

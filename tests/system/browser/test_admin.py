@@ -1,6 +1,7 @@
 """Browser tests of monitoring and repairing a real cluster through the admin page.
 
-All tests share one cluster, and leave it healthy. The site's settings are the worst for the page.
+All tests share one cluster, and leave it healthy. The site uses the settings that are most likely
+to break the page.
 """
 
 from __future__ import annotations
@@ -80,7 +81,10 @@ def open_page(sites: Sites, tabs: tuple[list[Any], list[str]]) -> Iterator[Open]
 
 @pytest.fixture
 def look(picture: Callable[..., None]) -> Look:
-    """A function that asserts at both widths that nothing is cut off, and may save pictures."""
+    """A function that asserts that a page fits on both a phone and a desktop screen.
+
+    It also saves screenshots if they are enabled.
+    """
 
     def looked(page: Any, name: str) -> None:
         page.bring_to_front()
@@ -231,7 +235,7 @@ def test_killed_leader_is_shown_as_down(sites: Sites, open_page: Open, look: Loo
         look(page, "killed")
 
         own = open_page(other)
-        own.click("text=Home")  # This saves the session: a write that the killed node misses.
+        own.click("text=Home")  # This saves the session, so the killed node misses a write.
         own.wait_for_selector("text=Site administration")
         assert own.goto(sites.page(leader)).status == 200
         member(own, leader, "down")

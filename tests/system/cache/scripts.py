@@ -14,7 +14,7 @@ def call(method, *arguments):
 
 
 def until_available(method, *arguments):
-    """Repeat a call only after `ClusterUnavailable`, which promises that nothing was written."""
+    """Retry a call only after `ClusterUnavailable`, which guarantees that nothing was written."""
 
     def attempt():
         try:

@@ -107,7 +107,7 @@ def visit(pages):
 
 
 def wait_patiently(path):
-    """Lift the read timeouts, and create a file as soon as a reader waits for a position."""
+    """Disable the read timeouts, and create a file as soon as a reader waits for a log position."""
     from raftdjango.cache import refills
     from raftdjango.channels import endpoint
 

@@ -1,4 +1,7 @@
-"""The cache and the channel layer have their own database, and one machine's main database lags."""
+"""Tests of the cache and the channel layer while one machine's main database lags.
+
+The cache and the channel layer use a separate database.
+"""
 
 import shutil
 
@@ -64,7 +67,8 @@ def test_a_lagging_machine_never_caches_the_old_price(cluster, tmp_path):
     cluster.raftctl(fast, "backup", backup)
     assert_no_stale_refill(cluster, fast, slow)
 
-    # The positions from before a restore neither prevent refills nor hide later positions.
+    # Log positions that were recorded before a restore must not prevent the cache from being
+    # refilled, or take precedence over newer positions.
     writer.call("call", "clear")
     cluster.raftctl(fast, "restore", backup, "--yes")
     cluster.settle()

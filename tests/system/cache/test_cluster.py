@@ -1,4 +1,4 @@
-"""The cache on three real nodes and a replica."""
+"""Tests of the cache on three real nodes and a replica."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""The cache has its own database in hand-written settings, and the main database is replaced."""
+"""Tests of restoring the main database when the cache has a separate database.
+
+The project's settings are written by hand.
+"""
 
 import json
 import shlex
@@ -111,7 +114,8 @@ def test_a_lagging_replica_and_release_0_5_keep_no_replaced_data(tmp_path, tmp_p
         with lagging(cluster, "r1"):
             cluster.raftctl("n1", "restore", backup, "--yes")
             sync_cache(cluster, "n1", "r1")
-            # No miss precedes this write, so only the baseline shows that its value is old.
+            # This write does not follow a cache miss, so the cache can tell only from its baseline
+            # that the value is stale.
             slow.call("call", "set", "plain", slow.call("price"))
             assert slow.call("visit", ["added", "default"]) == {"added": 2, "default": 2}
         cluster.settle()

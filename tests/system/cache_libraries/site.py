@@ -61,7 +61,7 @@ class Site:
         return {library: self.page(server, library) for library in LIBRARIES}
 
     def outdated_libraries(self, expected):
-        """Wait for all nodes, and return the libraries that show another value on any server."""
+        """Let the nodes settle, and return the libraries whose page is stale on any server."""
         self.cluster.settle()
         seen = [self.pages(server) for server in self.servers]
         return {name for pages in seen for name in LIBRARIES if pages[name] != expected[name]}

@@ -43,7 +43,8 @@ def test_libraries_through_an_upgrade_a_slow_node_a_restore_and_an_outage(cluste
         control = Site(cluster, REDIS_URL=url)
         check_ordinary_use(control)
         assert control.count_allowed("throttled", requests=24, connections=1) == 20
-        # Redis knows nothing about the slow node, which shows that the step can detect the fault.
+        # Redis is unaware of replication lag, so it serves stale values. This proves that the check
+        # can detect them.
         assert outdated_after_a_slow_refill(control, "wsgi") == {"cachalot", "waffle"}
         cluster.dismiss_workers(*control.workers.values())
 
@@ -119,7 +120,10 @@ def check_limits(site):
 
 @contextmanager
 def slow_node(cluster):
-    """Keep a follower from applying writes to the main database. Yield it and the leader."""
+    """Keep a follower from applying writes to the main database.
+
+    Yield the names of that follower and the leader.
+    """
     leader = cluster.settle()
     slow = next(name for name in cluster.names if name != leader)
     with closing(sqlite3.connect(cluster.database(slow), timeout=TIMEOUT_S)) as connection:
@@ -128,7 +132,10 @@ def slow_node(cluster):
 
 
 def outdated_after_a_slow_refill(site, protocol):
-    """Visit a node that has the invalidations but not the data. Return what stays outdated."""
+    """Refill the cache on a lagging node, and return the libraries that then serve stale values.
+
+    The node has applied the cache invalidations, but not yet the new data.
+    """
     cluster = site.cluster
     with slow_node(cluster) as (slow, other):
         expected = site.publish(other)
@@ -164,7 +171,7 @@ def check_outage(site):
     wait_until(lambda: cluster.status("n1", "cache").get("read_only"), "n1 to reject writes")
     check_read_only_pages(site, expected)
     for protocol in PROTOCOLS:
-        # A login attempt that cannot be counted must not be checked.
+        # If the rate limiter cannot count a login attempt, the password must not be checked.
         assert site.request(("n1", protocol), LOGIN, method="POST")[0] == 503
 
 

@@ -21,14 +21,15 @@ class Broker(Server):
     def answers(self) -> bool:
         try:
             with socket.create_connection(("127.0.0.1", self.port), timeout=1) as connection:
-                connection.sendall(b"PING\r\nPING\r\n")  # RabbitMQ answers with its protocol.
+                # RabbitMQ replies with its protocol header.
+                connection.sendall(b"PING\r\nPING\r\n")
                 return bool(connection.recv(1))
         except OSError:
             return False
 
 
 class Itself:
-    """The cluster as its own broker."""
+    """A broker that is provided by the cluster itself."""
 
     def __init__(self, alias: str = "", **settings: Any) -> None:
         self.settings = {"CELERY_BROKER_URL": f"raftdjango://{alias}", **settings}

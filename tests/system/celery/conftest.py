@@ -14,7 +14,10 @@ from tests.system.celery.machines import Machines
 
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """Three machines with beat and worker. A module's tests share them, since they start slowly."""
+    """Three machines that each run a Celery beat and a Celery worker.
+
+    The tests of a module share the machines, because they are slow to start.
+    """
     directory = tmp_path_factory.mktemp("machines")
     with (
         closing(Redis(directory / "redis")) as broker,

@@ -18,7 +18,7 @@ class Machines(Cluster):
     def __init__(self, directory: Path, broker: Broker | Itself, **options: Any) -> None:
         self.notes_file = directory / "notes"
         self.broker = broker
-        """The broker of the processes that start from now on."""
+        """The broker that newly started processes will use."""
         super().__init__(directory, django_settings="tests.support.shop.settings", **options)
         self.fast: dict[str, Any] = {}
         """The start time and speed of the clock in `tests.support.shop.fast`."""
@@ -69,7 +69,7 @@ class Machines(Cluster):
         return [note for note in map(json.loads, whole) if note["kind"] == kind]
 
     def runs(self, name: str) -> list[dict[str, Any]]:
-        """Return the records of the runs of the task `tick` with this name."""
+        """Return the recorded runs of the `tick` task that have this name."""
         return [run for run in self.notes("run") if run["name"] == name]
 
     def call(self, name: str, script: str, *arguments: Any) -> Any:

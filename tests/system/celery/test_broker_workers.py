@@ -66,7 +66,8 @@ def test_chords_countdowns_and_revoking(site: Machines) -> None:
 
 
 def test_idle_workers_write_nothing_unless_events_are_on(site: Machines) -> None:
-    site.call("n1", "control", "enable_events")  # Flower does this, and never undoes it.
+    # Flower enables events, and never disables them again.
+    site.call("n1", "control", "enable_events")
     assert site.call("n1", "next_event", "worker-heartbeat").startswith("celery@")
     (advice,) = re.findall(
         r"celery .* disable_events", (ROOT / "docs/guides/celery.md").read_text()
@@ -76,7 +77,7 @@ def test_idle_workers_write_nothing_unless_events_are_on(site: Machines) -> None
 
     def is_quiet() -> bool:
         before = site.status("n1")["commit_index"]
-        # That is also longer than the pause between heartbeats.
+        # This sleep is also longer than the interval between heartbeats.
         time.sleep(leases.RENEWAL_INTERVAL_S + 0.5)
         return site.status("n1")["commit_index"] == before
 

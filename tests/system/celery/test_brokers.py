@@ -17,7 +17,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """One machine with a beat and a worker."""
+    """One machine that runs a Celery beat and a Celery worker."""
     directory = tmp_path_factory.mktemp("machine")
     with (
         closing(RabbitMQ(directory / "rabbitmq")) as broker,

@@ -63,7 +63,7 @@ def send_snapshot_while_the_broker_is_down(machines: Machines) -> None:
     machines.broker.kill()
     await_writes(machines)
     machines.call("n1", "ballast", LOG_COMPACT_BYTES * 5 // 4)
-    # With its whole log, n3 would need no snapshot.
+    # If the log were not compacted, n3 would not need a snapshot.
     wait_until(
         lambda: all(machines.await_status(name)["log_first_index"] > 1 for name in machines.names),
         "all nodes to compact their logs",
@@ -100,7 +100,7 @@ def count_changes(directory: Path, broker: Broker, faults: Iterable[Fault]) -> N
         machines.run("worker", "n3")
         wait_until(
             lambda: len({note["id"] for note in machines.notes("change")}) >= changed.total(),
-            "a task for change change",
+            "a task for each change",
             timeout_s=180 + changed.total() / 2,
         )
         tasks = {note["id"]: note for note in machines.notes("change")}.values()

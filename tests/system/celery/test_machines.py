@@ -1,4 +1,4 @@
-"""On three machines with beat and workers, each due task runs once, whatever is killed."""
+"""Tests that each due task runs once on three machines, no matter which process is killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests of queued tasks in a backup that initializes a new cluster and is then restored again."""
+"""Tests of the queued tasks in a backup.
+
+The backup first initializes a new cluster, and is then restored into that cluster again.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ def test_restored_tasks_run_at_once_unless_they_are_held(tmp_path: Path) -> None
     backups = str(tmp_path / "backups")
     with one_machine(tmp_path / "lost") as site:
         site.start_and_migrate()
-        # The later tasks wait for indexes that the new cluster never reaches.
+        # Advance the log, so that the next tasks depend on indexes that the new cluster never
+        # reaches.
         for _ in range(40):
             site.call("n1", "delay", "tick", ["mail"], {})
             site.call("n1", "delete_queued")

@@ -34,7 +34,7 @@ REDIS, CLUSTER = "redis", "raftdjango"
 
 
 def main(arguments: list[str]) -> int:
-    """Run the tests that are named, or all, with both brokers. Return the exit code."""
+    """Run the named tests, or all tests, with both brokers. Return the exit code."""
     labels = BRIEF if arguments == ["brief"] else arguments or ALL
     aliases = DATABASES if labels is ALL else DATABASES[:1]
     LOGS.mkdir(parents=True, exist_ok=True)
@@ -55,7 +55,7 @@ def main(arguments: list[str]) -> int:
             redis.start()
             results = redis.settings["CELERY_BROKER_URL"]
             own = "raftdjango://" + (alias if part else "")
-            # Use a follower, because its writes take the longer path.
+            # Use a follower, because its writes have to be forwarded to the leader.
             environment = cluster.environment(cluster.followers()[0]) | {
                 "TEST_BROKER": results if broker == REDIS else own,
                 "TEST_BACKEND": results,

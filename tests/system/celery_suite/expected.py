@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 DATABASES = ("default", "second", "third")
-"""The tests mostly wait, so they run in parallel groups, each with a database for its queues."""
+"""One queue database for each group of tests.
+
+The groups run in parallel, because the tests spend most of their time waiting.
+"""
 PART_VARIABLE = "CELERY_SUITE_PART"
 
 ALL = ("test_canvas.py", "test_tasks.py", "test_group_chains.py")

@@ -42,7 +42,10 @@ def cluster(bare_cluster: Cluster) -> Iterator[Cluster]:
 def running(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Cluster]:
-    """Three nodes with a module's `SETTINGS`, shared by its tests. They must stay healthy."""
+    """Three nodes that use a module's `SETTINGS`.
+
+    The module's tests share the nodes, and must leave them healthy.
+    """
     settings = {"COMMIT_TIMEOUT_S": 30} | getattr(request.module, "SETTINGS", {})
     with Cluster(tmp_path_factory.mktemp("running"), **settings) as cluster:
         cluster.start_and_migrate()

@@ -102,7 +102,7 @@ def forked_amid_work(name: str) -> dict[str, Any]:
             return sum(f" {os.getpid()} " in line for line in Path("/proc/locks").open())
 
     def beside(work: Callable[[], object]) -> int:
-        """Count the locks of a child that another thread forks during this thread's transaction."""
+        """Fork from another thread during a transaction, and count the child's file locks."""
         with transaction.atomic(), ThreadPoolExecutor(1) as pool:
             work()
             return pool.submit(lambda: in_child(locks)()).result()

@@ -1,4 +1,7 @@
-"""Writes, wake-ups and warnings work under gevent and eventlet, which `make test-lowest` installs."""
+"""Tests of writes, wake-ups and warnings under gevent and eventlet.
+
+`make test-lowest` installs both libraries.
+"""
 
 from __future__ import annotations
 

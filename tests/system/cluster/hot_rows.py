@@ -1,8 +1,10 @@
-"""`python -m tests.system.cluster.hot_rows` lets many clients write a few rows on three nodes.
+"""Run many clients that write a few rows on three nodes.
 
-The clients run ordinary code and retry nothing. No conflict may reach a client, and each row must
-have counted exactly the increments that were acknowledged. Only an increment that raised
-`CommitUncertain` may have counted or not.
+Usage: `python -m tests.system.cluster.hot_rows`
+
+The clients run ordinary code without retries. No client may see a conflict, and each row must
+include exactly the acknowledged increments. The only exception is an increment that raised
+`CommitUncertain`, which may or may not have been applied.
 """
 
 from __future__ import annotations

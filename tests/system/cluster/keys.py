@@ -51,7 +51,10 @@ def behind(key: int) -> list[tuple[int, str]]:
 
 
 def follow(key: int, count: int) -> int:
-    """Poll for higher keys until `count` rows were seen or none arrive. Return the number seen."""
+    """Poll for higher keys until `count` rows have been seen or no more rows arrive.
+
+    Return the number of rows seen.
+    """
     seen = 0
     quiet_since = time.monotonic()
     while seen < count and time.monotonic() < quiet_since + TIMEOUT_S / 2:

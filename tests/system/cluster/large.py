@@ -196,7 +196,7 @@ def prepare(kind: str, *arguments: int) -> None:
 
 
 def run() -> None:
-    """Run the prepared transaction, for as long as it takes."""
+    """Run the prepared transaction without a time limit."""
     with transaction_mode("IMMEDIATE", timeout=float("inf")):
         next(_prepared.pop(), None)
 

@@ -44,7 +44,7 @@ def sql(statement: str, alias: str = "default") -> list[Any]:
 
 
 def create_table() -> None:
-    """Create the table after a read in a transaction, which must initialize a new database."""
+    """Read and then create a table in one transaction. This must initialize a new database."""
     with transaction.atomic():
         sql("SELECT * FROM sqlite_master")
     sql("CREATE TABLE IF NOT EXISTS note (id integer PRIMARY KEY AUTOINCREMENT, text text)")
@@ -76,7 +76,10 @@ def manage(*arguments: str) -> str:
 
 
 def adopt_and_die(point: int) -> int:
-    """Adopt in a child that is killed at the given `TURNING_POINT`. Return its exit status."""
+    """Adopt the database in a child process, and return the child's exit status.
+
+    The child is killed when it reaches the `TURNING_POINT` line with the given number.
+    """
     points = itertools.count(1)
 
     def trace(frame: FrameType, event: str, argument: object) -> Any:
@@ -96,7 +99,10 @@ def adopt_and_die(point: int) -> int:
 
 
 def adopt_beside_requests() -> str:
-    """Adopt while another program reads and then writes, each time with a new connection."""
+    """Adopt the database while another program reads from it and then writes to it.
+
+    That program opens a new connection for each access.
+    """
     from raftdjango.ops.adoption import in_place as adopt_in_place
 
     program = (

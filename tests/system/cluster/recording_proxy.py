@@ -21,7 +21,7 @@ class Recorder(socketserver.ThreadingTCPServer):
         super().__init__(("127.0.0.1", port), _Connection)
         self.target = target
         self.answered: list[bytearray] = []
-        """The bytes sent to the node on each connection that it has begun to answer."""
+        """The bytes that were sent on each connection on which the node has begun to respond."""
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
     def close(self) -> None:

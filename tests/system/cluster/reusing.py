@@ -125,14 +125,17 @@ def reused_with_other_options() -> bool:
 
 
 def reused_under_asgi() -> list[Any]:
-    """Serve two ASGI requests with an `init_command`, and a `CONN_MAX_AGE` that ASGI ignores."""
+    """Serve two ASGI requests with `init_command` and `CONN_MAX_AGE` set.
+
+    `CONN_MAX_AGE` has no effect under ASGI.
+    """
     connection.settings_dict["CONN_MAX_AGE"] = None
     connection.settings_dict["OPTIONS"]["init_command"] = "PRAGMA cache_size = 77;"
     return [request(lambda: rows("PRAGMA cache_size"), ASGIHandler) for _ in range(2)]
 
 
 def reused_by_a_child() -> list[bool]:
-    """Return whether a forked child gets the idle connection, and whether its parent does."""
+    """Return whether a forked child, and then its parent, reuses the idle connection."""
     request(Item.objects.count)
     return [in_child(lambda: request(Item.objects.count)[0])(), request(Item.objects.count)[0]]
 

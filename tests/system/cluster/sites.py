@@ -14,9 +14,9 @@ from tests.support.waiting import wait_until
 
 ROUNDS = 10
 NEVER_S = 600
-"""A timeout that no test reaches, so whatever the test waits for must have another cause."""
+"""A timeout that never expires during a test, so it cannot be the reason that a wait ends."""
 SLOW_TO_YIELD = {"LOCK_YIELD_MS": 60_000}
-"""With these settings a busy machine cannot make a holder of the write lock look idle."""
+"""Settings that keep a transaction from yielding the write lock just because the CPU is busy."""
 
 # Each tuple assigns the processes of a test case to machines, by machine number.
 ONE = (0, 0)

@@ -1,4 +1,4 @@
-"""Real nodes recover from operator mistakes when the advice in their messages is followed."""
+"""Tests that real nodes recover from mistakes if the operator follows the nodes' advice."""
 
 from __future__ import annotations
 

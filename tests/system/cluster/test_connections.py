@@ -1,4 +1,4 @@
-"""Connections work when they are kept, closed midway, shared by threads or inherited by children."""
+"""Tests of connections that are persistent, closed early, or used by threads or forked children."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_a_child_does_not_reuse_its_parents_connection(worker: Worker) -> None:
 def test_reused_connection_sees_schema_changes(shared: Cluster, worker: Worker) -> None:
     other = shared.worker(shared.leader())
     other.call("request_sql", "CREATE TABLE grows (id INTEGER PRIMARY KEY)")
-    for key in (1, 2):  # The second write keeps the table's triggers.
+    for key in (1, 2):  # After the second write, the connection keeps the table's triggers.
         worker.call("request_sql", f"INSERT INTO grows VALUES ({key})")
     other.call("request_sql", "ALTER TABLE grows ADD COLUMN word")
     assert worker.call("request_sql", "INSERT INTO grows VALUES (3, 'new')")[0]

@@ -1,4 +1,7 @@
-"""A consistent read on any of three machines sees every acknowledged write, and adds no entry."""
+"""Tests that a consistent read on any machine sees every acknowledged write.
+
+Such a read must not add a log entry.
+"""
 
 from __future__ import annotations
 

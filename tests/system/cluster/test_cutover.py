@@ -1,4 +1,4 @@
-"""On a real cluster, only code that fits the databases can write or serve after a cutover."""
+"""Tests that only code that matches the schema can write or serve requests after a cutover."""
 
 import json
 import secrets
@@ -106,7 +106,7 @@ def test_a_cutover_and_its_reversal_each_retire_the_other_release(cluster):
     worker.call("raftcutover", "reverse", rollback)
     assert worker.call("raftcutover", "migrate", rollback)["fit"] == "new"
     assert worker.call("prices") == [[5], [5]]
-    # A machine that comes back after the rollback must not undo it.
+    # A machine that was down during the rollback must not undo the rollback when it returns.
     assert cluster.worker("n2").call("raftcutover", "conclude", job) == result
     assert_retired(cluster, job["release"])
     assert_in_service(cluster, old)
@@ -179,7 +179,7 @@ def test_a_concluded_cutover_can_migrate_nothing(cluster):
 
 
 def test_a_blind_write_that_races_with_the_retirement_is_rejected(cluster):
-    # The second round runs when the table of retired releases certainly exists.
+    # Run twice, because the table of retired releases may not exist yet the first time.
     for _ in range(2):
         worker = cluster.worker("n1", RAFTDJANGO_RELEASE=secrets.token_hex(6))
         with pytest.raises(WorkerError, match="Nothing was written"):

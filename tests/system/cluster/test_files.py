@@ -271,7 +271,8 @@ def test_last_machine_recovers_the_cluster_and_others_rejoin(cluster: Cluster) -
     cluster.start(left)
     worker = cluster.worker(left)
     worker.call("create_item", "left-alone")
-    # The former members return. They form a majority of the old cluster, which missed that write.
+    # Restart the former members. They are a majority of the old cluster, but do not have the last
+    # write.
     cluster.start(*gone)
     for name in gone:
         wait_until(

@@ -34,7 +34,7 @@ def directory() -> Iterator[Path]:
 
 @pytest.fixture
 def machine(directory: Path) -> Iterator[Cluster]:
-    """One migrated node. Its long timeout makes a test hang unless errors are immediate."""
+    """One migrated node. Its timeout is long, so a test hangs unless an error is raised at once."""
     with Cluster(directory, size=1, COMMIT_TIMEOUT_S=10 * TIMEOUT_S) as cluster:
         if os.geteuid() == 0:  # Let this group read the database, as the manual recommends.
             os.chown(directory / "n1", -1, NOBODY)
@@ -158,7 +158,7 @@ def test_failed_session_save_returns_503_and_keeps_the_session(tmp_path: Path) -
         status, _, _, cookie = worker.call("remember", "first")
         assert status == 200
         cluster.kill("n2", "n3")
-        for session in (cookie, ""):  # An existing session, and then a new session.
+        for session in (cookie, ""):  # Try with an existing session, and then with a new session.
             status, retry_after, text, _ = impatient.call("remember", "lost", session)
             assert (status, retry_after) == (503, "5")
             assert "try again in a few seconds" in text
@@ -201,7 +201,7 @@ def test_status_on_another_node_reports_a_node_that_stopped_applying(tmp_path: P
 
 
 def test_node_is_not_ready_until_it_has_caught_up(tmp_path: Path) -> None:
-    """Otherwise a load balancer would send users to a machine that has no tables."""
+    """A load balancer must not send users to a machine that has no tables yet."""
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
         cluster.start_and_migrate()
         cluster.kill("n3")

@@ -112,7 +112,8 @@ def test_process_keeps_working_after_database_files_are_deleted(
     before = healings(cluster, "n3")
     worker = cluster.worker("n3")
     worker.call("create_item", f"{case} before")
-    cluster.signal(signal.SIGSTOP, "n3")  # Otherwise it might heal between two deletions.
+    # Pause the node, so that it cannot start healing between two deletions.
+    cluster.signal(signal.SIGSTOP, "n3")
     for end in ("", "-wal", "-shm"):
         disk_faults.beside(cluster.database("n3"), end).unlink()
     cluster.signal(signal.SIGCONT, "n3")

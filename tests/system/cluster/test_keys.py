@@ -84,7 +84,7 @@ def test_flush_resets_sequences_for_all_processes(shared: Cluster, six: list[Wor
 
 
 def test_raised_sequence_applies_to_all_processes(shared: Cluster, six: list[Worker]) -> None:
-    """A sequence is raised by loading a backup whose rows with the highest keys were deleted."""
+    """Loading a backup advances a sequence even if the rows with the highest keys were deleted."""
     six[3].call("execute", f"UPDATE sqlite_sequence SET seq = {9 * HIGH}")
     shared.assert_equal()
     keys = generate_keys(six, "after")

@@ -25,7 +25,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def prepared(cluster: Cluster, kind: str, *arguments: int, memory: int) -> Worker:
-    """Return a process that is ready to run a transaction with `memory` additional bytes."""
+    """Return a process that is ready to run a transaction, and may allocate `memory` more bytes."""
     worker = cluster.worker(cluster.followers()[0])
     worker.call("prepare", kind, *arguments)
     worker.call("cap_memory", memory)

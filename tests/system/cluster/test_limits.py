@@ -74,9 +74,10 @@ def test_staged_chunks_survive_a_crash_of_all_nodes(bare_cluster: Cluster, tmp_p
 
 
 def test_node_that_runs_out_of_space_loses_no_data(bare_cluster: Cluster) -> None:
-    """A node reports a file that cannot grow at startup, in its database and in its log.
+    """A node reports an error if a file cannot grow.
 
-    The test uses a file size limit, so it has to restart the node to lift the limit.
+    The test covers the node's startup, its database and its log. It uses a file size limit, so it
+    has to restart the node to lift the limit.
     """
     cluster = bare_cluster
     cluster.start("n1", "n2")

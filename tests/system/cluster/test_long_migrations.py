@@ -35,7 +35,10 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(running: Cluster) -> Iterator[Cluster]:
-    """The module's cluster at the first migration. Its databases must be equal in the end."""
+    """The module's cluster, with only the first migration applied.
+
+    Its databases must be equal after the test.
+    """
     running.worker("n1").call("migrate", "0001")
     running.settle()
     yield running
@@ -119,7 +122,10 @@ def test_migrate_and_all_kinds_of_writers_wait_for_the_appliers(
 
 
 def test_migration_completes_if_migrate_is_killed_while_it_is_applied(cluster: Cluster) -> None:
-    """In both directions, a second `migrate` starts meanwhile and finds nothing to do."""
+    """A second `migrate` that starts in the meantime finds nothing to do.
+
+    This is tested for both applying and unapplying the migration.
+    """
     for target in ("0002", "0001"):
         killed = cluster.worker("n1")
         second = cluster.worker("n2")

@@ -97,7 +97,8 @@ def test_writes_continue_when_a_replacement_is_killed_as_soon_as_it_is_ready(
 def test_member_works_with_only_outgoing_connections(bare_cluster: Cluster) -> None:
     """All machines can write, whether the unreachable machine is the leader or a follower."""
     cluster = bare_cluster
-    cluster.move_behind_proxy("n1")  # No proxy runs, so nothing answers at its address.
+    # No proxy is started, so nothing listens at the node's public address.
+    cluster.move_behind_proxy("n1")
     cluster.start_and_migrate()
     workers = {name: cluster.worker(name) for name in cluster.names}
 

@@ -41,7 +41,7 @@ SCRIPT = Path(__file__).with_name("lone_project.py")
 
 
 class User(subprocess.Popen[str]):
-    """A process of the project, in a terminal of its own."""
+    """A process of the project that runs as if it had its own terminal."""
 
     def begin(self, expression: str) -> None:
         self.stdin.write(f"{expression}\n")
@@ -313,7 +313,8 @@ def test_node_is_not_started_on_demand_if_nodes_is_set() -> None:
 def test_failed_start_reports_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(starter, "replicated_aliases", list)
     start = starter.Starter(Settings(data_dir=tmp_path), "default").start
-    monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")  # The environment also has Python.
+    # Under uWSGI, the starter has to find Python in the virtual environment.
+    monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")
     monkeypatch.setattr(starter, "LAUNCH_SCRIPT", "import missing")
     with pytest.raises(
         ClusterUnavailable, match=r"exited during startup.*ModuleNotFoundError: No module"

@@ -1,4 +1,4 @@
-"""The raftnode, `raftctl` and `migrate` work whatever the project's other apps do."""
+"""Tests that a project's other apps cannot break the raftnode, `raftctl` or `migrate`."""
 
 from __future__ import annotations
 

@@ -112,7 +112,7 @@ def test_no_operation_lets_other_users_read_rows(
 
 
 def test_files_stay_private_in_a_project_without_nodes(tmp_path: Path) -> None:
-    """An application process creates n1's file, and n2 adopts a plain file after its repair."""
+    """An application process creates n1's file. n2 adopts a plain SQLite file after a repair."""
     with Cluster(tmp_path, size=2, NODES={}, COMMIT_TIMEOUT_S=60) as cluster:
         with no_leaks_in(tmp_path / "n1"):
             worker = cluster.worker("n1")

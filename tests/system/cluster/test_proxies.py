@@ -1,4 +1,7 @@
-"""Each TLS setup in the manual carries all traffic, with the proxies' default limits."""
+"""Tests that each TLS setup in the manual works for all kinds of traffic.
+
+The proxies keep their default limits.
+"""
 
 from __future__ import annotations
 

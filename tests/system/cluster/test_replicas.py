@@ -169,11 +169,14 @@ def test_raftctl_shows_the_cluster_and_its_tree(shared: Cluster, name: str, role
 
 
 def test_process_can_start_before_the_replicas_first_snapshot(shared: Cluster) -> None:
-    """The new replica has the leader's name, because its `NODES` may omit a later member."""
+    """The new replica uses the same name as the leader.
+
+    This can happen because a replica's `NODES` may omit a member that joined later.
+    """
     shared.worker("n1").call("create_item", "for a new replica")
     shared.add_replica("r3", follow="r1", start=False)
     shared.own_settings["r3"] = {"NODE_ID": "n1", "NODES": {"n0": shared.urls["n1"]}}
-    # If the lock file exists, the process waits for its raftnode even if it starts slowly.
+    # If the lock file exists, an application process waits even for a slow raftnode to start.
     shared.data_dir("r3").mkdir(mode=0o700)
     (shared.data_dir("r3") / "lock").touch()
     early = shared.worker("r3").begin("fresh_items", "for a new", "linearizable")
@@ -198,7 +201,8 @@ def test_replica_serves_reads_in_an_outage_and_detects_a_cluster_rollback(
     machine = shared.directory / "n1"
     image = tmp_path / "image"
     worker = shared.worker("r1")
-    worker.call("begin_watching")  # The first watcher subscribes, which is a write.
+    # The first watcher creates a subscription, which requires a write.
+    worker.call("begin_watching")
     assert shared.stop("n1") == 0
     shutil.copytree(machine, image)
     shared.start("n1")

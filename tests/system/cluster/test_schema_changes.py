@@ -32,7 +32,10 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def evolving(shared: Cluster) -> Iterator[Cluster]:
-    """The cluster at the first migration, with books. Its databases must end up equal."""
+    """The cluster with only the first migration applied, and with some books.
+
+    Its databases must be equal after the test.
+    """
     shared.worker(shared.leader()).call("prepare", COUNT)
     shared.assert_equal()
     yield shared
@@ -153,7 +156,7 @@ def test_paused_migrate_does_not_apply_a_migration_twice(evolving: Cluster, tmp_
         first.signal(signal.SIGCONT)
     error = ""
     try:
-        first.result()  # After a conflict, it retries and finds nothing to do.
+        first.result()  # After a conflict, `migrate` retries and finds nothing to do.
     except WorkerError as raised:
         error = str(raised)
     assert not error or "has acquired the migration lock" in error

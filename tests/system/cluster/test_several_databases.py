@@ -120,7 +120,7 @@ def test_conflict_in_the_second_database_is_not_retried(cluster: Cluster, tmp_pa
 
 
 def test_concurrent_requests_on_one_machine_succeed(cluster: Cluster) -> None:
-    """A process that commits one database still locks the others, which must not deadlock."""
+    """No deadlock occurs when a process commits to one database while it has the others locked."""
     follower = cluster.followers()[0]
     workers = [cluster.worker(follower) for _ in range(3)]
     for number, worker in enumerate(workers):

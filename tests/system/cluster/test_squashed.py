@@ -137,7 +137,7 @@ def test_partly_applied_squash_runs_the_remaining_migrations(
 def test_prune_takes_the_migration_lock_even_with_check(
     evolving: Cluster,
 ) -> None:
-    """Django prunes before it looks at --check and --plan."""
+    """Django handles --prune before it looks at --check and --plan."""
     evolving.worker("n1").call("migrate_to", LAST)
     deploy(evolving, "squashed.settings")
     evolving.worker("n1").call("migrate_to", LAST)

@@ -98,8 +98,8 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
         load.start(name, "old")
     load.progress()
 
-    # This order pairs replicas, raftnodes and application processes of each release with those of
-    # the other release, in both directions.
+    # In this order, each release's replicas, raftnodes and application processes get to work with
+    # the processes of the other release.
     load.upgrade("r1")
     load.upgrade("n1")
     for leader in ("n1", "n3"):
@@ -216,7 +216,7 @@ def test_older_releases_are_rejected_and_the_advice_works(
     cluster.roots["n3"] = ROOT
     assert OLD_NODE in rejection_message(cluster.worker("n3"), "create_item", "rejected")
     assert OLD_NODE in cluster.manage("n3", "raftctl", "status").stderr
-    can_add_machines = release != "0.1"  # That release had neither joins nor replicas.
+    can_add_machines = release != "0.1"  # Release 0.1 supported neither `--join` nor replicas.
     if can_add_machines:
         ask_to_join(cluster, "n4", ROOT, OLD_PEER)
         ask_to_follow(cluster, "r1", ROOT, describe_old_release("Node 'source'"))

@@ -1,4 +1,4 @@
-"""`raftctl vacuum` shrinks one machine's file, and changes nothing that a project could see."""
+"""Tests that `raftctl vacuum` shrinks one machine's file without changing its data."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ class Writers:
     """Application processes that create items until they are stopped."""
 
     def __init__(self, cluster: Cluster, directory: Path, names: list[str], mark: str = "") -> None:
-        """Start a writer on each of `names`. The names of their items begin with `mark`."""
+        """Start a writer on each node in `names`. The writers' item names begin with `mark`."""
         self._stop = directory / "stop-writers"
         self.workers: list[Worker] = [
             cluster.worker(name).begin("write_until", str(self._stop), f"{mark}{name}-{n}")

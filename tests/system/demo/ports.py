@@ -1,4 +1,4 @@
-"""Ports for a demo that runs beside other tests."""
+"""Ports for a demo that runs at the same time as other tests."""
 
 from __future__ import annotations
 

@@ -27,7 +27,10 @@ for app in ("booking", "discovery"):
 for app in ("raftdjango_shards", "measurements"):
     call_command("migrate", app)
 """
-"""A plain `migrate` takes twice as long, as it records the other apps' migrations in connection shard."""
+"""A script that migrates the demo in half the time of a plain `migrate`.
+
+A plain `migrate` would also record the other apps' migrations in each shard.
+"""
 CATCH_UP = """
 from django.db import connections
 from raftdjango.consistency import linearizable
@@ -98,7 +101,7 @@ class Site:
         self.kill(*NODES)
 
     def manage(self, node: str, command: str, *arguments: str) -> str:
-        """Run a command of `manage.py`, and return its last line."""
+        """Run a management command, and return the last line of its output."""
         code = self._launch(node, command, *arguments).wait(TIMEOUT_S)
         del self._running[node, command]
         output = self._log(node, command).read_text()
@@ -107,7 +110,7 @@ class Site:
 
     def migrate(self) -> None:
         self.manage("n1", "shell", "-c", MIGRATE)
-        for node in NODES[1:]:  # A node that lags would not have the tables of the shards.
+        for node in NODES[1:]:  # Wait until the other nodes have the shards' tables too.
             self.manage(node, "shell", "-c", CATCH_UP)
 
     def lead(self, node: str) -> None:
@@ -134,7 +137,7 @@ class Site:
         return wait_until(answer, f"an answer to {method} {path}")[0]
 
     def catch_up(self) -> None:
-        """Wait until connection node shows all writes of the database `default`."""
+        """Wait until each node has applied all writes to the `default` database."""
         for node in NODES:
             self.insist(node, "GET", "kv/anything?consistent=true")
 
@@ -147,5 +150,5 @@ class Site:
 
 def _request(method: str, url: str, **options: Any) -> requests.Response:
     with requests.Session() as session:
-        session.trust_env = False  # No proxy.
+        session.trust_env = False  # Ignore any proxy settings in the environment.
         return session.request(method, url, timeout=TIMEOUT_S, **options)

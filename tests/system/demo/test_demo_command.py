@@ -72,7 +72,7 @@ ByHand = Callable[..., "subprocess.Popen[str]"]
 
 @pytest.fixture
 def by_hand(directory: Path) -> Iterator[ByHand]:
-    """A function that starts a stand-in for a manually started raftnode or site."""
+    """A function that starts a process that imitates a manually started raftnode or site."""
     with ExitStack() as stack:
 
         def start(node_id: str, kind: str, where: Path = directory) -> subprocess.Popen[str]:
@@ -118,7 +118,7 @@ class TestStartupErrors:
     def test_port_conflict_with_existing_data_suggests_demo_clean_first(
         self, directory: Path
     ) -> None:
-        """Changing only the ports would fail too, because the log records the addresses."""
+        """Changing only the ports would not help, because the Raft log records the addresses."""
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
             taken.listen()

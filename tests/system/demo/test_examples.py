@@ -51,7 +51,7 @@ def test_the_commands_of_the_manual_print_what_it_shows(site: Site, tmp_path: Pa
     (tmp_path / ".digrc").write_text("+timeout=60\n")  # The default is only five seconds.
     shift = site.layout.base_port - Layout().base_port
     for commands, shown in blocks:
-        site.catch_up()  # A human reader is slow enough for the nodes to catch up.
+        site.catch_up()  # The nodes would catch up while a person types the next command.
         typed = re.sub(r"(?:(?<=0\.1:)|(?<=-p ))\d+", lambda n: str(int(n[0]) + shift), commands)
         done = subprocess.run(
             ["bash", "-e", "-c", typed],
@@ -68,7 +68,8 @@ def test_all_examples_match_their_oracles_when_the_leader_is_killed(site: Site) 
     keys = Keys(site)
     users = [keys, Services(site), Measurements(site), Files(site)]
     clients = [(user, node) for user in [keys, *users] for node in ("n2", "n3")]
-    steps = Counter(dict.fromkeys(range(len(clients)), 0))  # Threads must not add keys.
+    # Create all keys in advance, so that the threads never resize the dictionary.
+    steps = Counter(dict.fromkeys(range(len(clients)), 0))
     stop = threading.Event()
 
     def use(number: int) -> None:

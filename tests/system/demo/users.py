@@ -1,6 +1,7 @@
-"""A simulated user for each example, which tracks the expected state and checks nodes against it.
+"""Simulated users, one for each example in the demo.
 
-`step()` may run in several threads at once. It is given a node that stays alive.
+A user tracks the state that it expects, and checks the nodes against that state. `step()` may run
+in several threads at once. Its argument is a node that the test does not kill.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tests.system.demo.site import Site
 
 
 class Keys:
-    """Appends to a few keys by compare-and-set. The oracle is a dict."""
+    """Appends to a few keys with compare-and-set, and keeps the expected values in a dictionary."""
 
     KEYS = ("log/a", "log/b")
 
@@ -56,7 +57,7 @@ class Keys:
 
 
 class Services:
-    """Registers instances, moves some and removes others."""
+    """Registers service instances, and then moves or removes some of them."""
 
     def __init__(self, site: Site) -> None:
         self.site = site
@@ -84,7 +85,10 @@ class Services:
 
 
 class Measurements:
-    """Sends batches to series in both shards, each twice. The oracle is `statistics.mean`."""
+    """Sends every batch of measurements twice, to series in both shards.
+
+    The expected results are computed with `statistics.mean`.
+    """
 
     START = datetime(2026, 3, 31, 22, tzinfo=UTC)
     CITIES = ("Oslo", "São Paulo", "null", "1", '"', "[]")

@@ -75,8 +75,7 @@ QUICK = ["basic", "bulk_create", "delete_regress", "transaction_hooks", "update"
 GROUPS = {"quick": QUICK, "rest": [label for label in LABELS if label not in QUICK]}
 LONGEST = ["cache", "migrations", "serializers", "servers", "schema", "delete"]
 PROCESSES = {"cache": 6}
-"""More processes run the labels whose tests mostly wait, for example for cache entries to expire.
-"""
+"""The number of processes for labels whose tests mostly wait, for example for a cache timeout."""
 
 
 def fetch() -> Path:

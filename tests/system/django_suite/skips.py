@@ -84,7 +84,7 @@ SKIPS = {
 
 
 def leave_out() -> None:
-    """Have Django skip these tests, besides those that it skips on its own SQLite backend."""
+    """Make Django skip these tests in addition to the tests that it always skips on SQLite."""
     skips = cached_property(
         lambda self: {**StockFeatures(self.connection).django_test_skips, **SKIPS}
     )

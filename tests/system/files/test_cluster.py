@@ -38,7 +38,8 @@ def test_files_survive_kills_a_new_machine_and_a_backup(cluster, tmp_path):
     cluster.signal(signal.SIGCONT, second)
     assert reader.result() == digest
 
-    # Halfway through, kill one upload's process, and the leader's machine during another upload.
+    # Interrupt two uploads halfway: kill the process of the first upload, and kill the leader's
+    # machine during the second.
     gates = tmp_path / "gate1", tmp_path / "gate2"
     doomed.begin("upload", "killed", 10, str(gates[0]))
     uploader.begin("upload", "a/large", 18, str(gates[1]))

@@ -27,7 +27,10 @@ NEVER_NEEDED = {
 }
 NEEDED_ONLY_IN_TESTS = {"raftdjango.applier", "raftdjango.write_lock"}
 ALLOWED_OPS = {"raftdjango.ops", "raftdjango.ops.health", "raftdjango.ops.health.queues"}
-"""The admin's list of tasks counts the queues with these modules, which import no others."""
+"""The admin's task list needs these modules for the queue sizes.
+
+They import no other part of `raftdjango.ops`.
+"""
 
 
 @pytest.fixture(scope="module")

@@ -1,6 +1,7 @@
 """A program that describes modules as JSON: `python describe.py MODULE...`.
 
-It is a process of its own because `raftdjango.celery` needs other settings than the test suite has.
+It runs in a separate process because `raftdjango.celery` needs different settings from the rest of
+the test suite.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""A program that prints the settings, commands and routes of the raftdjango that it imports.
+"""A program that prints the settings, commands and routes of the importable raftdjango release.
 
-Each line is one thing that a project or a script can rely on. It also runs with earlier releases.
+Each line describes one feature that a project or a script can rely on. The program must also work
+with earlier releases.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ from django.conf import settings
 from django.core.management import BaseCommand, get_commands, load_command_class
 
 OWN_COMMANDS = "raft"
-"""The other commands only extend Django's, whose options differ between its versions."""
+"""The prefix of raftdjango's own commands.
+
+Its other commands only extend Django's commands, whose options depend on the Django version.
+"""
 
 
 def setting_lines() -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""A project that uses most of raftdjango, and the settings with which it runs after leaving."""
+"""A project that uses most of raftdjango, and its settings after removing raftdjango."""
 
 FILES = {
     "manage.py": """

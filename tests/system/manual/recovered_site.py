@@ -1,4 +1,7 @@
-"""The settings of a site with uploads, two shards, and an archive on the server of `ARCHIVE_S3`."""
+"""The settings of a site with uploads, two shards and an archive on S3.
+
+The environment variable `ARCHIVE_S3` names the server.
+"""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The settings with shards, whose uploaded files are in the database `files`."""
+"""The settings of a sharded site that stores its uploads in the `files` database."""
 
 from tests.raftdjango.shards.site.settings import *  # noqa: F403
 

@@ -34,7 +34,7 @@ FOR_DJANGO = {
 """Members that only Django uses."""
 
 Names = dict[str, str]
-"""The signature of each "name" and "Class.member" of a module; "" where there is none."""
+"""Maps each "name" and "Class.member" of a module to its signature, or to "" if it has none."""
 
 
 def parse(spellings: list[str]) -> Names:
@@ -59,7 +59,10 @@ def members_of(owner: str, names: Names) -> Names:
 
 
 def read_page() -> dict[str, Names]:
-    """Return, by module, the names in the tables' first column and the members in the second."""
+    """Return each module's documented names and their members.
+
+    The page's tables list the names in the first column, and the members in the second.
+    """
     parts = re.split(r"^## `(.+)`$", (ROOT / "docs/ref/api.md").read_text(), flags=re.MULTILINE)
     modules = {}
     for module, text in zip(parts[1::2], parts[2::2], strict=True):
@@ -81,7 +84,10 @@ def without_comments(file: str) -> str:
 
 
 def read_released() -> list[tuple[str, Names]]:
-    """Return each module with its names, once for each release that has added to it."""
+    """Return pairs of a module and its released names.
+
+    A module appears once for each release that added names to it.
+    """
     parts = re.split(r"^\[(.+)\]\n", without_comments("released_api.txt"), flags=re.MULTILINE)
     return [
         (module, parse(re.split(r"\n\s*| (?=\.)", text.strip())))
@@ -204,7 +210,7 @@ def test_released_settings_commands_and_routes_still_exist() -> None:
     released = set(without_comments("released_interface.txt").splitlines())
     now = set(output_of("describe_interface.py").splitlines())
     assert {line for line in released - now if not line.endswith(" is required")} == set()
-    # An argument may become optional, but a released command may not require another one.
+    # An argument may become optional, but a released command must not gain a required argument.
     required = [line for line in now - released if line.endswith(" is required")]
     assert [line for line in required if line.rsplit(" ", 3)[0] in released] == []
 

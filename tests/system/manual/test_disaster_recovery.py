@@ -1,6 +1,6 @@
 """Runs the manual's command that restores a site after all its disks are lost.
 
-One site is lost twice, so the second recovery finds two earlier sites in the archive.
+The test loses the same site twice, so the second recovery finds two earlier sites in the archive.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def manage(cluster: Cluster, name: str, *arguments: str, code: int = 0) -> str:
 
 
 def await_archive(cluster: Cluster, s3: S3Server) -> None:
-    """Wait until each database's timeline has all entries, and identifies its site."""
+    """Wait until each database's timeline has all log entries and records the site's identity."""
     cluster.settle()
     location = StorageLocation("archive", s3.storage())
     statuses = {alias: cluster.await_status("n1", alias) for alias in cluster.databases}

@@ -191,7 +191,7 @@ def test_examples_are_python_and_import_what_exists(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_code_names_and_paths_in_the_docs_exist(page: Path) -> None:
-    """A class or function is written as `name` (`directory/file.py`)."""
+    """The manual refers to a class or function in the form `name` (`directory/file.py`)."""
     text = prose(page)
     for name, file in re.findall(r"`([\w.]+)` \(`([\w/]+/\w+\.py)`\)", text):
         code = source(file).read_text()

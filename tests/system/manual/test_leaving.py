@@ -24,7 +24,7 @@ from tests.system.recipes.page import Page
 pytestmark = pytest.mark.cluster
 
 SUDO = 'sudo() { if [ "$1" = -u ]; then "${@:3}"; else python manage.py "${@:2}"; fi; }\n'
-"""Stands in for `sudo -u mysite` and `sudo mysite-manage`."""
+"""A shell function that replaces `sudo -u mysite` and `sudo mysite-manage`."""
 
 
 class Site:
@@ -35,7 +35,8 @@ class Site:
         self.environment = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
-            "PYTHONDONTWRITEBYTECODE": "1",  # The settings change within a second.
+            # Python could use stale bytecode if the settings change twice within a second.
+            "PYTHONDONTWRITEBYTECODE": "1",
         }
         for name, text in project.FILES.items():
             (directory / name).parent.mkdir(parents=True, exist_ok=True)
@@ -95,7 +96,7 @@ def test_leaving_for_sqlite(site):
     second = "Coupon.objects.using('second').create(code='kept', percent=5)"
     assert site.python(project.ADD_TRIGGER + project.ADD_AUDITED_ORDER + second) == "1\n"
 
-    # Changing only the engine is an error, also in a process that runs no checks.
+    # Changing only the engine causes an error, even in a process that runs no system checks.
     site.configure('INSTALLED_APPS += ["rest_framework", "raftdjango"]')
     assert "raftdjango.E039" in site.run("python manage.py check", fails=True)
     assert "would never fire: audit_orders" in site.python("Order.objects.create()", fails=True)
@@ -111,7 +112,7 @@ print(Permission.objects.filter(content_type__app_label="raftdjango").count())
 """
     assert site.python(project.ADD_AUDITED_ORDER + counts) == "1\n2 kept\n0\n"
 
-    # A project that has removed the app as well can turn the triggers on again.
+    # The triggers can be enabled again even after the project has removed the raftdjango app.
     site.configure()
     site.run("python manage.py dbshell", stdin=page.take("INSERT INTO"))
     assert site.python(project.ADD_AUDITED_ORDER) == "1\n"

@@ -1,4 +1,4 @@
-"""Every settings block of the manual adds to a project's own settings, and never replaces them."""
+"""Tests that the manual's settings blocks extend a project's settings instead of replacing them."""
 
 import ast
 import re
@@ -13,7 +13,7 @@ from raftdjango.conf import ENGINE
 from raftdjango.settings import configure
 from tests import ROOT
 
-# The code blocks of the internals are raftdjango's own source, not settings.
+# The code blocks in docs/internals show raftdjango's own source code, not settings.
 USER_PAGES = [page for page in (ROOT / "docs").rglob("*.md") if page.parent.name != "internals"]
 PAGES = [ROOT / "README.md", *sorted(USER_PAGES)]
 PYTHON_BLOCK = re.compile(r"^ *```python\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)

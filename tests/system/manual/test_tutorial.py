@@ -1,8 +1,8 @@
-"""The tutorial works as written: its blocks run in order, and print what the page shows.
+"""Tests that the tutorial's code blocks run in order, and print the output that the page shows.
 
-A `sh` block is typed into one shell, and a `text` block after it lists lines that it must print.
-A `python` block is appended to the file that its first line names. Only the ports are replaced,
-and the Python that runs the tests stands in for the installation.
+All `sh` blocks run in the same shell. A `text` block lists lines that the preceding `sh` block must
+print. A `python` block is appended to the file that its first line names. The test changes only the
+ports, and uses its own Python environment instead of installing a new one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ VARYING = re.compile(r"\b([0-9a-f]{32}|\d+( m?s\b)?)")
 
 
 class Terminal:
-    """A bash shell that exits at the first failure. Its output, including jobs, is recorded."""
+    """A bash shell that exits at the first failure.
+
+    Its output is recorded, including the output of background jobs.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -85,7 +88,7 @@ def terminal() -> Iterator[Terminal]:
 
 
 def missing_lines(shown: str, output: str, commands: str) -> list[str]:
-    """Return the lines that the page shows and the commands have not printed."""
+    """Return the lines that the page shows but that are missing from the commands' output."""
 
     def words(line: str) -> list[str]:
         return (VARYING.sub("#", line) if "raftctl" in commands else line).split()
@@ -105,7 +108,7 @@ def check_output(terminal: Terminal, commands: str, shown: str) -> None:
     if commands.endswith("&\n"):
         wait_until(is_shown, shown)
     elif commands.endswith("raftctl status\n") and not is_shown():
-        # A reader types slowly enough for the last heartbeat to arrive; a test may not.
+        # Unlike a person, the test may run this command before the last heartbeat has arrived.
         wait_until(is_shown_next_time, shown, 60)
     else:
         assert missing_lines(shown, terminal.output(), commands) == []

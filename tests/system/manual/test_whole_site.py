@@ -62,7 +62,7 @@ assert list(monitor._find_overdue_backups([get_overview("cache"), get_overview("
 
 @pytest.fixture
 def tmp_path(tmp_path_factory) -> Path:
-    """A directory that is not named after the test, because the length of a socket path is limited."""
+    """A directory with a short name, because the length of a socket path is limited."""
     return tmp_path_factory.mktemp("site")
 
 
@@ -134,7 +134,7 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
         verified = site.raftctl("n1", *command("healing", "verify -"), "--json")
         assert json.loads(verified).keys() == site.databases.keys()
 
-        # Only the files of one machine's rows and uploads survive.
+        # Only the main database and the uploads database of one machine survive.
         site.kill()
         shutil.rmtree(site.data_dir("n1"))
         for path in site.database("n1").parent.glob("cache.sqlite3*"):

@@ -1,1 +1,4 @@
-"""Random programs run concurrently on a cluster, then one by one on stock SQLite, and must agree."""
+"""Runs random programs concurrently on a cluster, and then serially on stock SQLite.
+
+Both runs must give the same results.
+"""

@@ -1,4 +1,4 @@
-"""`python -m tests.system.oracle` compares a new cluster of three nodes with stock SQLite, round by round."""
+"""Compare a new three-node cluster with stock SQLite: `python -m tests.system.oracle`."""
 
 from __future__ import annotations
 

@@ -38,11 +38,12 @@ from tests.system.oracle.yields import HAS_YIELD_LOCK, before_each_query, yield_
 HINTED = {f"oracle_{name}": "id" for name in ("author", "book", "booking", "note", "sample")}
 HINTED["oracle_novel"] = "book_ptr_id"
 SETTINGS = {
-    # A busy machine must not make a transaction lose the lock or begin without it.
+    # Use long timeouts, so that a transaction gets and keeps the write lock even on a busy machine.
     "none": {"LOCK_YIELD_MS": 5000, "ELECTION_TIMEOUT_MS": 5000},
     "yields": {"LOCK_YIELD_MS": 5000, "ELECTION_TIMEOUT_MS": 5000},
     "lock": {},
-    "kill": {"COMMIT_TIMEOUT_S": 1.0},  # An election outlasts this, so outcomes are uncertain.
+    # An election takes longer than this timeout, so some commits have an uncertain outcome.
+    "kill": {"COMMIT_TIMEOUT_S": 1.0},
 }
 _open_blocks = ExitStack()
 
@@ -79,7 +80,7 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> N
     mode = None if round_.mode in {"mixed", "KEEP_LOCK"} else round_.mode
     overrides = dict(SETTINGS[round_.faults])
     if round_.mode == "KEEP_LOCK" and HAS_YIELD_LOCK:
-        overrides.pop("LOCK_YIELD_MS", None)  # It would take precedence.
+        overrides.pop("LOCK_YIELD_MS", None)  # This setting would override `KEEP_LOCK`.
         overrides["KEEP_LOCK"] = True
     timeout_s = STALL_S - 0.05 if round_.faults == "lock" else 5
     connection.settings_dict["OPTIONS"].update(transaction_mode=mode, timeout=timeout_s)
@@ -116,7 +117,10 @@ def _run(
     propose = SocketClient.propose
 
     def noting(client: SocketClient, proposal_id: bytes, command: bytes, **options: Any) -> Any:
-        """Record everything the judge needs, as this process may be killed before the outcome."""
+        """Record everything that the judge needs.
+
+        This process may be killed before it learns the outcome.
+        """
         decoded = decode_command(command)
         if isinstance(decoded.body, WriteSet):
             record.answers = program.answers

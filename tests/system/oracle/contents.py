@@ -10,13 +10,13 @@ from pathlib import Path
 
 Contents = dict[str, Counter[str]]
 IGNORING = ("oracle_event", "oracle_book_tags")
-"""Ignored inserts use up keys of these tables, and the cluster need not leave the same gaps."""
+"""Tables in which ignored inserts consume keys. The cluster may leave different gaps."""
 UNTOLD = (*IGNORING, "oracle_audit")
-"""Programs don't receive every key of these tables, so the judge cannot supply the keys."""
+"""Tables whose keys the judge cannot reproduce, because programs don't learn every new key."""
 
 
 def copy_for_judge(database: Path, to: Path) -> None:
-    """Copy a node's database, and count the keys that yielding holders have reserved as used."""
+    """Copy a node's database, and mark the keys that `yield_lock()` has reserved as used."""
     with (
         closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as source,
         closing(sqlite3.connect(to, isolation_level=None)) as copy,
@@ -33,8 +33,8 @@ def copy_for_judge(database: Path, to: Path) -> None:
 
 def contents(database: sqlite3.Connection, *, all_keys: bool) -> Contents:
     keyless = IGNORING if all_keys else UNTOLD
-    # The backend adds a condition to the SQL of triggers. Shadow tables only reflect storage
-    # layout.
+    # Triggers are not compared as text, because the backend adds a condition to their SQL. Shadow
+    # tables only reflect the storage layout.
     queries = {
         "schema": "SELECT type, name, iif(type = 'trigger', '', sql) FROM sqlite_master "
         "WHERE tbl_name GLOB 'oracle_*'",

@@ -1,4 +1,7 @@
-"""Faults injected into an application process at any line of raftdjango or during a statement."""
+"""Injects faults into an application process.
+
+A fault can occur at any line of raftdjango's code, or while an SQL statement is running.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ import raftdjango
 PRODUCT = str(Path(raftdjango.__file__).parent)
 WEIGHTS = {"yield": 50, "unlock": 40, "stall": 1, "die": 1}
 STALL_S = 0.25
-"""Longer than a lock holder may be idle, so that the watchdog itself revokes the lock."""
+"""A pause that exceeds a lock holder's idle limit, so that the watchdog revokes the lock."""
 
 
 class Faults:
@@ -48,7 +51,8 @@ class Faults:
         self._is_on = True
         sys.settrace(self._trace if self._left else None)
         try:
-            # These statements are short, so SQLite would hardly ever be asked to abort one.
+            # Check for an interruption after every step. These statements are so short that they
+            # would otherwise finish before the first check.
             with mock.patch("raftdjango.backends.sqlite3.connection.STEPS_BETWEEN_CHECKS", 1):
                 yield
         finally:
@@ -105,7 +109,7 @@ class Faults:
             if kind == "yield":
                 transaction.yield_lock()
             elif token:
-                with suppress(OperationalError):  # Its node may be down.
+                with suppress(OperationalError):  # The raftnode may be down.
                     self._replication.client.unlock(token)
         except Exception as error:
             self._errors.append(error)

@@ -1,4 +1,4 @@
-"""The conditions of a round, and the records of the answers that its programs got."""
+"""The conditions of a round, and the recorded query results of its programs."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ class Round:
     mode: str | None
     """`OPTIONS["transaction_mode"]`, "KEEP_LOCK", or "mixed" if each program chooses its mode."""
     faults: str
-    """One of "none", "yields", "lock" and "kill", each of which includes the earlier faults.
+    """The fault level: "none", "yields", "lock" or "kill".
 
-    They respectively do nothing, call `yield_lock()`, take the lock away, and kill processes.
+    "yields" calls `yield_lock()`, "lock" also revokes the write lock, and "kill" also kills
+    processes.
     """
     seconds: float
     mistake: str = ""
@@ -29,7 +30,7 @@ class Round:
 
 @dataclass
 class Record:
-    """The record of one program, which is a single transaction, that ran on the cluster."""
+    """The record of one program that ran on the cluster. A program is a single transaction."""
 
     seed: str
     hints: dict[str, list[int]]

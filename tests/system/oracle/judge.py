@@ -1,4 +1,4 @@
-"""The scripts of the judge, a process that runs the programs of a round again on stock SQLite."""
+"""Scripts for the judge, which is the process that reruns a round's programs on stock SQLite."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SHOWN_MAX = 3
 
 
 def create(file: str) -> None:
-    """Write the file that the first round begins with."""
+    """Create the initial database file for the first round."""
     schema.create()
     Path(file).write_bytes(connection.connection.serialize())
 
@@ -80,7 +80,10 @@ class Stock:
         self._own_keys = own_keys
 
     def restore(self, state: bytes) -> None:
-        """Reconnect, because prepared statements and full-text tables do not survive the change."""
+        """Load a saved state into a new connection.
+
+        The prepared statements and full-text tables of the old connection would no longer be valid.
+        """
         if connection.connection is not None:
             connection.connection.close()
         connection.connect()
@@ -128,7 +131,7 @@ class Stock:
         return "; ".join(differences(contents(self.database, all_keys=False), after))
 
     def take_keys(self, cluster: sqlite3.Connection) -> None:
-        """Copy the keys that could not be supplied, so the next round can compare all keys."""
+        """Copy the `UNTOLD` tables from the cluster, so the next round starts with equal keys."""
         for table in UNTOLD:
             rows = cluster.execute(f"SELECT * FROM {table}").fetchall()
             triggers = self.database.execute(

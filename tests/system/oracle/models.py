@@ -1,4 +1,4 @@
-"""The models of the programs: every kind of field, constraint, relation and inheritance."""
+"""The programs' models, which cover every kind of field, constraint, relation and inheritance."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from django.db.models.functions import Length, Lower, Now
 
 
 class Key(models.BigAutoField):
-    """An auto-increment key that can be supplied, as the judge does after a lost lock."""
+    """An auto-increment primary key whose value can be preset.
+
+    The judge presets the keys of a program that lost the write lock.
+    """
 
     give: Callable[[models.Model], int | None]
     """Asks the running program for each new object's key. None lets SQLite choose."""
@@ -20,7 +23,7 @@ class Key(models.BigAutoField):
 
 
 class Keyed(models.Model):
-    """Base class for tables whose keys programs always receive, and use to refer to rows."""
+    """Base class for models whose new keys are always returned, so programs can refer to rows."""
 
     id = Key(primary_key=True)
 
@@ -86,7 +89,7 @@ class Booking(Keyed):
 
 
 class Code(Keyed):
-    """The constraint of this table calls a Python function."""
+    """A table with a constraint that calls a Python function."""
 
     text = models.CharField(max_length=20)
 
@@ -119,14 +122,17 @@ class Sample(Keyed):
 
 
 class Note(Keyed):
-    """Triggers check these rows, index them for full-text search, and write `Audit` and `Tag`."""
+    """A table with triggers.
+
+    The triggers validate its rows, index them for full-text search, and write to `Audit` and `Tag`.
+    """
 
     label = models.CharField(max_length=20, unique=True)
     body = models.TextField()
 
 
 class Part(Keyed):
-    """Raw SQL creates this table, without AUTOINCREMENT: SQLite reuses its deleted keys."""
+    """A table that is created without AUTOINCREMENT, so SQLite reuses the keys of deleted rows."""
 
     pair = models.TextField(null=True)
 
@@ -146,7 +152,7 @@ class Event(models.Model):
 
 
 class Stamp(models.Model):
-    """The times in this table are compared only with the values that the program received."""
+    """A table whose timestamps are compared only with the values that the program received."""
 
     id = models.UUIDField(primary_key=True)
     at = models.DateTimeField(db_default=Now())

@@ -39,7 +39,8 @@ class Program:
         self._hints = record.hints
         self._given = iter(record.keys if keys_given else ())
         self._new: list[Model] = []
-        # Outside a block, a statement returns its key after the commit, so a kill would lose it.
+        # Outside `atomic()`, an insert returns its key only after the commit. The key would not be
+        # recorded if the process were killed in between.
         self._alone = [*SINGLE] if round_.faults == "kill" else [*SINGLE, *2 * [*CREATING]]
 
     def n(self, below: int) -> int:
@@ -52,7 +53,7 @@ class Program:
         return self.one(*WORDS)
 
     def name(self) -> str:
-        """Choose from enough names that a unique column accepts about half of the choices."""
+        """Choose a name. About half of the choices violate a unique constraint."""
         return self.word() + self.one("", "", "1", "2", "3")
 
     def words(self) -> str:

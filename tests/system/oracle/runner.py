@@ -1,4 +1,4 @@
-"""A run is a cluster and a series of rounds, each of which is judged before the next begins."""
+"""Runs a series of rounds on one cluster, and checks each round before the next one begins."""
 
 from __future__ import annotations
 
@@ -42,7 +42,11 @@ REPLICA_FAULTS = ["kill replica", "pause replica", "stop replica"]
 
 
 class Run:
-    """A failed round leaves its journals and both databases in a directory named after it."""
+    """Runs rounds on a cluster.
+
+    If a round fails, its journals and both databases are kept in a directory that is named after
+    the round.
+    """
 
     def __init__(
         self,
@@ -78,7 +82,8 @@ class Run:
     def start(self) -> None:
         cluster = self.cluster
         cluster.start()
-        self._judge = cluster.worker("n1", CLUSTER_NODE="{}")  # With stock SQLite.
+        # Without a node configuration, the judge uses stock SQLite.
+        self._judge = cluster.worker("n1", CLUSTER_NODE="{}")
         self._judge.call("create", str(self.directory / BEFORE))
         cluster.leader()
         if self._on_replicas:
@@ -143,9 +148,10 @@ class Run:
         return wrong
 
     def _stalls(self) -> tuple[int, int]:
-        """Return values that change when a node stalls, which may cost a transaction its lock.
+        """Return values that change when a node stalls.
 
-        A stall shows up as an election, a lock timeout, or a replica switching to a new source.
+        A stall can make a transaction lose the write lock. It shows up as an election, a lock
+        timeout, or a replica switching to a new source.
         """
         cluster = self.cluster
         status = cluster.await_status(cluster.leader())

@@ -1,6 +1,6 @@
 """The steps of a program. Each step picks random arguments and returns its query result.
 
-Every query has an order, and none shows a key of `Event`, `Audit` or a many-to-many table.
+Every query is ordered. No query returns a key of `Event`, `Audit` or a many-to-many table.
 """
 
 from __future__ import annotations
@@ -238,7 +238,8 @@ def update_in_bulk(p: Program) -> Any:
 
 
 def change_while_iterating(p: Program) -> Any:
-    tags = Tag.objects.order_by("uses", "pk").iterator(2)  # SQLite sorts before the first row.
+    # SQLite sorts all rows before it returns the first row.
+    tags = Tag.objects.order_by("uses", "pk").iterator(2)
     return [Cell.objects.filter(x=tag.uses % 3).update(value=tag.uses) for tag in tags]
 
 

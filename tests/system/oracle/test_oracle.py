@@ -1,4 +1,7 @@
-"""The cluster gives the answers and rows of stock SQLite, and the oracle notices if it does not."""
+"""Tests that the cluster's results and rows match stock SQLite's.
+
+Further tests check that the oracle detects injected bugs.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ MUST_HAPPEN = (
     "kill leader",
 )
 ROUNDS_MAX = 60
-"""Only a very busy machine needs anywhere near this many rounds."""
+"""The limit on the number of rounds. Only a very busy machine comes close to it."""
 
 
 @pytest.fixture
@@ -37,7 +40,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 
 def play(run: Run, kinds: list[tuple[str | None, str]], events: tuple[str, ...]) -> None:
-    """Play each kind of round, and continue until all the events have happened."""
+    """Run each kind of round, and continue until all the expected events have occurred."""
     for number, (mode, faults) in enumerate(islice(cycle(kinds), ROUNDS_MAX), 1):
         wrong = run.play(mode, faults, seconds=2.5)
         assert not wrong, "\n".join([*wrong, f"The round's directory is in {run.directory}."])
@@ -59,7 +62,7 @@ def test_replicas_behave_like_a_single_sqlite_file(tmp_path: Path) -> None:
 
 @pytest.mark.needs("git")
 def test_mixed_releases_behave_like_a_single_sqlite_file(tmp_path: Path) -> None:
-    """The previous release leads in the first round, and the current release in the second."""
+    """The leader runs the previous release in round one, and the current release in round two."""
     with closing(Run(tmp_path, random.randrange(1_000_000), with_previous_release=True)) as run:
         run.start()
         play(run, [("mixed", "yields"), ("KEEP_LOCK", "yields")], YIELDS)

@@ -13,15 +13,16 @@ from django.db import connection
 from raftdjango import transaction
 
 HAS_YIELD_LOCK = hasattr(transaction, "yield_lock")
-"""This is False in a process of release 0.5."""
+"""Whether `yield_lock()` is available. Release 0.5 does not have it."""
 PAUSES_S = (0, 0, 0.005, 0.03)
 
 
 def yield_and_pause(random: Random) -> bool:
     """Yield the write lock, and give other transactions time to commit.
 
-    Return whether `yield_lock()` has released the lock, and so has promised that the transaction's
-    keys are reserved. Release 0.5 yields as its watchdog would, which promises nothing.
+    Return whether `yield_lock()` released the lock, which guarantees that the transaction's keys
+    are reserved. On release 0.5, the lock is released as the watchdog would release it, without
+    that guarantee.
     """
     replication = connection.replication
     had_lock = replication.has_write_lock

@@ -1,4 +1,4 @@
-"""Run three nodes under writes through random power cuts, and check them after each cut."""
+"""Cut the power of three nodes at random during writes, and check the nodes after each cut."""
 
 from __future__ import annotations
 
@@ -36,7 +36,8 @@ class Run:
 
     def cut_and_check(self, number: int) -> None:
         site = self._site
-        # Each cut has its own generator, because the number of draws depends on timing.
+        # Each cut has its own random generator, because how many numbers it draws depends on
+        # timing.
         random = Random(self._random.random())
         scope = random.choice(SCOPES)
         moment = random.choice(MOMENTS)
@@ -102,7 +103,7 @@ class Run:
 
 
 def _surviving_index(database: Path) -> int:
-    """Read the applied index from a copy, so that the node finds its files as the cut left them."""
+    """Read the applied index from a copy of the database, to leave the node's files unchanged."""
     with tempfile.TemporaryDirectory() as directory:
         for path in database.parent.glob(f"{database.name}*"):
             shutil.copy(path, directory)

@@ -25,7 +25,7 @@ from tests.system.power_cuts import linux
 SIZE_BYTES = 4 << 30
 """Large enough that no node warns about a full disk. Only blocks that are written use memory."""
 MOUNT_OPTIONS = "commit=3600,noauto_da_alloc,noinit_itable"
-"""Don't commit the journal periodically, and don't flush a file just because it replaces another."""
+"""Mount options that disable periodic journal commits, and the flush of a file that is renamed."""
 
 EXT4_IOC_SHUTDOWN = 0x8004587D
 EXT4_GOING_FLAGS_NOLOGFLUSH = 2
@@ -46,7 +46,7 @@ LOOP_CONFIG = struct.Struct("=I56xI240x")
 
 
 class WrongFileSystem(Exception):
-    """A disk was not shut down, because its path leads to something other than its own image."""
+    """Raised instead of shutting a disk down if its path is not on the disk's own image."""
 
 
 class Disk:

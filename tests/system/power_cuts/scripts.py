@@ -16,7 +16,7 @@ from tests.system.cluster.scripts import create_item, delete_item, items
 __all__ = ["create_item", "delete_item", "items", "write_forever"]
 
 WRITE_INTERVAL_S = 0.01
-"""Leaves processor time for the raftnodes that are starting."""
+"""A pause between writes, which leaves CPU time for raftnodes that are starting."""
 
 
 def write_forever(alias: str, receipts: str, pause_file: str) -> None:

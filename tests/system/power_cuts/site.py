@@ -117,7 +117,7 @@ class Site(PowerCluster):
         self.nodes.pop(name, None)
         self.syncs[name].breakpoint = None
 
-    # The load
+    # Generating writes
 
     def write(self, *names: str, count: int = 4) -> None:
         """Write to every database on these machines, or on all, until they lose power.
@@ -151,7 +151,7 @@ class Site(PowerCluster):
         self.assert_running()
         writer = self._writers[name, alias]
         if writer.has_answered:
-            writer.result()  # Raises the exception that has ended the writer.
+            writer.result()  # This raises the exception that stopped the writer.
         return len(self._receipts(name, alias)) >= target
 
     def _receipts_path(self, name: str, alias: str) -> Path:
@@ -170,7 +170,7 @@ class Site(PowerCluster):
         finally:
             self._pause_file.unlink()
 
-    # The checks
+    # Checking the site
 
     def assert_running(self) -> None:
         """Assert that no raftnode has exited by itself."""

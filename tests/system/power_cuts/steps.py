@@ -1,4 +1,4 @@
-"""Select the syncs of an operation before which a test cuts the power."""
+"""Selects the points at which a test cuts the power. Each point is just before a sync."""
 
 from __future__ import annotations
 

@@ -65,7 +65,7 @@ class Breakpoint:
 
 
 class SyncMonitor:
-    """Decides on the syncs of the processes that have called `intercept(monitor.address)`."""
+    """Allows, blocks or skips the syncs of processes that called `intercept(monitor.address)`."""
 
     def __init__(self) -> None:
         self.breakpoint: Breakpoint | None = None

@@ -166,7 +166,7 @@ def test_adopt_in_place_survives(new_site):
 def test_new_cluster_from_the_local_files_survives(new_site, subcommand):
     site = populate(new_site(1))
     former_id = site.await_status("n1")["cluster_id"]
-    site.cut()  # The command starts from a database that is behind its log.
+    site.cut()  # This cut leaves the database behind its log before the command runs.
     site.raftctl("n1", subcommand, "--yes")
     site.cut()
     site.assert_recovers()

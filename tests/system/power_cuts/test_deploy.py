@@ -1,4 +1,7 @@
-"""What a deploy has reported survives a power cut. The disk is real, and systemd is simulated."""
+"""Tests that a deploy's completed steps survive a power cut.
+
+The disk is real, but systemd is simulated.
+"""
 
 import tempfile
 from pathlib import Path

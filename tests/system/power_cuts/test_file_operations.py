@@ -73,7 +73,8 @@ def test_event_survives_after_the_raftnode_has_collected_it(disk):
     event = new_event("backup", "n1", "Done.")
     submit_event(disk.path, event)
     AuditTrailKeeper(disk.path, "n1").save()
-    durable.sync_directory(disk.path)  # Any later sync makes the note's deletion durable.
+    # Make the deletion of the submitted event's file durable, as any later sync would.
+    durable.sync_directory(disk.path)
     disk.cut()
     assert read_all_events(disk.path) == [event]
 

@@ -67,7 +67,8 @@ def test_guard_rejects_the_mount_point_of_another_file_system(disk, tmp_path):
 
 
 def test_guard_rejects_a_disk_that_is_not_mounted(disk):
-    # The disks are nested, so that even the uncovered directory is on one of the test's images.
+    # Nest the disks, so that the mount point is still on a test image after the inner disk is
+    # unmounted.
     with Disk(disk.path / "inner") as inner:
         inner._unmount()
         assert count_shutdowns(inner, "is not on the loop device") == 0

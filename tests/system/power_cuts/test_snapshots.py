@@ -1,4 +1,4 @@
-"""A machine that loses power while it obtains a snapshot finishes the job after its next boot."""
+"""Tests that a machine that loses power during a snapshot download recovers after it reboots."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ INSTALLATION = Step(r"copy\.taken$")
 @pytest.mark.parametrize("options", [[], ["--join"]], ids=["plain", "join"])
 def test_cut_on_a_replacement_machine(site, options, at_each_step):
     def scenario(step):
-        site.dismiss_workers()  # Otherwise each write would add a step.
+        # Stop the writers, because the sync of each write would count as a step.
+        site.dismiss_workers()
         site.replace_machine("n3")
         point = site.break_at("n3", *step)
         site.start("n3", options=options)

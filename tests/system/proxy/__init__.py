@@ -1,1 +1,1 @@
-"""The generated configuration, in real Caddy processes on loopback addresses."""
+"""Tests of the generated proxy configuration, with real Caddy processes on loopback addresses."""

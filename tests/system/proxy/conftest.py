@@ -33,7 +33,7 @@ def directory():
 @pytest.fixture
 def create(directory, monkeypatch):
     """A function that creates machines with the given options of `Proxy`, without starting Caddy."""
-    # On a busy machine, a healthy server could otherwise be mistaken for a silent server.
+    # On a busy machine, a healthy server could otherwise be considered unresponsive.
     monkeypatch.setattr(routing, "HEALTH_TIMEOUT", f"{TIMEOUT_S}s")
 
     def create(size=3, *, authority="", **options):

@@ -1,4 +1,4 @@
-"""Machines that each consist of Caddy and a scripted web server, on their own loopback address."""
+"""Simulated machines, each with a loopback address, a Caddy process and a scripted web server."""
 
 import http.client
 import json
@@ -58,7 +58,8 @@ class Caddy:
         command = [self._program, "reload", "--force", "--config", self._config_file]
         result = subprocess.run(command, env=self._environment, capture_output=True, text=True)
         assert result.returncode == 0, result.stderr
-        # Caddy closes its old sockets in the background, which resets their waiting connections.
+        # Caddy closes its old listening sockets in the background, which resets any connections
+        # that they have not accepted yet.
         wait_until(lambda: not old_listeners & self._listeners(), "the old sockets to be closed")
 
     def _listeners(self):
@@ -178,7 +179,7 @@ class Machine:
         connection.sock = socket.create_connection(address, TIMEOUT_S, (source, 0))
         if authority:
             context = ssl.create_default_context(cafile=authority)
-            context.set_alpn_protocols(["h2", "http/1.1"])  # Browsers offer both.
+            context.set_alpn_protocols(["h2", "http/1.1"])  # Offer both protocols, as browsers do.
             connection.sock = context.wrap_socket(connection.sock, server_hostname=connection.host)
         return connection
 

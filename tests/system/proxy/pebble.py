@@ -30,7 +30,7 @@ class Pebble:
         self.root = directory / "pebble-root.crt"
 
     def start(self, target):
-        """Start the authority, with a DNS server that resolves every name to one machine."""
+        """Start Pebble, together with a DNS server that resolves every name to the same machine."""
         host = self._host
         config = {
             "listenAddress": f"{host}:6814",

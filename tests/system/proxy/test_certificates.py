@@ -1,4 +1,4 @@
-"""Every machine obtains its own certificate, wherever the certificate authority sends a challenge."""
+"""Tests that each machine obtains a certificate, no matter which machine receives the challenge."""
 
 import socket
 import ssl
@@ -40,7 +40,7 @@ def test_challenges_reach_their_machine_although_a_peer_is_dead(create, pebble):
         return wait_until(lambda: certificate(machine), f"the certificate of {machine.node}")
 
     certificates = [start(n1), start(n3)]
-    # The dead machine has refused connections so far, and is now silent.
+    # Until now, the dead machine has refused connections. Now it accepts them but never responds.
     with socket.create_server((dead.host, dead.proxy.http_port)):
         certificates.append(start(n4))
     assert len(set(certificates)) == 3

@@ -1,4 +1,7 @@
-"""A held request either reaches the application exactly once, or gets the maintenance page."""
+"""Tests of the requests that the proxy holds during a cutover.
+
+Each request either reaches the application exactly once, or gets the maintenance page.
+"""
 
 import json
 import select

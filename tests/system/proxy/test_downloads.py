@@ -1,4 +1,4 @@
-"""A streamed download passes through a real web server and Caddy. It is complete, or it fails."""
+"""Tests that a download through a real web server and Caddy is never silently truncated."""
 
 import http.client
 import os

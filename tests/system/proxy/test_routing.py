@@ -1,4 +1,4 @@
-"""Each request reaches exactly one web server, and preferably one that can write."""
+"""Tests that each request reaches exactly one web server, preferably on a writable machine."""
 
 import json
 from contextlib import closing
@@ -82,7 +82,8 @@ def test_a_request_is_not_sent_again_if_the_peer_dies_while_it_runs(start, metho
 
 @pytest.mark.parametrize("fault", ["killed", "switching"])
 def test_a_peer_is_avoided_before_its_health_check_fails(start, monkeypatch, fault):
-    # Only the first health check runs, and a failed probe excludes its peer for the whole test.
+    # With this interval, only the first health check runs, and a peer that fails a probe stays
+    # excluded for the whole test.
     monkeypatch.setattr(routing, "HEALTH_INTERVAL", "1h")
     n1, n2, _ = start()
     n1.switching.touch()
@@ -97,7 +98,7 @@ def test_a_peer_is_avoided_before_its_health_check_fails(start, monkeypatch, fau
 
 
 def test_each_silent_peer_is_probed_once_and_then_avoided(create, monkeypatch):
-    """Both peers are silent, because a working peer could miss the timeout on a busy machine."""
+    """Neither peer responds, because even a working peer could time out on a busy machine."""
     monkeypatch.setattr(routing, "HEALTH_TIMEOUT", "500ms")
     monkeypatch.setattr(routing, "HEALTH_INTERVAL", "1h")
     monkeypatch.setattr(routing, "_health_check", lambda *args: None)

@@ -33,7 +33,7 @@ OUTSIDE = "10.0.0.9"
 
 
 def unsupported_reason() -> str:
-    """Return the reason this computer cannot simulate machines, or an empty string."""
+    """Return the reason why this computer cannot simulate machines, or "" if it can."""
     if missing := [name for name in PROGRAMS if not shutil.which(name, path=PATH)]:
         return f"needs {', '.join(missing)}"
     tried = subprocess.run(["unshare", "-Urnm", "true"], capture_output=True, text=True)
@@ -76,7 +76,7 @@ class Service:
         return self.log.read_text()
 
     def stop(self) -> str:
-        """Send SIGTERM to the command's main process alone, and `finish`."""
+        """Send SIGTERM to only the command's main process, and then call `finish()`."""
         pid = self.process.pid
         for _ in ("bubblewrap's init", "the command"):
             pid = int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
@@ -84,7 +84,7 @@ class Service:
         return self.finish()
 
     def kill(self) -> None:
-        """Kill the process, and so everything in its PID namespace."""
+        """Kill the process, which also kills all other processes in its PID namespace."""
         self.process.kill()
         self.process.wait()
 
@@ -145,7 +145,7 @@ class Machine:
 
 
 class Network:
-    """Three machines at 10.0.0.1 to 10.0.0.3, and `outside`, which has their switch."""
+    """Three machines at 10.0.0.1 to 10.0.0.3, connected by a bridge on the machine `outside`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -173,7 +173,10 @@ class Network:
 
     @contextmanager
     def partition(self, isolated: Machine) -> Iterator[None]:
-        """Silently drop all packets between one machine and the others, except for `outside`."""
+        """Silently drop all packets between one machine and its peers.
+
+        The machine can still reach `outside`.
+        """
         pairs = [pair for pair in permutations(self.machines, 2) if isolated in pair]
         for source, target in pairs:
             self._ip(source, f"neighbor replace {target.address} dev eth0 lladdr {UNUSED_MAC}")
@@ -182,14 +185,17 @@ class Network:
             self._ip(source, f"neighbor delete {target.address} dev eth0")
 
     def close(self) -> None:
-        """Kill all processes, which ends the namespaces."""
+        """Kill all processes, which also destroys the namespaces."""
         for service in self.services:
             service.kill()
         for holder in self._holders:
             holder.communicate()
 
     def request(self, url: str, *headers: str, **form: str) -> tuple[int, Any]:
-        """Get a URL from `outside`, or post a form. Return the status, 0 if none, and the JSON."""
+        """Send a GET request or post a form from `outside`.
+
+        Return the status code and the JSON body. The status code is 0 if there was no response.
+        """
         command = ["curl", "-qsk", "--max-time", "60", "--write-out", "\n%{http_code}", url]
         command += [f"-H{header}" for header in headers]
         command += [f"-d{name}={value}" for name, value in form.items()]
@@ -202,7 +208,7 @@ class Network:
         return int(status), body
 
     def _hold(self, command: list[str]) -> list[str]:
-        """Keep new namespaces until `close`, and return the command that enters them."""
+        """Create namespaces that last until `close()`, and return a command that enters them."""
         holder = subprocess.Popen(
             [*command, "sh", "-c", "echo; exec cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )

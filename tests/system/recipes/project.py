@@ -1,4 +1,4 @@
-"""The project `mysite` of the manual, with one model and one view."""
+"""The manual's example project `mysite`, with one model and one view."""
 
 from __future__ import annotations
 

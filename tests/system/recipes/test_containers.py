@@ -63,7 +63,7 @@ def test_manifests_have_the_settings_that_kubernetes_requires() -> None:
         volume["name"] for volume in volumes
     }
     program, pause_s = web["lifecycle"]["preStop"]["exec"]["command"]
-    # Then gunicorn and the raftnode may each take 30 seconds to stop.
+    # After this pause, gunicorn and the raftnode may each take 30 seconds to stop.
     assert program == "sleep"
     assert 0 < int(pause_s) <= pod["terminationGracePeriodSeconds"] - 60
     for spec in found.values():
@@ -90,14 +90,17 @@ def orders(network: Network, machine: Machine) -> list[str] | None:
 
 
 def share_directories(network: Network) -> None:
-    """Give all machines the `/archive` and `/backup` of `outside`, as NFS would."""
+    """Share the `/archive` and `/backup` directories of `outside` with all machines, like NFS."""
     for machine, directory in product(network.machines, ("/archive", "/backup")):
         machine.path(directory).rmdir()
         machine.path(directory).symlink_to(network.outside.path(directory))
 
 
 def back_up_and_restore(network: Network, sandbox: Sandbox) -> None:
-    """Restore a backup with the order `kept`. `sandbox` is a container on the first machine."""
+    """Create the order `kept`, take a backup, and restore the backup.
+
+    `sandbox` is a container on the first machine.
+    """
     first, second, _ = network.machines
     assert network.request(f"http://{first.address}:8000/", VIA_HTTPS, name="kept")[0] == 200
     first.run(Page("guides/containers.md").command("python manage.py raftctl backup /"), sandbox)
@@ -152,7 +155,7 @@ def test_compose_recipe_works(network: Network) -> None:
         web.wait_for(lambda host=host: orders(network, host.machine) == [], "the site")
     back_up_and_restore(network, first.sandbox("web"))
 
-    # Only one machine comes back after all were stopped.
+    # Stop all machines, and restart only one of them.
     for service in (*webs, *raftnodes):
         assert not re.search("Traceback|ERROR", service.stop()), service.log.read_text()
     raftnode = first.up("raftnode")
@@ -210,7 +213,7 @@ class Pod:
 
 
 def await_ready(*pods: Pod) -> None:
-    """Start the other containers of these pods, each when a kubelet would."""
+    """Start the remaining containers of these pods at the point when a kubelet would."""
     for pod in pods:
         pod.running[0].wait_for(lambda pod=pod: pod.passes("startupProbe"), "the startup probe")
     for migrate in [pod.start(pod.migrate) for pod in pods]:
@@ -244,7 +247,7 @@ def test_kubernetes_recipe_works(network: Network) -> None:
     back_up_and_restore(network, first.sandbox(first.raftnode))
 
     expected = ["kept"]
-    for pod in reversed(pods):  # A rolling update.
+    for pod in reversed(pods):  # Simulate a rolling update.
         pod.delete()
         other = second if pod is first else first
         assert (
@@ -256,14 +259,14 @@ def test_kubernetes_recipe_works(network: Network) -> None:
         await_ready(pod)
         assert orders(network, pod.machine) == expected
 
-    third.delete()  # Its volume is lost.
+    third.delete()  # Simulate the loss of a pod together with its volume.
     shutil.rmtree(volume := third.machine.path("/srv/mysite/data"))
     volume.mkdir()
     third.create()
     await_ready(third)
     assert orders(network, third.machine) == expected
 
-    for service in (*second.running, *third.running):  # An outage.
+    for service in (*second.running, *third.running):  # Simulate an outage.
         service.kill()
     wait_until(lambda: not first.passes("startupProbe"), "the loss of the leader")
     wait_until(lambda: first.passes("readinessProbe"), "the last pod to stay in the service")

@@ -45,7 +45,7 @@ else:
 
 
 def start_unit(machine: Machine, service: str) -> Service:
-    """Start a unit's command with its environment and its view of the files, as systemd would."""
+    """Start a unit's command with the environment and the mounts that systemd would give it."""
     keys = read_unit(machine, f"mysite-{service}.service")["Service"]
     assert keys["User"] == "mysite"
     lines = shlex.split(keys.get("Environment", "").replace("%S", "/var/lib"))
@@ -92,7 +92,10 @@ def shell(page: Page, machine: Machine, *lines: str) -> str:
 
 
 def install_units(page: Page, network: Network) -> None:
-    """Run `raftctl systemd` once, then its printed commands (except `systemctl`) everywhere."""
+    """Run `raftctl systemd` once, and run the commands that it prints on every machine.
+
+    The `systemctl` commands are skipped.
+    """
     (network.project / ".venv/bin").mkdir(parents=True)
     (network.project / ".venv/bin/activate").write_text(f"PATH={PATH}\n")
     printed = network.machines[0].run(page.take("raftctl systemd"), Sandbox(writable=ANYWHERE))
@@ -105,9 +108,9 @@ def install_units(page: Page, network: Network) -> None:
 
 
 def extend_health_timeouts(network: Network) -> None:
-    """Keep the proxies from mistaking their web servers for silent ones on a busy computer.
+    """Raise the health check timeouts of the local web servers, to allow for a busy computer.
 
-    The timeouts between machines stay unchanged, because a partition does make a peer silent.
+    The timeouts between machines stay unchanged, because the proxies must detect a partition.
     """
 
     def extend(handler: dict) -> dict:
@@ -127,10 +130,10 @@ def start_load_balancer(network: Network, block: str) -> Service:
     pem = "".join((network.project / "tls" / name).read_text() for name in ("n1.crt", "n1.key"))
     network.outside.path("/etc/haproxy").mkdir()
     network.outside.path("/etc/haproxy/mysite.pem").write_text(pem)
-    # On a busy computer, a healthy web server can miss the manual's timeout.
+    # On a busy computer, a healthy web server can exceed the timeout that the manual sets.
     block = re.sub(r"timeout check \d+s", f"timeout check {TIMEOUT_S:.0f}s", block)
     network.outside.path("/etc/haproxy.cfg").write_text(block)
-    # In a real machine HAProxy starts as root, which may bind port 80.
+    # On a real machine, HAProxy starts as root and is therefore allowed to bind port 80.
     allow = "echo 80 > /proc/sys/net/ipv4/ip_unprivileged_port_start"
     Service([*network.outside.enter, "sh", "-c", allow], network.directory / "sysctl.log").finish()
     haproxy = network.outside.start(["haproxy", "-db", "-f", "/etc/haproxy.cfg"], Sandbox())
@@ -144,7 +147,7 @@ def has_writable_machine(haproxy: Service) -> bool:
 
 
 def await_site(network: Network, nodes: set[str], orders: list[str]) -> None:
-    """Wait until six requests in a row show these orders, and only these nodes have served them."""
+    """Wait until six consecutive responses show these orders and come only from these nodes."""
 
     def is_so() -> bool:
         served = set()
@@ -200,13 +203,13 @@ def check_partitioned_machine_is_avoided(network: Network, orders: list[str]) ->
 
 
 def by_hand(command: str) -> str:
-    """Adapt a command for a deployed site to a site that was set up by hand."""
+    """Convert a command that is written for a deployed site to its form for a manual setup."""
     command = command.replace("sudo mysite-manage", "python manage.py")
     return command.replace("/mnt/nas/backups", "/backup")
 
 
 def check_restores(page: Page, network: Network) -> None:
-    """The daily backup and a manual backup each discard a later order."""
+    """Check that restoring either the daily backup or a manual backup discards a newer order."""
     backups = Page("guides/backups.md")
     machine = network.machines[1]
     shell(page, machine, by_hand(backups.command("sudo mysite-manage raftctl backup /")))
@@ -218,7 +221,7 @@ def check_restores(page: Page, network: Network) -> None:
 
 
 def check_undo(page: Page, network: Network) -> None:
-    """The manual backup brings back a deleted order, and then its overwritten name."""
+    """Check that a backup can undo the deletion of an order, and then a change to its name."""
     undo = Page("guides/undo.md")
     machine = network.machines[1]
     delete = "python manage.py shell -c 'assert Order.objects.all().delete()[0] == 1'"
@@ -271,7 +274,7 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
     check_undo(page, network)
     orders = check_partitioned_machine_is_avoided(network, ["kept"])
 
-    # The load balancer excludes a machine without a raftnode, but keeps the last machine.
+    # The load balancer excludes a machine whose raftnode is down, unless no other machine is left.
     assert "Traceback" not in raftnodes[2].stop()
     wait_until(lambda: health(network, network.machines[2]) == NOT_READY, "n3 to defer")
     await_site(network, {"n1", "n2"}, orders)
@@ -304,7 +307,8 @@ def test_deployment_works_with_celery_and_alerts(network: Network) -> None:
     # The load balancer excludes the machines without a web server.
     await_site(network, {"n1"}, ["by a periodic task"])
 
-    # Generating the files again keeps the secrets, on which the proxy's token depends too.
+    # Regenerating the files must preserve the secrets, because the proxy's token is derived from
+    # them.
     (generate,) = re.findall(r".*raftctl systemd.*", page.take("raftctl systemd"))
     shell(page, first, generate.replace(" deploy ", " again "))
     for suffix in ("env", "proxy.json"):

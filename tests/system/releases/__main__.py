@@ -38,7 +38,7 @@ FEW_ROWS = {
     "0.4": {"PIECE_BYTES, PIECE_ROWS": "2**21, 10", "ROWS_MIN": "20", "DELETED_ROWS_MIN": "20"},
     "0.5": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
 }
-"""Lower thresholds for the formats of large writes, under the names that each release uses."""
+"""Lowered thresholds for the encodings of large writes. Their names differ between releases."""
 EARLY_COMPACTION = {"LOG_COMPACT_BYTES": "4096", "FIRST_SEGMENT_BYTES": "8192"}
 """Lower thresholds for log compaction, in release 0.3 and later."""
 NOT_STORED = ("raftnode.log", "worker.log")
@@ -81,7 +81,7 @@ def start(cluster: Cluster, release: str) -> None:
 
 
 def back_up(cluster: Cluster) -> None:
-    """Take a backup through standard output, so that the audit trail names no path."""
+    """Write a backup to standard output, so that the audit trail does not record a path."""
     with (cluster.directory / "backup.sqlite3").open("wb") as file:
         command = ["django", "raftctl", "backup", "-"]
         root = cluster.roots["n1"]
@@ -105,7 +105,8 @@ def work(cluster: Cluster, release: str) -> None:
         back_up(cluster)
         cluster.raftctl("n1", "verify")
         for name in ("n2", "n1"):
-            cluster.manage("n1", "raftctl", "transfer", name)  # It fails for the leader itself.
+            # Ignore the exit status, because a transfer to the current leader fails.
+            cluster.manage("n1", "raftctl", "transfer", name)
 
     # While this connection has SQLite's lock, n3 adds to its log but applies nothing.
     with closing(sqlite3.connect(cluster.database("n3"), timeout=60)) as blocking:
@@ -160,11 +161,13 @@ def make(release: str, directory: Path) -> None:
         (directory / "nodes/archive").mkdir(parents=True)
         settings["ARCHIVE"] = str(directory / "nodes/archive")
     else:
-        # An open block then keeps its node from applying, and loses its race only in the log.
+        # An open transaction then blocks its node's applier, so a conflict is detected only when
+        # the transaction's log entry is applied.
         settings["LOCK_YIELD_MS"] = 30_000
     module = BROKER_SETTINGS if has(release, "0.4") else SETTINGS
     with Cluster(directory / "nodes", django_settings=module, **settings) as cluster:
-        # Nodes that start on the files try these addresses, where no other test listens.
+        # Nodes that later start from the stored files will contact these addresses, so no other
+        # test may listen on them.
         for name, url in cluster.urls.items():
             cluster.urls[name] = url.replace("127.0.0.1", "127.0.3.1")
         limits = FEW_ROWS[release]

@@ -36,7 +36,7 @@ def pack(release: str, files: dict[str, bytes], metadata: dict[str, Any]) -> Non
     files = files | {METADATA: json.dumps(metadata, indent=1).encode()}
     archive_of(release).parent.mkdir(exist_ok=True)
     with tarfile.open(archive_of(release), "w:xz") as archive:
-        # The nodes' copies of one file compress best side by side.
+        # Keep the nodes' copies of each file next to each other, which improves compression.
         for name in sorted(files, key=lambda name: name.split("/")[::-1]):
             # Most of a log is reserved space, which would take seconds to unpack.
             member = tarfile.TarInfo(name)

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.cluster
 
 ALIASES = ["default", "shard_keys", "shard_0", "shard_1", "files"]
 PATIENT = "--timeout=60"
-"""By default `raftctl` gives a busy raftnode only three seconds."""
+"""The default timeout of `raftctl`, three seconds, is too short on a busy machine."""
 
 
 def statuses(cluster: Cluster, name: str) -> dict[str, Any]:
@@ -238,7 +238,7 @@ def test_shard_can_be_added_with_a_rolling_restart(cluster: Cluster) -> None:
     assert new.call("orders", "young") == {"shard_2": 1}
     assert old.call("order", "by the old") == new.call("order", "by the old")
 
-    # A database with data is not new, no matter how many machines are missing it.
+    # A database that contains data is never treated as new, even if most machines don't have it.
     cluster.assert_equal()
     restart(cluster, "n2", "n3", count=2)
     wait_until(lambda: not is_ready(cluster, "n1"), "n1 to miss the majority of shard_2")

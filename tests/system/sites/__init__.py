@@ -1,1 +1,4 @@
-"""Real applications behind gunicorn, on one file and on three nodes: `python -m tests.system.sites`."""
+"""Tests of real applications under gunicorn, both on stock SQLite and on three nodes.
+
+Usage: `python -m tests.system.sites`
+"""

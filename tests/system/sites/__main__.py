@@ -1,4 +1,7 @@
-"""Use real applications on one stock file and on three nodes: `python -m tests.system.sites [brief]`."""
+"""Run real applications both on stock SQLite and on three nodes.
+
+Usage: `python -m tests.system.sites [brief]`
+"""
 
 # ruff: noqa: T201
 
@@ -48,7 +51,7 @@ ROW = "{:12} {:16} {:10} {:9} {:>22} {:>22} {:>8}"
 
 
 def main() -> int:
-    """Play the rounds that the command line chooses, and return the exit code."""
+    """Run the rounds that are selected on the command line, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.system.sites", description=__doc__)
     parser.add_argument("form", nargs="?", choices=["all", "brief"], default="all")
     parser.add_argument("--site", choices=[*SITES, "pretix"], help="only this application")
@@ -81,7 +84,7 @@ def main() -> int:
 
 def run(rounds: list[Round], visits: int, directory: Path, settings: dict[str, int]) -> bool:
     """Print a line for each round, and return whether all rounds passed."""
-    # Raftnodes are forked and get this process's path; web servers get the variable.
+    # Forked raftnodes inherit `sys.path`, whereas the web servers need `PYTHONPATH`.
     sys.path.append(packages := str(installed()))
     os.environ["PYTHONPATH"] = os.pathsep.join([packages, str(ROOT)])
     right = True

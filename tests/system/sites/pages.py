@@ -1,4 +1,4 @@
-"""Wagtail: editors publish under one parent, edit, rename and delete, through its admin."""
+"""Wagtail editors who use the admin to publish, edit, rename and delete sibling pages."""
 
 from __future__ import annotations
 
@@ -70,7 +70,8 @@ class Pages(Site):
             f"""SELECT c.title FROM {children}
                 WHERE c.depth != p.depth + 1 OR c.url_path != p.url_path || c.slug || '/'""",
         )
-        if not raced:  # A page that loses the race for a path has already been counted.
+        # Wagtail counts a new child even if the child then loses the race for its tree path.
+        if not raced:
             yield from self.none(
                 "the parent miscounts its children",
                 f"SELECT p.numchild, count(*) FROM {children} GROUP BY p.id HAVING p.numchild != count(*)",

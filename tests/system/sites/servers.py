@@ -1,4 +1,7 @@
-"""The two deployments: six gunicorn workers on one stock file, or two on each of three nodes."""
+"""The two deployments of the sites.
+
+One has six gunicorn workers on stock SQLite. The other has two workers on each of three nodes.
+"""
 
 from __future__ import annotations
 

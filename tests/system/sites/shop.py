@@ -1,4 +1,7 @@
-"""Oscar: guests buy a product until it sells out, then compete for the last item of another."""
+"""Oscar customers who buy a product until it sells out.
+
+They then compete for the last item of a second product.
+"""
 
 from __future__ import annotations
 

@@ -10,12 +10,12 @@ from tests.system.sites.user import User
 
 
 class Site:
-    """An application in one round. Its checks are plain SQL, so that they need no backend."""
+    """One application during one round. Its checks use plain SQL, so they work on any backend."""
 
     name: str
     requests_per_visit: int
     own_races: tuple[str, ...] = ()
-    """Errors that its races can cause on any database unless `ATOMIC_REQUESTS` is set."""
+    """Errors that the application's own races cause on any database without `ATOMIC_REQUESTS`."""
 
     def __init__(self, number: int, visits: int, database: sqlite3.Connection) -> None:
         self.round = number

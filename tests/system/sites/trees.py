@@ -1,4 +1,4 @@
-"""django-mptt: users add roots and children to shared trees and move them, through its admin."""
+"""django-mptt users who add and move the nodes of shared trees in the admin."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Clients on all nodes of a real cluster, and checkers that judge the answers they got."""
+"""Clients that run on all nodes of a real cluster, and checkers that verify their results."""

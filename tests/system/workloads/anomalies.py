@@ -58,7 +58,10 @@ def find_anomalies(
 
 
 def violations(anomalies: Iterable[Anomaly], *, serializable: bool) -> list[Anomaly]:
-    """Return the anomalies that serializability, or else snapshot isolation, forbids."""
+    """Return the anomalies that violate the isolation level.
+
+    The level is serializability if `serializable` is set, and snapshot isolation otherwise.
+    """
     return [a for a in anomalies if serializable or not a.with_snapshots]
 
 

@@ -14,9 +14,10 @@ from tests.system.workloads.history import Operation, read
 from tests.system.workloads.links import Links
 
 COMMIT_TIMEOUT_S = 5
-"""Short enough that some outcomes are unknown, but longer than the restart of a killed node.
+"""A commit timeout that is short enough to leave some outcomes unknown.
 
-The node's clients therefore resend proposals that may already be in its log.
+It is longer than the restart of a killed node, so the node's clients resend proposals that may
+already be in its log.
 """
 
 
@@ -110,7 +111,7 @@ class WorkloadCluster(Cluster):
         return tries
 
     def recover(self) -> str:
-        """Kill all machines, recover from the one with the newest log, and return its name."""
+        """Kill all machines, and recover from the machine with the newest log. Return its name."""
         self.kill()
         self.kill_clients()
 

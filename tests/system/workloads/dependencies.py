@@ -91,7 +91,7 @@ class Anomaly:
     explanation: str
     transactions: tuple[Transaction, ...]
     with_snapshots: bool = False
-    """Whether snapshot isolation allows it, and only serializability excludes it."""
+    """Whether snapshot isolation allows this anomaly, although serializability does not."""
 
     def __str__(self) -> str:
         lines = [f"{self.name}: {self.explanation}", *(f"    {t}" for t in self.transactions)]
@@ -283,7 +283,9 @@ def after_in_time(transactions: Iterable[tuple[int, Transaction]]) -> Iterator[t
         for at in range(bisect_left(ended, (transaction.called,)) - 1, -1, -1):
             returned, called, other = ended[at]
             if returned < latest_call:
-                break  # Another began after this one ended, and all that are left ended even earlier.
+                # The remaining transactions ended before one that was already yielded began, so
+                # their pairs follow by transitivity.
+                break
             latest_call = max(latest_call, called)
             yield other, number
 

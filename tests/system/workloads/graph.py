@@ -12,7 +12,10 @@ V = TypeVar("V", bound=Hashable)
 L = TypeVar("L")
 
 STARTS_MAX = 200
-"""The maximum number of start vertices per knot, because searching from all is quadratic."""
+"""The maximum number of start vertices per component.
+
+Searching from every vertex would take quadratic time.
+"""
 
 
 @dataclass
@@ -63,7 +66,7 @@ class Graph(Generic[V, L]):
                             yield knot
 
     def shortest_cycle(self, knot: set[V]) -> list[tuple[V, L, V]]:
-        """The edges of a shortest cycle that stays within a knot."""
+        """Return the edges of a shortest cycle within a strongly connected component."""
         best: list[tuple[V, L, V]] = []
         for start in sorted(knot, key=repr)[:STARTS_MAX]:
             found = self._back_to(start, knot)

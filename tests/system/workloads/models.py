@@ -1,4 +1,4 @@
-"""The workloads' tables. An explicit primary key belongs to one client or to one moment."""
+"""The workloads' tables. An explicit primary key is specific to a client or to a time window."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from django.db import models
 
 
 class Base(models.Model):
-    """The runner imports the models without having the application installed."""
+    """Sets `app_label`, because the runner imports the models without installing the app."""
 
     class Meta:
         abstract = True

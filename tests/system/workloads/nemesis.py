@@ -128,7 +128,7 @@ def no_majority(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def isolate_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """Partition the leader and its clients. It must not serve them from its stale state."""
+    """Partition the leader from its peers. It must not serve stale data to its clients."""
     leader = cluster.leader()
     before = term(cluster, leader)
     others = [name for name in cluster.names if name != leader]
@@ -183,7 +183,7 @@ def slow_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def wrong_clock(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """Shift the clock of a node and its clients, and reset it once another node reports it."""
+    """Shift the clock of a node and its clients, until another node reports the clock skew."""
     name = rng.choice(cluster.names)
     ahead_s = rng.choice((-1, 1)) * rng.choice(WRONG_S)
     other = rng.choice([node for node in cluster.names if node != name])

@@ -147,7 +147,7 @@ def judge(name: str, report: Report) -> Findings:
 
 
 def _silent(report: Report) -> list[str]:
-    """Nodes that answered no client after the last fault."""
+    """Return the nodes that did not respond to any client after the last fault."""
     if not report.faults:
         return []
     end = max(until for _, _, until, _ in report.faults)

@@ -1,4 +1,4 @@
-"""The settings of the tests of long migrations, with the workloads' tables and scripts."""
+"""The settings for long migrations, plus the workloads' tables and scripts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The dependency-cycle checker agrees with a brute-force search by the levels' definitions."""
+"""Tests that the dependency-cycle checker agrees with a brute-force search.
+
+The search follows the definitions of the isolation levels.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ def before(a: Transaction, b: Transaction) -> bool:
 
 
 def choices(past: list[Transaction]):
-    """Every set of transactions that may have happened."""
+    """Every set of transactions that may have committed."""
     certain = [t for t in past if t.outcome is Outcome.OK]
     unknown = [t for t in past if t.outcome is Outcome.UNKNOWN]
     for chosen in product([False, True], repeat=len(unknown)):

@@ -1,4 +1,4 @@
-"""The search for cycles in graphs agrees with the plain definition."""
+"""Tests that the search for cycles agrees with a naive implementation."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""A Django site on each of three real nodes, for visits to the admin's cluster page."""
+"""A Django site that runs on three real nodes, for tests of the admin's cluster page."""

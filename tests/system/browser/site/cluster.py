@@ -18,7 +18,7 @@ MAKE_USER = (
 
 
 class Sites(Cluster):
-    """Three nodes, each with the site, and the superuser `olivia`."""
+    """Three nodes that each serve the site. The superuser is `olivia`."""
 
     def __init__(self, directory: Path, **raftdjango: Any) -> None:
         super().__init__(

@@ -65,7 +65,8 @@ def count_in_async_code_around_a_fork():
     child = os.fork()
     if child == 0:
         try:
-            signal.alarm(60)  # End the child if it waits for a thread of its parent.
+            # Kill the child if it hangs waiting for a thread that exists only in the parent.
+            signal.alarm(60)
             asyncio.run(increment())
         finally:
             os._exit(0)

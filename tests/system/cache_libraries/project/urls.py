@@ -18,7 +18,7 @@ from sorl.thumbnail.images import ImageFile
 
 
 def read_switch_before_posts(get_response):
-    """Use the cache before a rate limit does, so that a slow node notices that it is behind."""
+    """Read the cache before the rate limiter does, so that a slow node detects its lag."""
 
     def middleware(request):
         if request.method == "POST":

@@ -1,4 +1,4 @@
-"""The cluster tests' settings, with the evolving application."""
+"""The cluster tests' settings, plus the `evolving` app."""
 
 from tests.support.project.with_migrations import *  # noqa: F403
 

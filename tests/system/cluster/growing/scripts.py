@@ -51,7 +51,7 @@ def rows(sql: str) -> list[tuple[object, ...]]:
 
 
 def read_in_transaction() -> int:
-    """Read as a GET does under `ATOMIC_REQUESTS`."""
+    """Read in a transaction, as a GET request does with `ATOMIC_REQUESTS`."""
     with transaction_mode("DEFERRED"), transaction.atomic():
         return len(rows("SELECT * FROM growing_gate"))
 

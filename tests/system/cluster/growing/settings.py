@@ -1,4 +1,4 @@
-"""The cluster tests' settings, with the growing application and its gate."""
+"""The cluster tests' settings, plus the `growing` app and the gate that pauses its migrations."""
 
 from functools import partial
 from pathlib import Path

@@ -27,7 +27,7 @@ class Entry(ReplicatedModel):
 
 
 class Visit(models.Model):
-    """Stored only on the local machine."""
+    """A model that is stored only on the local machine."""
 
     name = models.CharField(max_length=80)
 

@@ -21,7 +21,7 @@ def migrate_aliases(*aliases: str) -> None:
 
 
 def request(method: str, path: str, token: str = "", **query: Any) -> dict[str, Any]:
-    """Make a local request. Return the response, any error, and the views and hooks run."""
+    """Make a local request. Return the response, any error, and the views and hooks that ran."""
     views.hooks.clear()
     views.runs.clear()
     client = Client(raise_request_exception=False)
@@ -44,7 +44,10 @@ def requests(paths: list[str]) -> list[int]:
 
 
 def found(name: str) -> dict[str, list[int]]:
-    """Return the `changes` of this name's rows per replicated database, and the visit count."""
+    """Return the `changes` of the rows with this name, and the number of visits.
+
+    The changes are reported for each replicated database.
+    """
     models = {"default": Order, "ledger": Entry}
     changes = {
         alias: list(model.objects.filter(name=name).values_list("changes", flat=True))

@@ -1,4 +1,4 @@
-"""The labels of Django's suite that run on a live cluster, and the command that runs each."""
+"""The labels of Django's suite that run on a live cluster, and the commands that run them."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ class RecordingResult(unittest.TextTestResult):
     """A `TextTestResult` that also records each outcome."""
 
     outcomes: Outcomes
-    """Set by the runner, on the class."""
+    """The runner sets this attribute on the class."""
 
     def addSuccess(self, test: Any) -> None:
         super().addSuccess(test)
@@ -86,7 +86,10 @@ class RecordingResult(unittest.TextTestResult):
 
 
 def differences(stock: Outcomes, live: Outcomes) -> Iterator[str]:
-    """Describe each test that does worse on the cluster than on SQLite, except declared skips."""
+    """Describe each test whose outcome is worse on the cluster than on SQLite.
+
+    Tests that are skipped for a known reason are ignored.
+    """
     for name in sorted(stock.tests.keys() | live.tests.keys()):
         before, after = stock.tests.get(name), live.tests.get(name)
         if after == FAILED and before != FAILED:

@@ -1,4 +1,4 @@
-"""The settings of the nodes and of `runtests.py`, whose own values come from `CLUSTER_NODE`."""
+"""The settings of the nodes and of `runtests.py`. Per-node values come from `CLUSTER_NODE`."""
 
 from __future__ import annotations
 

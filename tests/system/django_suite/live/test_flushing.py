@@ -1,4 +1,4 @@
-"""The run on the cluster flushes the database after the tests that need it."""
+"""Tests that the live runner flushes the database whenever a test requires it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The run on the cluster notices outcomes that differ, and writes that bypass the log."""
+"""Tests that the live runner detects differing outcomes, and writes that bypass the log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Makes the test process an application process of a node, counts writes and compares nodes."""
+"""Turns the test process into one of a node's application processes.
+
+The process also counts its writes, and compares the nodes' databases.
+"""
 
 from __future__ import annotations
 

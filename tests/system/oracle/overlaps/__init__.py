@@ -1,1 +1,4 @@
-"""Overlapping transactions in two databases, which may fail only if they fail on SQLite too."""
+"""Tests of overlapping transactions in two databases.
+
+A transaction may fail only if it would also fail on stock SQLite.
+"""

@@ -15,14 +15,14 @@ LOCKS = {"lock": {}, "skip_locked": {"skip_locked": True}, "nowait": {"nowait": 
 READ = "SELECT value FROM cell WHERE id = ?"
 WRITE = "UPDATE cell SET value = ? WHERE id = ?"
 ENDING_S = 1
-"""Allows for a process continuing before the leader learns that its locks were released."""
+"""The maximum delay between the end of a transaction and the release of its locks on the leader."""
 STALL_S = 2.5
-"""An outage is assumed only if some program took half of the election timeout."""
+"""Half an election timeout. The judge assumes an outage only if a program took this long."""
 
 
 class Judge:
     def __init__(self, file, mode, programs, before, after):
-        """`before` and `after` have the rows of each database."""
+        """`before` and `after` contain each database's rows before and after the round."""
         self._file = file
         self._mode = mode
         self._programs = programs
@@ -70,10 +70,11 @@ class Judge:
             return "outage"
         if not error.startswith("TransactionConflict"):
             return ""
-        # A read may be older than its timestamp: it precedes any commit that it does not reflect.
+        # A read may return data that is older than the read's timestamp. Order the read before any
+        # commit whose writes it did not see.
         read_at = min(self._overwritten_at(program, alias), default=math.inf)
         if read_at > failed["ended"]:
-            return ""  # Nothing that it had read has changed.
+            return ""  # None of the values that the program read had changed.
         own = steps_of(program, alias)
         has_expired = any(
             step["action"] in LOCKS and failed["ended"] - step["began"] > ROW_LOCK_TIMEOUT_S
@@ -165,8 +166,9 @@ class Judge:
     def _waited_for_a_row(self, program, own):
         """Return whether the program waited for a row that another program had locked.
 
-        SQLite ignores select_for_update(), and would fail the other program instead. A row that is
-        locked after this program has written it blocks the commit.
+        SQLite ignores `select_for_update()`, so on SQLite the other program would fail instead.
+        This program's commit also waits if another program locks a row that this program has
+        already written.
         """
         return any(
             self._was_locked(
@@ -177,7 +179,10 @@ class Judge:
         )
 
     def _was_locked(self, program, wish, until):
-        """While any row is locked, a writer locks the rows that it changes too."""
+        """Return whether another program had locked the row that the step `wish` needs.
+
+        While any row is locked, writers also lock the rows that they change.
+        """
         spans = [
             (step, [{"began": step["began"], "ended": steps[-1]["ended"]}], owner)
             for owner in self._programs
@@ -193,9 +198,9 @@ class Judge:
         )
 
     def _was_in_deadlock(self, program):
-        """Return whether two programs each waited for the database that the other had written.
+        """Return whether two programs deadlocked by writing to the databases in opposite order.
 
-        SQLite also fails one of the programs, after a timeout.
+        On SQLite, one of the programs would also fail, after a timeout.
         """
         return any(
             overlap([mine], [theirs])
@@ -235,7 +240,7 @@ class YieldJudge(Judge):
     """
 
     def __init__(self, *arguments, receipts):
-        """`receipts` maps each database to its receipts' keys, by the value that was written."""
+        """For each database, `receipts` maps each written value to the key of its receipt."""
         super().__init__(*arguments)
         self._receipts = receipts
 

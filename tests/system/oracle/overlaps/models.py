@@ -8,6 +8,6 @@ class Cell(models.Model):
 
 
 class Receipt(models.Model):
-    """In rounds with yields, each write to a cell also inserts a row here."""
+    """A row that is inserted with each write to a cell, in rounds that call `yield_lock()`."""
 
     value = models.TextField()

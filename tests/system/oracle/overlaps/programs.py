@@ -63,7 +63,11 @@ class Program:
         self.steps = []
 
     def run(self, with_row_locks):
-        """Lock rows in only one database, so row locks cannot justify failures in the other."""
+        """Run the program.
+
+        It locks rows in only one database, so that the judge cannot attribute a failure in the
+        other database to row locks.
+        """
         random = self.random
         error = ""
         aliases = random.sample(ALIASES, random.choice((1, 2)))

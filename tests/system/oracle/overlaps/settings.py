@@ -1,4 +1,7 @@
-"""The oracle's settings, with a second database. A busy machine must not cost a writer its lock."""
+"""The oracle's settings, with a second database.
+
+The timeouts are long, so that a writer keeps the write lock even on a busy machine.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,7 @@
-"""Transactions that succeed on stock SQLite succeed here, and the oracle detects violations."""
+"""Tests that transactions succeed on the cluster if they succeed on stock SQLite.
+
+Further tests check that the oracle detects violations of this rule.
+"""
 
 from __future__ import annotations
 

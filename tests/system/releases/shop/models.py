@@ -1,4 +1,4 @@
-"""The stored databases have these tables, so a change here needs new stored files."""
+"""The models of the stored databases. If you change them, regenerate the stored files."""
 
 from django.db import models
 

@@ -38,7 +38,10 @@ def read_all():
 
 
 def insert(name):
-    """Insert into each auto-increment table, outside and inside a block. Return the keys."""
+    """Insert into each auto-increment table, both outside and inside `atomic()`.
+
+    Return the new keys.
+    """
 
     def keys(name):
         account = Account.objects.create(name=name)
@@ -116,7 +119,7 @@ def prepare_race(race):
 
 
 def begin_race(race):
-    """Open a block that assumes something, which `win_race` then makes false."""
+    """Begin a transaction that depends on data that `win_race()` will change."""
     _open_block.enter_context(serializable() if race == "query" else transaction.atomic())
     accounts = Account.objects.filter(name=race)
     if race == "update":
@@ -138,7 +141,7 @@ def begin_race(race):
 
 
 def _without_key_leases():
-    """Have a worker of 0.1 or 0.2 choose keys itself, as it does when no lease comes in time."""
+    """Make key leases time out, so that a process of release 0.1 or 0.2 chooses its own keys."""
     unavailable = {"side_effect": ClusterUnavailable("no lease"), "create": True}
     if allocator := getattr(connection.replication, "allocator", None):
         return mock.patch.object(allocator, "take", **unavailable)
@@ -162,8 +165,8 @@ def end_race():
 
 
 def changes(after):
-    """Return the log index that a watcher of accounts has reached, and the changes up to there."""
-    from raftdjango.events import watch  # Releases before 0.3 do not have it.
+    """Watch the accounts, and return the watcher's final log index and the changes that it saw."""
+    from raftdjango.events import watch  # This module was added in release 0.3.
 
     watcher = watch(Account, after=after, timeout=0)
     seen = [[change.index, change.action, change.pk] for change in watcher]
@@ -198,7 +201,7 @@ def receive_tasks(name, count):
 
 
 def _cache():
-    from raftdjango.cache import ReplicatedCache  # Releases before 0.5 do not have it.
+    from raftdjango.cache import ReplicatedCache  # This feature was added in release 0.5.
 
     return ReplicatedCache("default", {})
 
@@ -221,7 +224,7 @@ def increment_cached_counter():
 
 
 def _run_with_channel_layer(function):
-    from raftdjango.channels import ChannelLayer  # Releases before 0.5 do not have it.
+    from raftdjango.channels import ChannelLayer  # This feature was added in release 0.5.
 
     async def run():
         layer = ChannelLayer(expiry=CENTURY_S, group_expiry=CENTURY_S)

@@ -1,4 +1,4 @@
-"""The settings of one node, whose own values the harness passes as JSON in `CLUSTER_NODE`."""
+"""The settings of one node. The harness passes per-node values as JSON in `CLUSTER_NODE`."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""A buyer, who goes through pretix's shop with the requests that its pages send."""
+"""A simulated buyer who sends the same requests to pretix's shop as a browser would."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The two deployments of pretix: one machine with stock SQLite and Redis, or three with neither."""
+"""The two deployments of pretix.
+
+One has a single machine with stock SQLite and Redis. The other has three machines that use
+raftdjango instead of both.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ SETTINGS = "tests.system.sites.pretix.settings"
 COMMAND_TIMEOUT_S = 3600
 """pretix has several hundred migrations, which take many minutes on a busy machine."""
 NODE_SETTINGS = STEADY | {"COMMIT_TIMEOUT_S": 30}
-"""A write must be able to outlast an election."""
+"""A write timeout that is longer than an election."""
 RUNPERIODIC = ["runperiodic", "--verbosity=2"]
 MACHINE_SETTINGS = """
 import json, os
@@ -158,7 +162,7 @@ class Deployment:
             return "".join(outputs)
 
     def migrate(self) -> list[str]:
-        """Migrate on all machines at once, and return a name for each time a migration ran."""
+        """Migrate on all machines at once, and return the migrations that ran, with repeats."""
         return re.findall(r"Applying (\S+)\.\.\. OK", self.manage_everywhere("migrate"))
 
     def serve(self) -> None:
@@ -199,8 +203,8 @@ class Stock(Deployment):
         wait_until(self._is_idle, "the worker to finish its tasks")
 
     def _is_idle(self) -> bool:
-        # Redis does not know of running tasks, so compare its queues and the worker's log. A task
-        # can send another, so the log must not have changed while the queues were read.
+        # Redis does not track running tasks, so check both its queues and the worker's log. A task
+        # can send another task, so the log must not have changed while the queues were being read.
         log = self.first_machine.directory / "worker.log"
         before = log.read_text()
         with redis.Redis(port=self._redis.port, host="127.0.0.1") as client:
@@ -247,7 +251,8 @@ class ThreeMachines(Deployment):
     """Three machines with separate data directories, whose cluster is also their broker."""
 
     def __init__(self, directory: Path) -> None:
-        # pretix has its own version of Django, so its processes cannot be forked from the tests'.
+        # pretix needs a different version of Django, so its processes cannot be forked from the
+        # test process.
         self.cluster = _PretixCluster(directory, forks=False, **NODE_SETTINGS)
         self.cluster.write_settings()
         self.cluster.files += ["cache.sqlite3", "files.sqlite3"]

@@ -23,7 +23,8 @@ def main(slugs: list[str]) -> None:
     from pretix.base.settings import GlobalSettingsObject
     from urllib3 import HTTPConnectionPool
 
-    # pretix blocks requests to private addresses, such as the nodes'. That must stay in effect.
+    # pretix blocks requests to private addresses, which include the nodes' addresses. That
+    # protection must stay in effect.
     assert HTTPConnectionPool.ConnectionCls.__module__ == "pretix.helpers.monkeypatching"
 
     GlobalSettingsObject().settings.update_check_perform = False

@@ -17,7 +17,7 @@ from tests.system.sites.pretix.prepare import PUBLIC_CONTENT, PUBLIC_FILE, QUOTA
 from tests.system.sites.user import USERS, Record, User
 
 ORDERS_BEFORE_KILL = 2
-"""The buyers hold at most six more tickets at that time, so some are sold after the kill."""
+"""Low enough that tickets remain after the kill, even if each buyer has one in their cart."""
 
 EVENT = "(SELECT id FROM pretixbase_event WHERE slug = ?)"
 ORDERS = f"(SELECT id FROM pretixbase_order WHERE event_id = {EVENT})"

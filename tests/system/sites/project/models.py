@@ -1,4 +1,4 @@
-"""The two models that Wagtail and django-mptt leave to a project."""
+"""The two models that Wagtail and django-mptt require a project to define."""
 
 from __future__ import annotations
 

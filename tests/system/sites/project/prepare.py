@@ -20,7 +20,8 @@ def main(rounds: int, users: int, stock: int) -> None:
     """Create the users and, for each round, a parent page, a product and a last item in stock."""
     gc.set_threshold(200_000)
     django.setup()
-    # Oscar's migrations would take longer than all the rest: its tables are made from its models.
+    # Create Oscar's tables directly from its models, because its migrations would take longer than
+    # the rest of the setup.
     shop = (app.label for app in apps.get_app_configs() if app.name.startswith("oscar"))
     settings.MIGRATION_MODULES = dict.fromkeys(shop)
     connection.cursor().execute("PRAGMA synchronous = OFF")

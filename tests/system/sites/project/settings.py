@@ -1,4 +1,7 @@
-"""The project's settings: for a node if the harness passes `CLUSTER_NODE`, else for one file."""
+"""The project's settings.
+
+They configure a node if `CLUSTER_NODE` is set, and stock SQLite otherwise.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Transactions that append to lists and read them, judged by cycles of dependencies."""
+"""Transactions that append to lists and read them. The checker looks for dependency cycles."""
 
 from __future__ import annotations
 

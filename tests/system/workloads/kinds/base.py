@@ -23,7 +23,7 @@ class Client:
 
     name: str
     number: int
-    """Unique in the run, from 0."""
+    """The client's number, which is unique within the run and starts at 0."""
     node: str
     clients: int
     """The number of clients of this workload across all nodes."""
@@ -36,7 +36,7 @@ class Client:
     def __post_init__(self) -> None:
         self.rng = random.Random(f"{self.seed} {self.name}")
         self.memory: dict[str, Any] = {}
-        """For the workload's own use."""
+        """State that the workload can use for its own purposes."""
         self._count = 0
 
     def unique(self) -> int:
@@ -45,7 +45,10 @@ class Client:
         return self._count * NUMBERS + self.number
 
     def window(self, seconds: float) -> int:
-        """Return the current time window's number. Clients contend for its rows, then move on."""
+        """Return the number of the current time window.
+
+        In each window, the clients contend for a different set of rows.
+        """
         return int((time.monotonic() - self.started) / seconds)
 
     def dawdle(self, seconds_max: float = 0.004) -> None:
@@ -64,7 +67,7 @@ class Findings:
 
     violations: Sequence[str]
     missing: Sequence[str] = ()
-    """Required cases that did not occur, without which the run proves less than it claims."""
+    """Cases that the run was required to cover, but that did not occur."""
 
 
 class Workload(ABC):

@@ -22,7 +22,10 @@ class Parents(Workload):
     promise = "foreign keys hold on every node and in every view, whatever is deleted meanwhile"
 
     def choose(self, client: Client) -> tuple[str, Any]:
-        """Each client creates a parent per window. Any client may add children or delete it."""
+        """Each client creates a parent per window.
+
+        Any client can add children to a parent or delete the parent.
+        """
         memory = client.memory
         memory["left"] = memory.get("left", 0) - 1
         if memory["left"] < 0 and memory.get("window") != (now := client.window(WINDOW_S)):

@@ -1,4 +1,4 @@
-"""Clients write, compare-and-set and read single rows, which must behave as one copy."""
+"""Clients write, compare-and-set and read single rows. The results must be linearizable."""
 
 from __future__ import annotations
 

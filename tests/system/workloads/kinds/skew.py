@@ -1,4 +1,7 @@
-"""Write skew: two doctors want to leave, each because the other stays. One of them must stay."""
+"""A test for write skew: each of two doctors goes off call if the other is still on call.
+
+At least one doctor must remain on call.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ class Skew(Workload):
         )
 
     def choose(self, client: Client) -> tuple[str, Any]:
-        """Wait until all clients are due, and choose the first shift that no client has left."""
+        """Wait for the next time window, and choose the first shift that no doctor has left."""
         window = client.window(SHIFT_S) + 1
         time.sleep(max(client.started + window * SHIFT_S - time.monotonic(), 0))
         last = self._left().aggregate(last=Max("shift", default=self.first_shift))["last"]

@@ -1,4 +1,7 @@
-"""Clients on all nodes insert the same unique names at the same time; one client gets each."""
+"""Clients on all nodes insert the same unique names concurrently.
+
+Exactly one insert of each name must succeed.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ class UniqueNames(Workload):
     )
 
     def choose(self, client: Client) -> tuple[str, Any]:
-        """Clients contend for the next two names, however long they wait for the write lock."""
+        """Choose one of the next two unused names, so that even delayed clients conflict."""
         name = str(LockedRow.objects.count() + client.rng.randrange(2))
         owner = f"{client.name}/{client.unique()}"
         return client.rng.choice(["create", "create in a block", "get or create"]), [name, owner]

@@ -1,1 +1,1 @@
-"""The release after the squash, which keeps only the squashed migration."""
+"""A release that keeps the squashed migration, and deletes the migrations that it replaces."""

@@ -1,4 +1,4 @@
-"""The settings of the release whose replaced migrations are deleted."""
+"""The settings of the release that has deleted the replaced migrations."""
 
 from tests.system.cluster.evolving.settings import *  # noqa: F403
 

@@ -1,4 +1,7 @@
-"""The foreign key's index is deferred SQL, so Django would record this migration after its commit."""
+"""Adds a foreign key, whose index Django creates with deferred SQL.
+
+Stock Django records such a migration only after the migration's transaction has committed.
+"""
 
 from django.db import migrations, models
 

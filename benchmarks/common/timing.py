@@ -10,7 +10,10 @@ from typing import TypeVar
 Result = TypeVar("Result")
 
 ROUND_S = 5.0
-"""A shorter round can miss periodic work, such as checkpoints, or be dominated by one stall."""
+"""The duration of a round.
+
+A shorter round can miss periodic work, such as checkpoints, or be dominated by one stall.
+"""
 
 
 def positive_seconds(text: str) -> float:

@@ -22,7 +22,7 @@ CONCURRENT_WORKLOADS = {
 }
 """The pages that each user cycles through in each concurrent workload."""
 RAMP_MAX_S = 4.0
-"""Plain SQLite can starve a user, so the measurement does not wait for the last one forever."""
+"""The longest wait for every user's first response. Plain SQLite can starve a user indefinitely."""
 CATCH_UP_MAX_S = 30.0
 
 

@@ -217,7 +217,8 @@ def main(options: argparse.Namespace) -> None:
         directory.chmod(0o755)  # PostgreSQL may run as another user.
         network = Network()
         stack.callback(network.close)
-        workers = math.ceil((options.users + 1) / len(MACHINES))  # The bystander needs one too.
+        # The bystander also needs a worker.
+        workers = math.ceil((options.users + 1) / len(MACHINES))
         setup = Setup(directory, network, workers, None, payment_ms=options.payment_ms)
         sites = list(make_sites(options, setup))
         for site in sites:

@@ -33,7 +33,10 @@ REDIS_OPTIONS = {
 STARTS = "BENCH_STARTS"
 """The environment variable that names the file where tasks record their send and start times."""
 PAUSE_S = 0.083
-"""The pause between single tasks. It lets the workers become idle, and matches no poll interval."""
+"""The pause between individual tasks.
+
+It is long enough for the workers to become idle, and differs from every polling interval.
+"""
 
 
 @app.task(name="empty")

@@ -16,7 +16,7 @@ from tests.support.waiting import TIMEOUT_S
 @override_settings(CHANNEL_LAYERS=chat_settings.CHANNEL_LAYERS)
 class ChatTests(TestCase):
     def setUp(self):
-        # The communicators of `channels.testing` do the same, but that package imports Daphne.
+        # `channels.testing` applies the same patch, but importing that package requires Daphne.
         self.enterContext(mock.patch("channels.db.close_old_connections"))
 
     async def connect(self):

@@ -94,7 +94,7 @@ class PagesTests(TestCase):
         assert "You booked seats 1, 3 for A Quorum of Owls." in page
         assert Booking.objects.filter(user=self.ana).count() == 2
         seats = self.text(self.event.get_absolute_url())
-        assert seats.count('class="seat mine"') == 2 + 1  # The legend has one more.
+        assert seats.count('class="seat mine"') == 2 + 1  # The legend also shows one such seat.
 
     def test_a_seat_that_is_posted_twice_is_booked_once(self) -> None:
         self.client.force_login(self.ana)

@@ -162,7 +162,8 @@ def test_corrupt_message_decodes_or_raises_malformed(message, data):
 
 
 @given(st.binary())
-@example(b"\x0a\x01a")  # One voter: random bytes are almost never a membership.
+# A valid membership with one voter, which random bytes would rarely produce.
+@example(b"\x0a\x01a")
 @example(b"\x12\x01a")  # One learner and no voter.
 def test_any_bytes_are_a_membership_or_malformed(data):
     try:

@@ -44,7 +44,8 @@ def installed(directory: Path, needs: Sequence[str] = ()) -> Path:
     target = CACHE / "installed" / directory.name
     if not target.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as temporary:
-            # pip builds in the source directory, which another process may also be installing.
+            # pip builds inside the source directory, and another process may be installing from the
+            # same directory.
             copy = shutil.copytree(directory, f"{temporary}/sources")
             made = Path(temporary, "made")
             _pip("install", "--no-deps", "--target", str(made), copy, *needs)
@@ -65,7 +66,10 @@ def libraries(requirements: Path) -> Path:
 
 
 def extract(archive: Path, directory: Path) -> None:
-    """Unpack with `tar`, since `tarfile` is safe only from 3.11.4, and Debian 12's is older."""
+    """Unpack with `tar`, because `tarfile` is unsafe before Python 3.11.4.
+
+    Debian 12 has an older version of Python.
+    """
     subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", directory], check=True)
 
 

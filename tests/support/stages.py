@@ -20,7 +20,7 @@ def _seeds(seed: int) -> str:
 
 
 def _selection(stage: str, seed: int, markers: str, options: str) -> Lane:
-    """Return a stage that runs the tests with these markers, and logs the time of each."""
+    """Return a stage that runs the tests with these markers, and logs each test's duration."""
     report = shlex.quote(str(LOGS / f"{stage}.xml"))
     pytest = f"{PYTHON} -m pytest --durations=15 {_seeds(seed)}"
     return {stage: f"{pytest} --junitxml={report} -m '({markers}) and not slow' {options}"}
@@ -39,7 +39,7 @@ def basic(seed: int) -> list[Lane]:
 
 
 def further(seed: int) -> list[Lane]:
-    """Return the stages that take long, or need services, other projects or other versions."""
+    """Return the stages that are slow, or need services, other projects or other versions."""
     clusters = "needs or (cluster and not smoke)"
     extended = "extended and not (cluster or needs)"
     unverified = "backends basic bulk_create get_or_create transactions update"

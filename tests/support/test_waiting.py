@@ -1,4 +1,4 @@
-"""`why_unsettled` names whatever a node has yet to apply or to report."""
+"""Tests that `why_unsettled()` describes what a node has not applied or reported yet."""
 
 from __future__ import annotations
 

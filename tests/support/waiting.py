@@ -1,4 +1,4 @@
-"""Polling for a condition, so that no test has to sleep for a guessed time."""
+"""Helpers that poll for a condition, so that tests don't need fixed sleeps."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 TIMEOUT_S = 180.0
-"""Long enough that only a real failure reaches it, however busy the machine is."""
+"""A timeout that is long enough to expire only after a real failure, even on a busy machine."""
 PAUSE_S_MIN = 0.002
 PAUSE_S_MAX = 0.02
 

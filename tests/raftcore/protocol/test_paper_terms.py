@@ -156,6 +156,6 @@ def test_heartbeat_advances_cluster_time_by_at_most_one_step():
     node = member()
     node.receive(Heartbeat(1, "b", 0, 1, NUMBER_MAX))
     assert node.core.cluster_time_ms(0) == STEP_MAX_MS
-    # An entry's timestamp is always adopted. The clock then stops at the maximum value.
+    # A node always adopts an entry's timestamp. Its clock then stops at the maximum value.
     node.receive(AppendEntries(1, "b", 0, 0, (replace(entry(1, 1), time_ms=NUMBER_MAX),), 0, 1))
     assert node.core.cluster_time_ms(1000) == NUMBER_MAX

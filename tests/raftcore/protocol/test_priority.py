@@ -219,7 +219,7 @@ def test_failed_priority_transfer_is_retried_with_backoff():
 
 
 def test_priority_transfer_backoff_persists_across_terms():
-    """If the other nodes cannot reach the preferred voter, it ends the term but cannot win."""
+    """A preferred voter that the other nodes cannot reach forces an election that it cannot win."""
 
     def offered_after(limit: int) -> int:
         begin_ms = node.now_ms

@@ -51,7 +51,8 @@ def test_departing_server_does_not_count_its_own_vote():
     cluster.cut = set(others)
     leaving.core.change_membership([Remove(leaving.name)], cluster.now_ms)
     cluster.run(lambda: leaving.role is not Role.LEADER)
-    # One remaining voter is not enough, even though it and the departing node are two of three.
+    # The departing node and one other voter are a majority of the old configuration, but not of the
+    # new one.
     cluster.cut = {others[0]}
     cluster.run_for(10_000)
     assert leaving.role is not Role.LEADER

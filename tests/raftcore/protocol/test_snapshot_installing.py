@@ -67,7 +67,7 @@ def test_entries_after_snapshot_are_retained():
 
 @pytest.mark.parametrize("index", [2, 3])
 def test_snapshot_at_or_below_commit_index_is_not_installed(index):
-    """Installing it could move the commit index backwards."""
+    """Installing the snapshot could move the commit index backwards."""
     node = follower(1, 1, 1, applied_index=3)
     assert not node.snapshot_arrives(snapshot(index, 2, of_term=1))
     assert node.installs == []

@@ -115,7 +115,7 @@ class TestStatusEndpoints:
         with_node(scenario)
 
     def test_a_signature_is_verified_on_the_event_loop(self, monkeypatch: Any) -> None:
-        """The record of previously seen requests is not protected by a lock."""
+        """The record of seen requests has no lock, so only the event loop may access it."""
         threads = []
         verify = Signer.verify_request
 

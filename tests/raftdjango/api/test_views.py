@@ -1,4 +1,4 @@
-"""The endpoints as the network sees them: real sockets, signed messages, addresses."""
+"""Tests of the endpoints over real sockets, with signed messages and real addresses."""
 
 from __future__ import annotations
 
@@ -75,8 +75,8 @@ class TestMessages:
             stale = n1.sign(body, boot=b"an earlier life.")
             response = n1.post(body, Authorization=stale)
             assert rejection(response) == (409, "stale_boot")
-            # post() signed again and overwrote `sent`, so verifying a response takes a new stale
-            # request.
+            # `post()` retried with a new signature and overwrote `sent`. Send another stale request
+            # to get a response that can be verified.
             response = requests.post(
                 n2.url + PATH,
                 data=body,

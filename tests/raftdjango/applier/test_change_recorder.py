@@ -265,7 +265,8 @@ def test_changes_are_kept_until_sent_to_every_task(node: Replica) -> None:
     pass_time(node, 2 * RETENTION_MS)
     assert len(changes(node, first=0)) == 2
     node.do(Subscribe("item", "slow", sent=(index + 1, 0)))
-    node.do(Subscribe("item", "slow", sent=(index, 1)))  # From a partitioned scheduler.
+    # A partitioned scheduler reports an outdated position.
+    node.do(Subscribe("item", "slow", sent=(index, 1)))
     pass_time(node, 0)
     assert changes(node, first=0) == []
 

@@ -235,9 +235,7 @@ def test_replaced_database_file_is_not_written(replica, tmp_path, replace, way):
 
 @pytest.mark.parametrize("for_applier", [True, False])
 def test_opening_waits_for_an_exclusive_lock(tmp_path, for_applier):
-    """An application process holds such a lock while it recovers the WAL after the raftnode was
-    killed.
-    """
+    """An application process holds such a lock while it recovers a killed raftnode's WAL."""
     other = open_database(tmp_path / "db.sqlite3")
     other.execute("PRAGMA locking_mode = EXCLUSIVE")
     other.execute(SCHEMA)

@@ -335,7 +335,7 @@ def test_foreign_key_actions_match_sqlite(actions, blind):
 @pytest.mark.parametrize(
     ("on_delete", "keys", "rejected"),
     [
-        ("RESTRICT", (2, 1), True),  # 1 is deleted first, whatever the order of the keys
+        ("RESTRICT", (2, 1), True),  # Row 1 is deleted first, regardless of the order of the keys.
         ("RESTRICT", (1, 2), True),
         ("RESTRICT", (2, 3), False),
         ("RESTRICT", (4,), False),

@@ -1,4 +1,7 @@
-"""The gate rejects entries or halts the applier, and a fault is blamed on the right entry."""
+"""Tests that the gate rejects entries or halts the applier.
+
+A fault must be attributed to the entry that caused it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""An outcome is kept while a duplicate may arrive, and is pruned at the same index everywhere."""
+"""Tests that an outcome is kept for as long as a duplicate proposal may arrive.
+
+All nodes must prune it at the same log index.
+"""
 
 from __future__ import annotations
 

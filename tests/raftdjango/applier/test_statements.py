@@ -58,7 +58,7 @@ def test_different_pins_give_different_values(node):
 
 
 def test_rebuild_of_a_concurrently_altered_table_conflicts(node):
-    """A migrating process may pause and lose its lock. Its rebuild would drop the new column."""
+    """A process that has lost the migration lock must not drop another process's new column."""
     rebuilt = [
         sql("CREATE TABLE new__t (id integer PRIMARY KEY AUTOINCREMENT, v UNIQUE)"),
         sql("INSERT INTO new__t (id, v) SELECT id, v FROM t"),

@@ -1,4 +1,4 @@
-"""Triggers and full-text tables give the same result on every node, wherever batches end."""
+"""Tests that triggers and full-text tables give the same results however the log is batched."""
 
 from __future__ import annotations
 

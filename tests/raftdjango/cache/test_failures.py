@@ -1,4 +1,4 @@
-"""The cache does not break a page that would work without it."""
+"""Tests that a cache failure does not break a page that would work without the cache."""
 
 import pytest
 from django.contrib.sessions.backends import cache as cache_sessions

@@ -1,4 +1,4 @@
-"""Which cache writes take effect when the caller's data is older than another writer's data."""
+"""Tests of which cache writes take effect if the caller's data is older than another writer's."""
 
 import asyncio
 from contextlib import contextmanager
@@ -54,7 +54,7 @@ def catch_up():
 
 @pytest.fixture
 def behind(cache):
-    """A cache that was cleared by a writer whose position this machine cannot reach."""
+    """A cache that was cleared at a log position that this machine cannot catch up to."""
     write_at(FAR_AHEAD, cache.clear)
     return cache
 

@@ -138,7 +138,7 @@ class TestDueTimes:
 def watch_the_clock(
     zone: ZoneInfo, begin: datetime, end: datetime, fields: dict[str, set[int]]
 ) -> list[datetime]:
-    """The oracle: look at the zone's clock every quarter of an hour, as a cron daemon would."""
+    """Compute the expected times by checking the local time every 15 minutes, as cron would."""
 
     def matches(clock: datetime) -> bool:
         shown = (clock.minute, clock.hour, int(f"{clock:%w}"), clock.day, clock.month)

@@ -199,7 +199,8 @@ class TestScheduler(SchedulerCase):
         stale = self.scheduler()
         successor = self.scheduler()
         stale.tick()
-        LockPlace.objects.all().delete()  # A successor does this when the lease expires.
+        # Remove the lock, as a successor does when the lease expires.
+        LockPlace.objects.all().delete()
         successor.tick()
         with self.later(61):
             stale.tick()

@@ -1,4 +1,7 @@
-"""The table of Celery's internals is complete, and a check reports any that Celery is missing."""
+"""Tests that the table of the Celery internals that raftdjango uses is complete.
+
+A system check must report any internal that the installed Celery does not have.
+"""
 
 from __future__ import annotations
 

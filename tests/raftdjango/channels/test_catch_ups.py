@@ -21,7 +21,7 @@ def layer(new_layer):
 
 @pytest.fixture
 def refresh(layer, monkeypatch):
-    """Count the requests to the leader. Their outcomes don't expire."""
+    """Count the refresh requests to the leader, and keep their results from expiring."""
     monkeypatch.setattr(catch_ups, "REUSE_S", 3600)
     with mock.patch.object(InProcessClient, "refresh", return_value=0) as refresh:
         yield refresh

@@ -126,7 +126,7 @@ def test_lock_file_records_when_the_raftnode_exited(settings: Settings) -> None:
 
 
 def test_lock_request_raises_if_no_raftnode_is_listening(clock: Clock, settings: Settings) -> None:
-    """The request for the write lock raises, so the commit does not wait for a raftnode again."""
+    """The lock request fails at once, so that the commit does not have to wait a second time."""
     client = SocketClient("default", settings=settings, database=Path("db.sqlite3"))
     with pytest.raises(ClusterUnavailable, match="No raftnode is listening"):
         client.lock(LockRequest(proposal_id=b"id"), timeout_s=TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""What `SocketClient` reports about a request when it is interrupted or its node stops."""
+"""Tests of the outcome that `SocketClient` reports after an interruption or a node's exit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which consistency level applies in nested blocks, decorated functions, threads and tasks."""
+"""Tests of which consistency level applies in nested blocks, decorators, threads and tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How the names of locked rows are encoded, and which locked rows a command writes."""
+"""Tests of how locked rows are encoded, and of finding the locked rows that a command writes."""
 
 from __future__ import annotations
 

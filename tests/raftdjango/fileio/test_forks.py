@@ -173,7 +173,7 @@ def test_a_barrier_is_held_during_a_fork_and_released_on_both_sides():
 
 
 def test_the_test_cluster_waits_for_the_barriers_before_it_blocks_writes(monkeypatch):
-    """A Celery worker's thread writes while it holds a barrier, so the other order deadlocks."""
+    """The opposite order would deadlock, because a Celery worker writes while holding a barrier."""
     were_writes_blocked = []
 
     @contextmanager
@@ -194,7 +194,8 @@ PRIMITIVES = {
     *(f"queue.{name}" for name in ("Queue", "SimpleQueue", "LifoQueue", "PriorityQueue")),
     "concurrent.futures.Future",
     "concurrent.futures.ThreadPoolExecutor",
-    "functools.cached_property",  # In Python 3.11, all instances share a lock. Use Django's.
+    # In Python 3.11, all instances share a lock. Use Django's `cached_property` instead.
+    "functools.cached_property",
 }
 NEVER_FORKED = (
     "node/",

@@ -1,6 +1,6 @@
-"""The archive and backups work with the real classes of django-storages, as projects set them up.
+"""Tests of the archive and backups with real django-storages backends in typical configurations.
 
-S3 is a real server. Google's and Azure's services are fakes.
+The S3 tests use a real server. Google Cloud Storage and Azure Blob Storage are faked.
 """
 
 from __future__ import annotations

@@ -23,7 +23,10 @@ def requirements_plan(monkeypatch):
 
 
 def run_child(command, **options):
-    """Fork the children that inspect the project. The steps that change it get new interpreters."""
+    """Fork the child processes that only inspect the project.
+
+    Steps that change the project still run in new interpreters.
+    """
     if options["capture_output"]:
         return run_python(command[1:], cwd=options["cwd"], stdin=options["input"])
     return subprocess.run(command, **options)

@@ -1,4 +1,4 @@
-"""Git is the oracle for the patterns that `init` adds to `.gitignore`."""
+"""Tests of the patterns that `init` adds to `.gitignore`, checked with Git itself."""
 
 import subprocess
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""`init` ends with the commands that deploy the project without leaving its data behind."""
+"""Tests that `init` finishes by printing the commands that deploy the project and its data."""
 
 import re
 import shlex

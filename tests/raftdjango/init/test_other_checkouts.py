@@ -1,4 +1,7 @@
-"""Settings that replace a database server do not silently give another computer an empty site."""
+"""Tests of other checkouts of a project after `init` has replaced its database server.
+
+Such a checkout must not silently start with an empty database.
+"""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""What `init` decides for different projects. None of these tests lets it change a file."""
+"""Tests of the plan that `init` makes for different projects. No files are changed."""
 
 import io
 import subprocess

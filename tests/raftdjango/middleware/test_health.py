@@ -1,4 +1,4 @@
-"""`/raft/health` keeps the right machines in the load balancer."""
+"""Tests that `/raft/health` tells the load balancer correctly which machines to use."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A client sees its writes on every machine, because it carries their log index."""
+"""Tests that a client sees its own writes on every machine, by sending their log index."""
 
 from __future__ import annotations
 

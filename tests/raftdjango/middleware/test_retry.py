@@ -32,7 +32,7 @@ from tests.support.backend.models import Account, Tag
 pytestmark = pytest.mark.django_db(transaction=True)
 
 runs: list[Any] = []
-"""What each run of a view saw."""
+"""The request state that each run of a view saw."""
 
 
 def add(request: HttpRequest) -> HttpResponse:

@@ -29,7 +29,7 @@ from tests.support.backend.models import Account, Tag
 pytestmark = pytest.mark.django_db(transaction=True)
 
 runs: list[int] = []
-"""What each run found in the session."""
+"""The session contents that each run of the view saw."""
 
 
 def add(request: HttpRequest) -> HttpResponse:

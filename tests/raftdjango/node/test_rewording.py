@@ -1,4 +1,4 @@
-"""Nodes decide by codes and fields, and parse a message only if it comes from release 0.5."""
+"""Tests that nodes rely on codes and fields, and parse only the messages of release 0.5."""
 
 from __future__ import annotations
 

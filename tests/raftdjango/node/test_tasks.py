@@ -64,7 +64,8 @@ def test_a_task_that_is_started_after_closing_never_runs(loop):
 
 def test_the_error_of_a_task_reaches_the_event_loop(loop):
     Tasks().start(wait_until(lambda: 1 / 0))
-    with pytest.raises(ZeroDivisionError):  # The simulator raises what a real loop would log.
+    # The simulator raises exceptions that a real event loop would only log.
+    with pytest.raises(ZeroDivisionError):
         sleep(1)
 
 

@@ -198,7 +198,7 @@ def test_interrupted_clone_blocks_startup_until_it_is_run_again(cluster, name):
     images = {}
 
     def keep_image(path) -> None:
-        """Save the files that a kill would leave, once per state of the directories and databases."""
+        """Save the files that a kill would leave, whenever the directories or databases change."""
         places = [machine.settings.group_dir(group) for group in GROUPS]
         state = (*map(Path.exists, places), *map(is_lost, machine.databases.values()))
         if marker.exists() and state not in images:

@@ -167,7 +167,10 @@ def test_advice_for_a_login_view_prevents_the_conflict(on_hash, settings):
 
 
 def test_change_to_an_earlier_read(on_hash, keep_lock):
-    """With `KEEP_LOCK`, the conflict precedes any side effect. Otherwise, a reader never fails."""
+    """With `KEEP_LOCK`, the conflict is raised before any side effect.
+
+    Without that setting, a transaction that only reads never fails.
+    """
     write_during_hash(on_hash, lambda: create("new"))
 
     @transaction.atomic

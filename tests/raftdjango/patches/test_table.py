@@ -1,4 +1,7 @@
-"""The table of Django's internals is complete, and a check reports any that Django is missing."""
+"""Tests that the table of the Django internals that raftdjango uses is complete.
+
+A system check must report any internal that the installed Django does not have.
+"""
 
 from __future__ import annotations
 
@@ -145,7 +148,8 @@ def test_the_table_has_every_private_name_that_the_code_uses_and_no_other() -> N
     used = {
         (file, name)
         for file, tree in sources().items()
-        if file not in {"patches/table.py", "api/metrics.py"}  # Prometheus has such names too.
+        # Some Prometheus names coincide with Django's private names.
+        if file not in {"patches/table.py", "api/metrics.py"}
         for name in private_names_used(tree, module_of(file))
     }
     unknown = sorted(usage for usage in used if usage[1] not in KNOWN)

@@ -1,4 +1,4 @@
-"""Start a project that needs every feature, on a Django that has renamed some of its names.
+"""Start a project that uses every feature, after renaming some of Django's internals.
 
 `python -m tests.raftdjango.patches.without_names NAME...` prints the checks' messages about Django as JSON.
 """

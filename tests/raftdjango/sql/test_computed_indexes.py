@@ -1,4 +1,4 @@
-"""Which indexes an upgrade can make stale, judged by SQLite's own integrity check."""
+"""Tests of which indexes an upgrade can make stale, verified with SQLite's integrity check."""
 
 from __future__ import annotations
 

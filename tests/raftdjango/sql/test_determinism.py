@@ -1,4 +1,4 @@
-"""Which queries the applier may repeat, and with which parameters."""
+"""Tests of which queries and parameters are deterministic enough for the applier to repeat."""
 
 from __future__ import annotations
 

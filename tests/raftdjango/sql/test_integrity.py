@@ -1,4 +1,4 @@
-"""Which integrity check findings count as corruption of a database file."""
+"""Tests of which integrity check results count as corruption of a database file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A statement gets its time and random numbers from its pins, or is rejected."""
+"""Tests that a statement either uses its pinned time and random numbers, or is rejected."""
 
 from __future__ import annotations
 
@@ -181,7 +181,7 @@ def test_nondeterminism_reason_accepts_any_text(text):
 
 
 def test_every_function_of_djangos_that_is_not_deterministic_is_pinned():
-    """A newer Django may add such a function, and each node would store different values."""
+    """If Django added an unpinned function, each node would store different values."""
     connection = mock.MagicMock()
     register(connection)
     drawn = {

@@ -6,7 +6,10 @@ from raftdjango.storage import bucket
 
 @pytest.fixture
 def storage(settings, monkeypatch):
-    """The default storage, on the database "other", with 4-byte chunks, 3 per transaction."""
+    """The default storage, in the database "other".
+
+    It writes three 4-byte chunks per transaction.
+    """
     monkeypatch.setattr(bucket, "CHUNK_BYTES", 4)
     monkeypatch.setattr(bucket, "TRANSACTION_BYTES", 12)
     config = {"BACKEND": "raftdjango.storage.ReplicatedStorage", "OPTIONS": {"database": "other"}}

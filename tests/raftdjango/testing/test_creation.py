@@ -39,7 +39,7 @@ class TestTestDatabase(TransactionTestCase):
         assert isinstance(connection.replication.client, InProcessClient)
 
     def test_connection_opened_before_the_test_database_is_rejected(self) -> None:
-        """Such a connection would ignore `VERIFY` and injected conflicts."""
+        """A connection that was opened too early would ignore `VERIFY` and injected conflicts."""
         with closing(connection.copy()) as early:
             with mock.patch.dict(component_overrides, clear=True):
                 early.ensure_connection()

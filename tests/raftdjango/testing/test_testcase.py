@@ -56,7 +56,7 @@ class TestNested(TestCase):
         assert Account.objects.count() == 1
 
     def test_block_without_a_savepoint_is_committed_by_the_next_statement(self) -> None:
-        """The backend is not notified when such a block ends."""
+        """Django does not notify the backend when a block without a savepoint ends."""
         with transaction.atomic(savepoint=False):
             Account.objects.create(name="bob")
             Account.objects.create(name="carl")

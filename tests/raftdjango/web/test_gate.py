@@ -7,7 +7,7 @@ from tests.support.waiting import TIMEOUT_S
 
 
 class Clock:
-    """Advances by a quarter of a second whenever the gate reads the CPU time."""
+    """A fake clock that advances by a quarter of a second whenever the gate reads the CPU time."""
 
     def __init__(self, cpu_share):
         self.now = 0

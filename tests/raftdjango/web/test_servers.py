@@ -1,4 +1,4 @@
-"""The generated commands run real servers, and the tests take the place of systemd and the proxy."""
+"""Tests that run real servers with the generated commands, and act as systemd and the proxy."""
 
 import http.client
 import json

@@ -78,7 +78,7 @@ def test_apply_results_do_not_depend_on_the_machine():
         for path in (PACKAGE / package).rglob("*.py")
         if re.search(r"wire(\.| import )advice|\braftctl\(", path.read_text())
     ]
-    # That module's errors stop the node, and never become apply results.
+    # The errors of `file_check.py` stop the node, and never become apply results.
     assert users == ["file_check.py"]
 
 

@@ -1,4 +1,4 @@
-"""This release and the actual code of release 0.5 understand each other's texts."""
+"""Tests that this release and the real release 0.5 can parse each other's messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Locks while messages are lost or late, nodes fall silent or restart, and leaders change."""
+"""Tests of locks with lost or late messages, unresponsive or restarted nodes, and new leaders."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A slow machine gets the write lock or reports why it is not ready, and slows no others down."""
+"""Tests that a slow machine either gets the write lock or reports why it is not ready.
+
+It must not slow down the other machines.
+"""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ class Plan:
     wakes_s: float
     """The average delay before a thread starts, which models the scheduler and the disk."""
     by_threads: bool
-    """Whether the event loop leaves all writing and applying to threads."""
+    """Whether log writes and applies always run in threads, and never on the event loop."""
 
     @classmethod
     def draw(cls, rng: random.Random) -> Plan:
@@ -125,7 +125,8 @@ class World(Cluster):
             kept = [fault for fault in self.faults if fault is not World._remove_a_machine]
             self.faults = [*kept, World._kill]
         if seed % 11 in {2, 6} and not (self.is_gentle or self.has_strays):
-            # This fault needs a settled cluster, which other faults make rare.
+            # This fault needs a settled cluster, and the cluster rarely settles while other faults
+            # are enabled.
             self.faults += [replacements.interrupt_a_replacement] * len(self.faults)
         self.is_corrupt = False
         """Whether a machine has yet to recover from corruption or data loss."""

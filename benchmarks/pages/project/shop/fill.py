@@ -27,7 +27,8 @@ def main() -> None:
 
     from shop.models import Line, Order, Product
 
-    call_command("migrate", verbosity=0)  # The shop has no migrations, and needs the users first.
+    # The shop has no migrations, and its tables refer to the user table, so migrate that first.
+    call_command("migrate", verbosity=0)
     call_command("migrate", run_syncdb=True, verbosity=0)
     user = User.objects.create_superuser("customer")
     if settings.PAYMENT_MS is not None:

@@ -1,4 +1,4 @@
-"""PostgreSQL's best case: a machine reads from its own standby."""
+"""A router for PostgreSQL's best case, in which each machine reads from its own standby."""
 
 from django.db import connection
 

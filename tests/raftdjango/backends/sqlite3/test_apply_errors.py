@@ -1,4 +1,4 @@
-"""A conflict error identifies the row, by model and key, and the entry that won."""
+"""Tests that a conflict error identifies the row's model and key, and the conflicting entry."""
 
 from __future__ import annotations
 

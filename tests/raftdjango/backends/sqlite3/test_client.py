@@ -23,7 +23,7 @@ needs_program = pytest.mark.needs("sqlite3")
 
 @pytest.fixture
 def node() -> Iterator[OneNode]:
-    """A node whose database is where the demo's settings look for it."""
+    """A node whose database is at the path that the demo's settings specify."""
     with OneNode() as node:
         client = node.client()
         version = make_table(client)

@@ -1,4 +1,8 @@
-"""A transaction's snapshot is consistent from its start, or is renewed if its reads still hold."""
+"""Tests of consistent reads inside transactions.
+
+A transaction either starts with a consistent snapshot, or moves to a newer snapshot if its earlier
+reads are still valid.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +124,7 @@ def test_default_consistency_applies_only_at_the_start(node: Node) -> None:
 
 
 def test_outer_level_applies_after_a_weaker_level_exits(node: Node) -> None:
-    """The outer level counts from the start of the transaction, not from when it was entered."""
+    """The outer level applies as of the start of the transaction, not of its own `with` block."""
     with linearizable():
         assert balance() == 7
         node.behind(lambda: Account.objects.update(balance=8))

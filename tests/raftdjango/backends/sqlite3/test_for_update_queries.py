@@ -1,4 +1,4 @@
-"""`select_for_update()`: which queries lock which rows."""
+"""Tests of which rows `select_for_update()` locks for each kind of query."""
 
 from __future__ import annotations
 

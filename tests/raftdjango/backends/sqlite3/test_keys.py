@@ -108,7 +108,7 @@ def test_an_insert_that_fails_uses_no_key(proposed):
 
 @committed
 def test_single_insert_is_not_blind_at_format_version_1(monkeypatch, proposed):
-    """A node at that format version would choose a different key."""
+    """At format version 1, the applier would choose a different key than SQLite."""
     monkeypatch.setattr(type(connection.replication.client), "format_version", lambda self: 1)
     assert create("a") + 1 == create("b")
     assert proposed == [["Insert"], ["Insert"]]
@@ -142,7 +142,7 @@ def test_yield_keeps_keys_if_a_wrapper_adds_sql_comments(form):
 
 @committed
 def test_a_transaction_can_yield_while_a_field_prepares_its_value(monkeypatch):
-    """A `FileField` uploads its file at that point, which can take arbitrarily long."""
+    """A `FileField` uploads its file while it prepares its value, which can take a long time."""
     replication = connection.replication
 
     def pre_save(row, add):

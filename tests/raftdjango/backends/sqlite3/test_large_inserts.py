@@ -143,7 +143,7 @@ def test_uncertain_chunk_is_reported_as_not_written(after_first):
 
 
 def test_uncertain_write_set_raises_commit_uncertain(monkeypatch):
-    """A caller that believed nothing was written would insert the rows twice."""
+    """If the error implied that nothing was written, the caller would insert the rows again."""
     send = Proposer.propose
     with monkeypatch.context() as patch:
         patch.setattr(

@@ -1,6 +1,7 @@
-"""Interleaved transactions are equivalent to a serial run on stock SQLite, in commit order. Each
-transaction yields at random points to other transactions, which may yield in turn. Their results
-and the final rows are compared with a run on Django's own backend.
+"""Tests that interleaved transactions are equivalent to a serial run in commit order.
+
+Each transaction yields at random points to other transactions, which may yield in turn. Their
+results and the final rows are compared with a run on Django's own SQLite backend.
 """
 
 from __future__ import annotations

@@ -56,7 +56,10 @@ def add_one(account: Account) -> None:
 
 
 def kept(name: str) -> Any:
-    """Hold the row lock, but not the write lock, in another transaction. It adds 1 when resumed."""
+    """Hold the row lock, but not the write lock, in another transaction.
+
+    When that transaction resumes, it increments the balance.
+    """
     return kept_open(lambda: locked(name, nowait=True), add_one)
 
 

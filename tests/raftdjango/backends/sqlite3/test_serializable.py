@@ -1,4 +1,4 @@
-"""Every transaction is serializable: which concurrent writes conflict with which reads."""
+"""Tests of which concurrent writes conflict with which reads under serializable isolation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The package's map is complete, and shared state is only assigned by the module that owns it."""
+"""Tests that the package's docstring lists all modules, and that only owners set shared state."""
 
 from __future__ import annotations
 

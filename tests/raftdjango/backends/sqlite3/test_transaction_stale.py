@@ -105,7 +105,7 @@ class TestStale(TransactionTestCase):
         self.assert_conflicts(Account.objects.all().delete, block)
 
     def test_rows_kept_by_a_failed_statement_do_not_confirm_its_failure(self) -> None:
-        """The kept rows would make the statement fail again, whatever other transactions did."""
+        """In a replay, the statement would collide with the rows that its first run left behind."""
 
         def half_of_many() -> None:
             with pytest.raises(IntegrityError):

@@ -140,7 +140,7 @@ class TestUpgrade(TransactionTestCase):
             give_way()
 
     def test_transaction_too_long_to_replay_conflicts_after_a_yield(self) -> None:
-        """Yielding discards its writes, even if no other transaction has committed."""
+        """A yield rolls back the transaction's writes, even if no other transaction commits."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(history, "STEPS_MAX", 3)
             with pytest.raises(TransactionConflict, match="too numerous"), transaction.atomic():
@@ -167,7 +167,7 @@ class TestUpgrade(TransactionTestCase):
         assert Account.objects.get(name="ada").balance == 2
 
     def commit_after_update(self, read: Callable[[], object]) -> None:
-        """Run a transaction whose row is changed by another while its entry is being proposed."""
+        """Run a transaction, and change its row concurrently while its entry is being proposed."""
         with (
             overtaken(lambda: Account.objects.filter(name="ada").update(balance=5)),
             transaction.atomic(),

@@ -1,4 +1,4 @@
-"""When transactions take the cluster's write lock, and what they keep when they lose it."""
+"""Tests of when transactions take the cluster's write lock, and what happens if they lose it."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ def test_no_task_is_lost_and_only_a_worker_crash_repeats_a_task(world: World, se
     dice = random.Random(seed)
     is_late: dict[str, bool] = {}
     repeats: Counter[str] = Counter()
-    """Per task, how often a worker died after starting it without a stored acknowledgement."""
+    """For each task, the number of workers that started it and died before acknowledging it."""
     for number in range(150):
         while len(world.workers) < 3:
             world.add(dice.randint(1, 2), dice.randint(0, 4), dice.choice(["ab", "ba", "a"]))

@@ -1,4 +1,4 @@
-"""Committed entries are applied on the loop or on a thread: in order, each once, none skipped."""
+"""Tests that each committed entry is applied once and in order, on the loop or in a thread."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ class Compared:
         self.settings = settings
         self.proposed: list[Any] = []
         self.left: list[str] = []
-        """The reason for each time that the node left service."""
+        """The reasons why the node went out of service, one for each occurrence."""
         self.now_ms = 1000
         with closing(open_database(directory / "db")) as connection:
             connection.execute("CREATE TABLE shop_item (name)")

@@ -177,7 +177,7 @@ def test_snapshot_sender_does_not_spread_its_corruption(cluster, notes):
 
 
 def test_single_node_recreates_deleted_database_file():
-    """The node can do this because it still has the file open."""
+    """The node can recreate the file because it still has the deleted file open."""
     with Cluster(1) as cluster:
         notes = form_with_notes(cluster)
         notes.write()

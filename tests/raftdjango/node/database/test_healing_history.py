@@ -100,7 +100,10 @@ def test_row_missing_from_index_is_corruption(database: Path) -> None:
 
 
 def test_violated_constraint_and_stale_index_are_not_corruption(database: Path) -> None:
-    """Identical databases can have both problems. The index was built with old time zone rules."""
+    """Neither problem means that the nodes differ.
+
+    The index is stale because it was built with old time zone rules.
+    """
     with closing(open_database(database)) as connection:
         connection.create_function(
             "django_datetime_cast_date", 3, lambda *_: "earlier", deterministic=True

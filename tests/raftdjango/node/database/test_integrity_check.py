@@ -1,4 +1,7 @@
-"""A child process reads a large database for a comparison. If it fails, the node takes over."""
+"""Tests of the child process that reads a large database for a comparison.
+
+If the child fails, the raftnode reads the database itself.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The node names the process that keeps its applier waiting."""
+"""Tests that a node reports which process is blocking its applier."""
 
 from __future__ import annotations
 

@@ -350,7 +350,7 @@ def test_corruption_shared_by_all_members_is_a_warning(cluster, monkeypatch):
         advice = await_problem(ProblemKind.SHARED_DAMAGE, partial(cluster.status, "n1"))
         run_sql(cluster.client("n2"), "CREATE TABLE more (id INTEGER PRIMARY KEY)")
         assert_none_has_left_service(cluster)
-    # The finding is gone now, as it is after a restore has replaced all pages.
+    # The index mismatch is now gone, as it would be after a restore had replaced all pages.
     assert "Restore a backup" in advice
     assert "manage.py raftctl verify" in advice
     compare(cluster)

@@ -13,7 +13,7 @@ LOST = [(key, "lost") for key in range(1001, 1011)]
 
 
 def lose_writes(cluster, *, in_a_new_term=False):
-    """Pause n1 as the only member with ten acknowledged writes, by rolling back n2's disk."""
+    """Pause n1 and roll back n2's disk, so that only n1 has ten acknowledged writes."""
     transfer(cluster, "n2" if in_a_new_term else "n1")
     cluster.settle()
     cluster.kill("n3")

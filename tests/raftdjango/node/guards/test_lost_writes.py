@@ -1,4 +1,4 @@
-"""A member reports writes that the cluster has lost, and no advised step destroys them."""
+"""Tests that a member reports lost writes, and that following its advice preserves them."""
 
 from __future__ import annotations
 

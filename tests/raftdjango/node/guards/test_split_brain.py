@@ -1,4 +1,4 @@
-"""In a split brain exactly one cluster stays in service, and both clusters agree which."""
+"""Tests that both sides of a split brain agree on which one cluster stays in service."""
 
 from __future__ import annotations
 

@@ -77,7 +77,7 @@ def test_entries_and_commands_can_span_many_fragments() -> None:
 
 
 def test_membership_entry_survives_fragmentation() -> None:
-    """A machine that joins a busy cluster receives the entry that adds it in this way."""
+    """In a busy cluster, a joining machine may receive its own membership entry in fragments."""
     data = encode_membership(Membership(frozenset({"n1"}), learners=frozenset({"n2"})))
     large = append(b"a" * 300_000)
     items = [replace(large, entries=(*large.entries, Entry(6, 2, EntryKind.MEMBERSHIP, 1, data)))]

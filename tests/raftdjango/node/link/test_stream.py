@@ -97,7 +97,7 @@ class Peer:
 
 
 def on_stream(scenario: Callable[[Node, Peer], Awaitable[None]], **settings: Any) -> None:
-    # The fake peer sends no keepalives, and its silence must not be what ends a stream.
+    # The fake peer sends no keepalives, so make sure that the stream does not time out.
     settings.setdefault("election_timeout_ms", 3_600_000)
 
     async def main() -> None:

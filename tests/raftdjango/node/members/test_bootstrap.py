@@ -38,7 +38,7 @@ def cluster_id(cluster, name):
 
 
 def await_one_cluster(cluster):
-    """Wait until the log binds every machine's incarnation. Return their shared cluster id."""
+    """Wait until the log records every machine's incarnation, and return the cluster id."""
     cluster.settle()
     unbound = "SELECT 1 FROM raftdjango_member WHERE NOT coalesce(length(incarnation), 0)"
     wait_until(lambda: not any(cluster.rows(name, unbound) for name in cluster.names), "bindings")
@@ -69,7 +69,8 @@ def test_a_first_member_may_be_started_with_join(machines):
 
 def test_different_nodes_settings_prevent_formation(machines):
     set_nodes(machines, "n3", machines.urls | {"n4": "http://n4"})
-    # A node logs only one rejection per peer, and only the peer's own call includes its list.
+    # A node logs only one rejection per peer. Make sure that n3 calls first, because only its own
+    # request includes its `NODES`.
     machines.network.cut.add(("n1", "n3"))
     await_log(machines.start(), "n1", "n4: http://n4}. Use the same NODES on every node")
     machines.network.heal()
@@ -191,7 +192,7 @@ def test_wiped_node_at_another_address_is_not_admitted(cluster):
     await_log(cluster, "other", advice)
     assert not cluster_id(cluster, "other")
 
-    # A restart of the others changes nothing, because the log binds the incarnation.
+    # Restarting the other nodes changes nothing, because the log records the member's incarnation.
     cluster.stop("n1")
     cluster.stop("n2")
     before = cluster.log_of("n1").count(advice)
@@ -217,7 +218,7 @@ def test_empty_cluster_yields_to_smaller_cluster_with_tables(machines):
     cluster.start("n2", "n3").leader()
     cluster.start("n1")
 
-    # The empty cluster yields, although it is the larger one.
+    # The empty cluster goes out of service, although it has more members.
     for name in ("n2", "n3"):
         assert "nothing is lost" in await_reason(
             cluster, name, "because the other cluster has no tables"

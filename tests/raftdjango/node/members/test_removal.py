@@ -1,4 +1,4 @@
-"""A member is removed once the others can spare it. Only the removed member's raftnode exits."""
+"""Tests that a member is removed only when that is safe, and that only its own raftnode exits."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_machine_removed_while_down_exits_on_restart(cluster, lost):
 
 
 def test_removal_of_former_member_does_not_stop_its_successor(cluster):
-    """Both have the same name, and the successor is already waiting when the removal happens."""
+    """The two members have the same name, and the successor is already waiting to join."""
     told = []
 
     def tell_of_the_removal(sender, to, item):
@@ -93,7 +93,7 @@ def test_node_with_a_leader_does_not_exit_when_peer_rejects_it():
 
 
 def test_node_does_not_exit_when_outdated_peer_rejects_it(cluster):
-    """The disk of the former n3 knows nothing of n4, and returns while n4 has no leader."""
+    """The former n3, which has never heard of n4, restarts while n4 has no leader."""
     cluster.stop("n3")
     join(cluster, "n4")
     change(cluster, "n1", ChangeMember("n3@", "http://n3", role=MemberRole.EXPECTED))

@@ -1,4 +1,4 @@
-"""Adds one row to the table of problems, and follows the new problem to every place that shows it.
+"""Adds a row to the table of problems, and checks that the new problem is shown everywhere.
 
 An enum cannot be extended at run time, so `test_kinds.py` runs this module in a separate process,
 which imports `kinds.py` with the row inserted into its source.

@@ -1,4 +1,4 @@
-"""Group commit: which proposals wait, for what, and for how long at most."""
+"""Tests of when group commit delays a proposal, and of the limit on that delay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of which member reports from leaders a follower uses, and for how long."""
+"""Tests of how long a follower uses the member information that it gets from a leader."""
 
 from __future__ import annotations
 

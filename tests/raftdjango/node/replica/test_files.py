@@ -193,7 +193,8 @@ def test_another_write_at_the_same_index_term_and_time_is_noticed(
             cluster.start("n1").await_ready("n1")
         return cluster.rows("n1", "SELECT * FROM raftdjango_state")
 
-    cluster.loop.wakes_s = 1e-6  # No thread delays a write into the next millisecond.
+    # Keep thread scheduling from delaying a write into the next millisecond.
+    cluster.loop.wakes_s = 1e-6
     cluster.stop("n1")
     image = shutil.copytree(cluster["n1"].directory, tmp_path / "image")
     cluster.start("n1").settle()

@@ -1,8 +1,10 @@
-"""A case for each problem that `summary.py` detects.
+"""A test case for each problem that `summary.py` detects.
 
-A case causes the problem, yields a machine that shows it and the command that it must advise, if
-any, and then does what the advice says. The `yield` returns a function that runs that command.
-`../test_advice.py` has the problems that nodes report.
+A case is a generator. It causes the problem, and then yields a machine that shows the problem,
+together with the command that the advice should recommend, if any. The `yield` returns a function
+that runs this command, and the case then follows the advice.
+
+`../test_advice.py` covers the problems that the nodes report themselves.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Members that have seen the same events have the same audit trail, and it is bounded."""
+"""Tests that the audit trail is bounded, and equal on members that have seen the same events."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -70,7 +70,8 @@ def cluster(size=3, *, leader="n1", read_only=False, **changes):
             "Degraded: n3 has not joined the cluster yet.",
         ),
         (cluster(1, n1={"cluster_id": ""}), 0, "Down: n1 is not ready"),
-        (cluster(1, n1={"cluster_id": None}), 0, "Healthy"),  # As in a project's tests.
+        # The cluster id is None in a project's own tests.
+        (cluster(1, n1={"cluster_id": None}), 0, "Healthy"),
     ],
 )
 def test_summary_state_and_fault_tolerance_match_cluster_status(status, survives, beginning):

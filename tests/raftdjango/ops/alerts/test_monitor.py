@@ -77,7 +77,7 @@ def test_alert_is_retried_until_it_is_sent_and_is_then_remembered(site):
     site.now += DAY_S
     assert site.run_new_service() == ["The cluster is down"]
     site.status["health"] = HEALTHY
-    site.now -= DAY_S  # The alert was recorded by a fast clock.
+    site.now -= DAY_S  # The alert was recorded by a machine whose clock is ahead.
     assert site.run_new_service() == ["The cluster has recovered"]
     assert site.run_new_service() == []
 

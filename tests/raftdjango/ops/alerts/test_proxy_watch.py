@@ -107,7 +107,7 @@ def test_alert_reminder_expiry_and_recovery(site):
     site.states["n2"] = State.INVALID_CERTIFICATE
     assert site.run() == ["A certificate is missing or invalid on n2"]
     site.states.clear()
-    site.now -= DAY_S  # The alert was recorded by a fast clock.
+    site.now -= DAY_S  # The alert was recorded by a machine whose clock is ahead.
     assert site.run() == [RECOVERED]
     site.now += 3 * DAY_S
     assert site.run() == []

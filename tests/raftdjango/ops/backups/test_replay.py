@@ -118,7 +118,8 @@ def test_replay_reports_an_entry_from_a_newer_release(shop: Shop, tmp_path: Path
     shop.flush()
     shop.timeline.refresh()
     replay.replay_to(shop.timeline, entries[0].index - 1, tmp_path / "then")
-    entries[1] = replace(entries[1], command=entries[1].command + b"\xf8\x07\x01")  # Field 127.
+    # Append protobuf field 127, which this release does not know.
+    entries[1] = replace(entries[1], command=entries[1].command + b"\xf8\x07\x01")
     with (
         closing(replay.Replay(tmp_path / "then")) as replaying,
         pytest.raises(OperationAborted, match=rf"newer release.*--as-of {entries[0].index}\."),

@@ -115,7 +115,10 @@ class Network:
 
 
 class Balancer:
-    """The slowest balancer that the settings allow. It fails the test if a request could fail."""
+    """The slowest load balancer that the settings allow.
+
+    It fails the test if it could send a request to a machine that cannot serve it.
+    """
 
     def __init__(self, fleet):
         self.fleet = fleet

@@ -273,7 +273,7 @@ def test_uncertain_model_changes_only_cause_warnings(site):
 
 
 def test_implicit_rowid_is_not_reported_as_missing(site):
-    """Wagtail's search index has such a model."""
+    """Wagtail's search index has a model whose primary key is the implicit rowid."""
     key = "IntegerField(primary_key=True, db_column='rowid')"
     state = f"CreateModel('Entry', [('id', {key})])"
     sql = f"RunSQL('CREATE VIRTUAL TABLE shop_entry USING fts5(body)', state_operations=[{state}])"

@@ -1,4 +1,4 @@
-"""How deploys to simulated machines install the proxy, and use it to keep visitors served."""
+"""Tests of how a deploy installs the proxy, and uses it to avoid downtime."""
 
 from contextlib import suppress
 

@@ -41,7 +41,8 @@ def test_restore_follows_all_relation_types_and_keeps_later_writes(m, backup) ->
     assert not m.Remark.objects.exists()
     later = m.Order.objects.create(number="later")
 
-    written = then.restore("store.Gift")  # This also restores its parents and their children.
+    # This also restores the gift's parent rows and their other children.
+    written = then.restore("store.Gift")
 
     assert then.counts["store_order"] == (2, 0, 0)
     assert then.counts["store_ticket"] == (0, 2, 0)
@@ -143,7 +144,8 @@ def test_row_is_not_attached_to_a_new_parent_with_a_reused_key(m, backup) -> Non
         m.Line.objects.create(order=m.Order.objects.create(number=name))
     then = backup()
     m.Order.objects.all().delete()
-    sql("DELETE FROM sqlite_sequence WHERE name = 'store_order'")  # As `flush` does.
+    # Reset the sequence, as `flush` does.
+    sql("DELETE FROM sqlite_sequence WHERE name = 'store_order'")
     m.Order.objects.create(number="stranger")
     then.restore("store.Line")
     assert [line.order.number for line in m.Line.objects.all()] == ["b"]

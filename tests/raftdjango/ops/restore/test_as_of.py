@@ -68,7 +68,7 @@ def test_history_counts_the_rows_that_each_operation_changed(shop: Shop, is_watc
     expected[shop.order(10)] = {"shop_order": (10, 0, 0, "")}
     line = BlindInsert(LINE, (1,), (1,), without_key=True)
     write(line, line, shop_line=(2, 0, 0))
-    write(line, BlindInsert(LINE, (1,), (99,), without_key=True))  # It is rolled back.
+    write(line, BlindInsert(LINE, (1,), (99,), without_key=True))  # This entry is rolled back.
     write(ChangeWhere(ORDER, (1,), 'SET "total" = 1 WHERE "id" > 6', ()), shop_order=(0, 4, 0))
     write(ChangeWhere(LINE, (), 'WHERE "id" = 2', ()), shop_line=(0, 0, 1))
     write(BlindDelete(ORDER, ((1,), (77,))), shop_order=(0, 0, 1), shop_line=(0, 0, 1))

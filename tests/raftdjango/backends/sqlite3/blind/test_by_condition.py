@@ -1,4 +1,7 @@
-"""An UPDATE or DELETE that is sent as its condition has the same effect as executing it."""
+"""Tests of UPDATE and DELETE statements that are replicated as a condition instead of as rows.
+
+They must have the same effect as if they were executed locally.
+"""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ everything = st.fixed_dictionaries(
     optional={
         "char": text | st.just(Colour.RED) | int64.map(str),
         "text": text,
-        # Doubled by a generated column.
+        # Use half the integer range, because a generated column doubles this value.
         "integer": st.integers(-(2**62), 2**62 - 1) | st.booleans(),
         "big": int64,
         "level": st.sampled_from(Level),

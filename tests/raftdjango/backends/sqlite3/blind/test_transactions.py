@@ -74,7 +74,7 @@ def test_duplicate_value_fails_only_its_statement():
 
 @committed
 def test_a_failed_constraint_does_not_replay_a_write_whose_result_would_differ():
-    """`db_default=Now()` is another example of such a write."""
+    """An insert that uses `db_default=Now()` would also give a different result in a replay."""
     NamedKey.objects.create(name="k")
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("UPDATE backend_namedkey SET value = hex(randomblob(8)) RETURNING value")

@@ -1,4 +1,4 @@
-"""PRAGMAs as projects use them: in a receiver, in `init_command`, in a migration."""
+"""Tests of PRAGMA statements in a signal receiver, in `init_command` and in a migration."""
 
 from __future__ import annotations
 

@@ -355,8 +355,10 @@ CONTENTS = (
 
 
 def some_triggers(rng: random.Random) -> list[str]:
-    """Choose triggers. RAISE(FAIL) stops other triggers only locally, so it is not combined with
-    writes to `trig_seen`.
+    """Choose random triggers.
+
+    RAISE(FAIL) is never combined with writes to `trig_seen`, because it stops other triggers only
+    in the local transaction.
     """
     chosen = rng.sample(TRIGGERS, rng.randrange(1, 10))
     is_stopped = any("RAISE(FAIL" in sql for sql in chosen)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.extended
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-# In verify mode the applier compares the tables with the local transaction's.
+# In verify mode, the applier compares its tables with the local transaction's tables.
 
 ACTIONS = ["CASCADE", "SET NULL", "SET DEFAULT"]
 TABLES = 3

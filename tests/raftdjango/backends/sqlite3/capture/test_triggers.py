@@ -1,4 +1,4 @@
-"""Every row change is in the entry, as SQLite stored it, in the order in which it happened."""
+"""Tests that the log entry contains every row change in order, exactly as SQLite stored it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from raftdjango.entries import Delete, Insert, Update, Value
 from tests.support.backend.helpers import elsewhere, entries, kinds, only, raw
 from tests.support.backend.models import Account, Booking, Reading, Tag
 
-# All tests run in verify mode: the applier compares the tables with the local transaction's.
+# All tests run in verify mode, in which the applier compares its tables with the local
+# transaction's tables.
 
 
 class TestRows(TransactionTestCase):

@@ -1,4 +1,7 @@
-"""The reported line is in the project's code, and never blames the project for our own waits."""
+"""Tests that the reported line is in the project's code.
+
+Waits inside raftdjango must not be attributed to the project.
+"""
 
 from __future__ import annotations
 

@@ -39,7 +39,11 @@ def insert_by_sql(client, key: int, text: str, timeout_s: float = NODE_TIMEOUT_S
 
 
 def test_a_group_is_reopened_in_the_middle_of_an_endless_entry(cluster):
-    """A full disk causes the reopening here. A snapshot may be the only way past such an entry."""
+    """Here, a full disk makes the group reopen.
+
+    Reopening must work, because installing a snapshot may be the only way to get past an entry that
+    never finishes.
+    """
 
     def execute_until_interrupted(connection, pinning, statement) -> None:
         for _ in connection.execute(ENDLESS):

@@ -16,7 +16,7 @@ cache.set("collected", 1)
 def shared():
     write("shared")
     yield
-    default_storage.delete("shared")  # Like a row, the file would be kept by --reuse-db.
+    default_storage.delete("shared")  # Otherwise --reuse-db would keep the file, as it keeps rows.
 
 
 @pytest.mark.django_db

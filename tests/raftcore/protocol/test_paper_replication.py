@@ -79,7 +79,8 @@ def test_a_message_that_ends_early_deletes_nothing():
 
 def test_appends_may_come_twice_and_out_of_order():
     # "Raft RPCs are idempotent" (§5.5).
-    first, second = append(0, 0, [entry(1, 1), entry(2, 1)]), append(2, 1, [entry(3, 1)])
+    first = append(0, 0, [entry(1, 1), entry(2, 1)])
+    second = append(2, 1, [entry(3, 1)])
     node = member()
     for message in (second, first, second, first, second):
         node.receive(message)

@@ -210,7 +210,8 @@ def test_failed_priority_transfer_is_retried_with_backoff():
     while node.now_ms < 70 * ELECTION_MS:
         answer(node, b=2, c=3)
         node.tick()
-        before, transferring = transferring, node.core.status(node.now_ms).transferring
+        before = transferring
+        transferring = node.core.status(node.now_ms).transferring
         if transferring and not before:
             offers.append(node.now_ms)
     gaps = [later - earlier for earlier, later in pairwise(offers)]

@@ -149,7 +149,8 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule(ahead=st.integers(1, 9), later=st.integers(0, 1), size=st.integers(0, 2))
     def restore(self, ahead: int, later: int, size: int) -> None:
-        index, term = self.commit + ahead, max(self.last_term + later, 1)
+        index = self.commit + ahead
+        term = max(self.last_term + later, 1)
         meta = SnapshotMeta(index, term, index, MEMBERSHIPS[size], membership_index=1)
         if self.log.holds(index, term):
             return

@@ -80,7 +80,8 @@ class MembershipMachine(RuleBasedStateMachine):
         altered = {name for name, kind in self.kinds.items() if kind == "voter"} ^ voters
         assert after.joint is (mode is not JointMode.AUTO or len(altered) > 1)
         assert after.auto_leave is (after.joint and mode is not JointMode.EXPLICIT)
-        self.before, self.membership = self.membership, after
+        self.before = self.membership
+        self.membership = after
         self.kinds = kinds
         self.witnesses = witnesses
 
@@ -114,7 +115,8 @@ class MembershipMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.membership.joint)
     @rule()
     def leave(self) -> None:
-        self.before, self.membership = self.membership, after_joint(self.membership)
+        self.before = self.membership
+        self.membership = after_joint(self.membership)
         assert not self.membership.joint
 
     @invariant()

@@ -226,7 +226,8 @@ def _as_operations(node: Replica, transaction: list[tuple[object, ...]]) -> list
     for step in transaction:
         for table, gone, come in _captured(node, step):  # type: ignore[misc]
             if len(gone) == len(come) == 1:
-                (old,), (new,) = gone, come
+                (old,) = gone
+                (new,) = come
                 changes = tuple((n, v) for n, v in enumerate(new) if v != old[n])
                 operations.append(Update(table, (old[0],), row_digest(old), changes))
                 continue

@@ -109,7 +109,8 @@ class TestDueTimes:
     ) -> None:
         found = entry(crontab=crontab())
         # Only some versions of Celery reject the 30th of February themselves.
-        found.schedule.month_of_year, found.schedule.day_of_month = {2}, {30}
+        found.schedule.month_of_year = {2}
+        found.schedule.day_of_month = {30}
         assert found.next_due is None
         assert "will never run" in caplog.text
 
@@ -225,7 +226,8 @@ class TestTimeZones:
                 "month_of_year": some(range(1, 13), range(1, 13), 0.8),
             }
             texts = {field: ",".join(map(str, values)) for field, values in fields.items()}
-            begin, end = change - rng.randrange(200) * 15 * MINUTE, change + 2 * DAY
+            begin = change - rng.randrange(200) * 15 * MINUTE
+            end = change + 2 * DAY
             found = entry(last=begin.astimezone(BERLIN), crontab=crontab(zone, **texts))
             expected = watch_the_clock(zone, begin, end, fields)
             assert times(found, end, 9 * DAY) == expected, (begin, texts)

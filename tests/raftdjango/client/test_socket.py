@@ -197,7 +197,7 @@ def test_cluster_time_advances_without_contacting_the_node(cluster):
 
 @pytest.mark.parametrize("pooled", [False, True])
 def test_client_ignores_the_time_of_a_node_that_has_not_heard_from_a_leader(cluster, pooled):
-    """The node's time excludes its downtime, so a lease based on it would expire at once."""
+    """A restarted node's cluster time is behind, so a lease based on it would expire at once."""
     leader = cluster.leader()
     name = cluster.followers()[0]
     settings = cluster.settings(name)

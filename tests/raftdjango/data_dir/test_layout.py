@@ -27,9 +27,11 @@ def literal_names(source):
     """Yield each string literal that the source uses as the name of a file in `DATA_DIR`."""
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div):
-            directory, name = node.left, node.right
+            directory = node.left
+            name = node.right
         elif isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "glob":
-            directory, name = node.func.value, node.args[0]
+            directory = node.func.value
+            name = node.args[0]
         else:
             continue
         is_data_dir = re.search(

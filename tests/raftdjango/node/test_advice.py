@@ -106,7 +106,8 @@ def a_member_with_lost_writes_is_resynced(cluster, patch):
 
 @case(ProblemKind.DISK_FULL)
 def the_disk_is_full(cluster, patch):
-    free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 0
+    free = cluster["n2"].free_bytes
+    cluster["n2"].free_bytes = 0
     write(cluster, cluster.client("n1"), 1)
     yield "n2", "Free up disk space on the affected machine."
     cluster["n2"].free_bytes = free
@@ -114,7 +115,8 @@ def the_disk_is_full(cluster, patch):
 
 @case(ProblemKind.DISK_LOW)
 def the_disk_is_nearly_full(cluster, patch):
-    free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 1 << 20
+    free = cluster["n2"].free_bytes
+    cluster["n2"].free_bytes = 1 << 20
     yield "n2", "Free up disk space on the affected machine."
     cluster["n2"].free_bytes = free
 

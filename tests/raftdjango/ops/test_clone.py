@@ -31,7 +31,8 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.extended
 
 GROUPS = (GROUP, "ledger")
-PRODUCTION, STAGING = ("n1", "n2", "n3"), ("s1", "s2", "s3")
+PRODUCTION = ("n1", "n2", "n3")
+STAGING = ("s1", "s2", "s3")
 NODES = {f"n{n}": f"http://s{n}" for n in (1, 2, 3)}
 
 

@@ -19,7 +19,8 @@ from tests.support.backend.models import Account, Booking, Tag
 @pytest.fixture(autouse=True)
 def unverified() -> Iterator[None]:
     options = connection.settings_dict["TEST"]
-    before, options["VERIFY"] = options["VERIFY"], False
+    before = options["VERIFY"]
+    options["VERIFY"] = False
     yield
     options["VERIFY"] = before
 

@@ -178,7 +178,7 @@ LIKE_WINDOWS = """
     def fail_as_on_windows(event, arguments):
         assert event != "os.kill", "this would send Ctrl-C"
         if event in ("os.remove", "os.rename") and os.path.isdir("/proc/self/fd"):
-            files = {os.path.realpath(each.path) for each in os.scandir("/proc/self/fd")}
+            files = {os.path.realpath(entry.path) for entry in os.scandir("/proc/self/fd")}
             assert os.path.realpath(arguments[0]) not in files, f"{arguments[0]} is open"
 
     sys.addaudithook(fail_as_on_windows)

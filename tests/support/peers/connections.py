@@ -24,7 +24,8 @@ class Client:
     opened: list[Client] = []
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
         self.opened.append(self)
 
     @classmethod

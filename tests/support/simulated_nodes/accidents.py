@@ -170,7 +170,8 @@ class Accidents(Cluster):
         machine = self[name]
         other = self.rng.choice([member for member in MEMBERS if member != name])
         self.kill(name)
-        settings, machine.settings = machine.settings, replace(machine.settings, node_id=other)
+        settings = machine.settings
+        machine.settings = replace(machine.settings, node_id=other)
         machine.start()
         self.pass_time(2)
         self.kill(name)

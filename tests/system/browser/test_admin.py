@@ -22,7 +22,8 @@ from tests.system.browser.site.full_disk import MARKER
 pytestmark = [pytest.mark.cluster, pytest.mark.needs("chromium")]
 
 HEALTHY = "Healthy: The cluster can survive the loss of 1 more machine."
-PHONE, DESK = {"width": 390, "height": 844}, {"width": 1280, "height": 1000}
+PHONE = {"width": 390, "height": 844}
+DESK = {"width": 1280, "height": 1000}
 IMPATIENT = """
 const later = setTimeout;
 window.setTimeout = (call, ms, ...rest) => later(call, Math.min(ms, 400), ...rest);

@@ -30,7 +30,8 @@ from tests.system.django_suite.live.outcomes import FAILED, OUTCOMES_VARIABLE, P
 
 LOGS = ROOT / "artifacts/logs"
 SUITE_PREFIX = "t/integration/"
-REDIS, CLUSTER = "redis", "raftdjango"
+REDIS = "redis"
+CLUSTER = "raftdjango"
 
 
 def main(arguments: list[str]) -> int:

@@ -157,7 +157,8 @@ def persistent(requests: int) -> dict[str, Any]:
     """Serve several requests with `CONN_MAX_AGE = None`, and then one with `CONN_MAX_AGE = 0`."""
     seen = set()
     settings = connection.settings_dict
-    before, settings["CONN_MAX_AGE"] = settings["CONN_MAX_AGE"], None
+    before = settings["CONN_MAX_AGE"]
+    settings["CONN_MAX_AGE"] = None
     try:
         connection.close()
         for n in range(requests):

@@ -96,7 +96,8 @@ def test_users_see_their_own_writes_on_every_node(cluster: Cluster) -> None:
     workers = {name: cluster.worker(name) for name in cluster.names}
     token = ""
     for turn in range(30):
-        here, following = cluster.names[turn % 3], cluster.names[(turn + 1) % 3]
+        here = cluster.names[turn % 3]
+        following = cluster.names[(turn + 1) % 3]
         status, body, token = workers[here].call("request", "POST", "user", token)
         assert (status, body) == (200, str(turn + 1))
         assert workers[following].call("request", "GET", "user", token)[:2] == [200, body]

@@ -131,7 +131,8 @@ def test_the_cluster_and_its_commands_work_among_misbehaving_apps(tmp_path):
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster, encrypted(cluster):
         for name, files in MISBEHAVING_APPS.items():
             write_app(tmp_path / "apps", name, files)
-        usual, cluster.django_settings = cluster.django_settings, SETTINGS
+        usual = cluster.django_settings
+        cluster.django_settings = SETTINGS
         cluster.start()
         cluster.leader()
         cluster.django_settings = usual

@@ -401,7 +401,8 @@ def test_a_signal_handler_that_uses_a_waiting_connection_does_not_hang(machine):
     before = signal.signal(signal.SIGUSR1, handler)
     try:
         assert make_table(client)
-        read, client._stream._read = client._stream._read, interrupted
+        read = client._stream._read
+        client._stream._read = interrupted
         with pytest.raises(OperationalError, match="signal handler"):
             client.refresh(timeout_s=NODE_TIMEOUT_S)
     finally:

@@ -120,7 +120,8 @@ class Measurements:
         }
 
     def check(self, node: str) -> None:
-        since, until = "2026-03-31T22:30:00Z", "2026-04-01T01:30:00Z"
+        since = "2026-03-31T22:30:00Z"
+        until = "2026-04-01T01:30:00Z"
         question = {"by": "city", "every": "hour", "since": since, "until": until}
         for name, sent in self.done.items():
             groups = defaultdict(list)

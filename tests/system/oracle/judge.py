@@ -120,7 +120,8 @@ class Stock:
                 what = f"saved nothing, but stock SQLite did ({lost})"
             count = sum(a == b for a, b in zip(record.answers, answers, strict=False))
             if count > best_count:
-                best, best_count = answers, count
+                best = answers
+                best_count = count
         return [explain(record, f"{what} of {record.first} to {record.last}", best)]
 
     def _changes_since(self, state: bytes) -> str:

@@ -24,7 +24,7 @@ class TestReplayedResults(TransactionTestCase):
         return Account.objects.get(name=name).balance
 
     def test_read_of_a_value_derived_from_a_changed_table_conflicts(self) -> None:
-        """Only this transaction changed the table that it reads, but from data that others changed."""
+        """No other transaction changed the table, but its values were derived from stale data."""
         Booking.objects.create(account=self.ada, amount=10)
         last = Booking.objects.filter(account=OuterRef("pk")).order_by("-amount")
         with pytest.raises(TransactionConflict), transaction.atomic():

@@ -35,7 +35,8 @@ pytestmark = [
 ]
 BASE = far_key()
 
-keys, values = st.integers(0, 2), st.integers(0, 2)
+keys = st.integers(0, 2)
+values = st.integers(0, 2)
 
 
 class Run:

@@ -60,12 +60,12 @@ class Words:
             return self.parameter()
         if kind == 1:
             return self.column()
-        one, other = self.term(depth + 1), self.term(depth + 1)
+        left, right = self.term(depth + 1), self.term(depth + 1)
         if kind == 2:
-            return f"COALESCE({one}, {other})"
+            return f"COALESCE({left}, {right})"
         if kind == 3:
             return f"CASE WHEN {self.condition(2)} THEN {self.term(3)} ELSE {self.term(3)} END"
-        calculated = f"({one} {self.random.choice('+-*')} {other})"
+        calculated = f"({left} {self.random.choice('+-*')} {right})"
         return f"CAST({calculated} AS NUMERIC)" if kind == 4 else calculated
 
     def condition(self, depth: int = 0) -> str:
@@ -76,8 +76,8 @@ class Words:
             return f"{self.column()} IN ({self.parameter()}, {self.parameter()})"
         if kind == 2:
             return f"{self.column()} {self.random.choice(['=', '<', '>='])} {self.term(2)}"
-        one, other = self.condition(depth + 1), self.condition(depth + 1)
-        return f"({one} AND {other})" if kind == 3 else f"(NOT ({one}) OR {other})"
+        left, right = self.condition(depth + 1), self.condition(depth + 1)
+        return f"({left} AND {right})" if kind == 3 else f"(NOT ({left}) OR {right})"
 
     def statement(self) -> str:
         self.parameters.clear()
@@ -127,7 +127,8 @@ def test_conditional_writes_give_the_same_rows_on_both_versions(seed: int) -> No
 
 
 def test_inserted_numbers_are_the_same_on_both_versions() -> None:
-    old, new = sqlite3.connect(":memory:"), apsw.Connection(":memory:")
+    old = sqlite3.connect(":memory:")
+    new = apsw.Connection(":memory:")
     new.execute(DDL)
     old.execute(DDL)
     spec = read_spec(old, "t")

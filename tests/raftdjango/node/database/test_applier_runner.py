@@ -294,10 +294,8 @@ def test_batch_that_finishes_during_reporting_is_reported(applying):
         applying.on_applied(batch)
         if applying.reported == [1]:
             # The loop has made its last check of the queue when this batch finishes.
-            done, applying.runner._finished_batches = (
-                applying.runner._finished_batches,
-                Late(applying),
-            )
+            done = applying.runner._finished_batches
+            applying.runner._finished_batches = Late(applying)
             assert not done
 
     applying.owner.on_applied = more

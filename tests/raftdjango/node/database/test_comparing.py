@@ -38,7 +38,8 @@ from tests.support.node.loops import finish
 from tests.support.node.states import answer_calls, member_state
 from tests.support.simulated_nodes.clockwork import sleep
 
-SAME, OTHER = {"a": "1", "b": "2"}, {"a": "1", "b": "3"}
+SAME = {"a": "1", "b": "2"}
+OTHER = {"a": "1", "b": "3"}
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,8 @@ import sys
 import time
 from pathlib import Path
 
-APPLIER, WORKER = "applier", "worker"
+APPLIER = "applier"
+WORKER = "worker"
 
 
 class Gate:

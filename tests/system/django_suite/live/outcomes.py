@@ -9,7 +9,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-PASSED, FAILED, SKIPPED = "passed", "failed", "skipped"
+PASSED = "passed"
+FAILED = "failed"
+SKIPPED = "skipped"
 OUTCOMES_VARIABLE = "DJANGO_SUITE_OUTCOMES"
 """The environment variable that names the file to which a run writes its outcomes."""
 

@@ -26,7 +26,8 @@ class Judge:
         self._file = file
         self._mode = mode
         self._programs = programs
-        self._before, self._after = before, after
+        self._before = before
+        self._after = after
         self.counts = Counter()
 
     def find_wrong(self):

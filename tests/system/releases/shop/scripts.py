@@ -34,7 +34,7 @@ def read_all():
         rows[table] = sql(f"SELECT * FROM {table} ORDER BY rowid")
         if table == "search":
             rows["found"] = sql("SELECT rowid FROM search WHERE search MATCH 'raft' ORDER BY 1")
-    return {table: [repr(row) for row in each] for table, each in rows.items()}
+    return {table: [repr(row) for row in table_rows] for table, table_rows in rows.items()}
 
 
 def insert(name):

@@ -17,8 +17,9 @@ from tests.system.workloads.history import Operation
 from tests.system.workloads.kinds.base import Client, Findings, Workload
 from tests.system.workloads.models import Numbers, Place
 
-WINDOW_S, PER_WINDOW = 5.0, 4
+WINDOW_S = 5.0
 """Clients move on to new lists before the lists get long."""
+PER_WINDOW = 4
 
 
 FAR = 1_000_000

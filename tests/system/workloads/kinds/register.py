@@ -15,8 +15,9 @@ from tests.system.workloads.history import Operation
 from tests.system.workloads.kinds.base import OVERTIME_S, Client, Findings, Workload
 from tests.system.workloads.models import Register
 
-WINDOW_S, PER_WINDOW = 1.5, 3
+WINDOW_S = 1.5
 """Clients move on to new rows, since each unknown outcome makes a row costlier to check."""
+PER_WINDOW = 3
 
 
 class Registers(Workload):

@@ -20,7 +20,8 @@ def rows_elsewhere(sql: str) -> list[tuple[object, ...]]:
 def unverified() -> Iterator[None]:
     """Turn off verify mode, so that a TestCase keeps its rows as SQLite wrote them."""
     options = connection.settings_dict["TEST"]
-    before, options["VERIFY"] = options["VERIFY"], False
+    before = options["VERIFY"]
+    options["VERIFY"] = False
     try:
         yield
     finally:

@@ -54,7 +54,8 @@ def test_a_group_is_reopened_in_the_middle_of_an_endless_entry(cluster):
         with pytest.raises(CommitUncertain):
             insert_by_sql(client, 1, "at last", timeout_s=0.1)
         wait_until(lambda: cluster.status("n1")["long_entry"], "the entry to take long")
-    free_bytes, cluster["n1"].free_bytes = cluster["n1"].free_bytes, 0
+    free_bytes = cluster["n1"].free_bytes
+    cluster["n1"].free_bytes = 0
     with pytest.raises(CommitUncertain):
         client.propose(*command(Barrier(), client=client), timeout_s=1)
     assert cluster.rows("n1") == []

@@ -1,4 +1,4 @@
-"""Tests of how long a follower uses the member information that it gets from a leader."""
+"""Tests of the member information that a leader sends, and of when a follower ignores it."""
 
 from __future__ import annotations
 

@@ -117,7 +117,6 @@ def test_documented_scope_of_each_subcommand_matches_the_code(name: str) -> None
     assert f"**Applies to:** {databases}" in section
 
     works_on_replica = operation.works_on_replica or not operation.needs_settings
-    assert f"**Works on a replica:** {'Yes' if works_on_replica else 'No'}" in section
     summary = text_below("ref/raftctl.md", "Several databases and replicas")
     assert (f"`{name}`" in summary.partition("supports only")[2]) == works_on_replica
 

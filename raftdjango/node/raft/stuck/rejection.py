@@ -15,6 +15,8 @@ enough to reject an entry: every member must agree.
    the same decision.
 5. Each node reopens the group. Depending on the decision, the new applier either records an error
    as the entry's apply result or tries to apply the entry again.
+
+Promises expire so that a member that fails during these steps cannot block the others forever.
 """
 
 from __future__ import annotations

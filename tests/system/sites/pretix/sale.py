@@ -1,4 +1,12 @@
-"""Sell a small quota to six buyers on both deployments, and compare the results."""
+"""Sell a small quota to six buyers on both deployments, and compare the results.
+
+Invoices, emails and the complete audit log are compared only if no machine is killed. pretix writes
+them after it has committed the order, so a crash can lose them on any database.
+
+With `CELERY_TASK_ACKS_LATE`, the task of a killed worker runs again. A repeated cart task would add
+a second ticket, so the product is limited to one ticket per order. A repeated order task reports an
+empty cart although the order exists, so a buyer whose request failed may have an unconfirmed order.
+"""
 
 # ruff: noqa: T201
 

@@ -93,7 +93,9 @@ def test_every_module_is_listed_in_its_package_docstring():
     assert all(f"{path.parent.name}/" in about for path in PACKAGE_DIR.glob("*/__init__.py"))
 
 
-def test_importing_raftcore_does_not_load_django_or_io_modules():
+def test_importing_raftcore_does_not_load_django_or_io_modules(monkeypatch):
+    # coverage.py would import some of these modules itself.
+    monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)
     code = (
         "import sys, raftcore, raftcore.codec;"
         "print(sorted({name.partition('.')[0] for name in sys.modules}"

@@ -55,7 +55,12 @@ def before_each(method: str, action: Callable[[int], Any]) -> Iterator[list[int]
 def answering(answer: Callable[[], Outcome]) -> Iterator[None]:
     """Make the client return `answer()` for every proposal."""
     client = connection.replication.client
-    client.propose = lambda *args, **kwargs: answer()
+
+    def propose(proposal_id: bytes, *args: Any, **kwargs: Any) -> Outcome:
+        client.unlock(proposal_id)  # A real proposal also releases the write lock.
+        return answer()
+
+    client.propose = propose
     try:
         yield
     finally:

@@ -122,7 +122,7 @@ def _may_advertise(default_url: str, source_url: str) -> bool:
 def _check_data_dir(data_dir: Path) -> None:
     """Raise `StartupError` if the data directory contains a member's identity or log."""
     has_identity = any(data_dir.glob(f"*/{layout.IDENTITY}"))
-    if has_identity or any(data_dir.glob(f"*/{layout.LOG_DIR}/*")):
+    if has_identity or any(data_dir.glob(f"*/{layout.LOG_DIR}/{layout.LOG_SEGMENTS}")):
         raise StartupError(
             f"{data_dir} is the DATA_DIR of a member and cannot be used by a replica. If this "
             "machine is a member, start the raftnode without --follow. If it should no longer be a "

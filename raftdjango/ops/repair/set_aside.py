@@ -119,6 +119,8 @@ class Plan:
             if files and self._selection.only == "log":
                 # The identity stays, but must never vote again, even if a new log is created.
                 mark_entries_lost(path.parent)
+            # Move the identity last, because `site_paths()` finds a former database by that file.
+            files.sort(key=lambda file: file == path / layout.IDENTITY)
             # The directories stay, because they may be mount points or links to another disk.
             for file in files:
                 self._move_file(file)
@@ -160,6 +162,8 @@ def _is_taken(destination: Path, database: Path) -> bool:
 
 def _list_files(path: Path) -> list[Path]:
     """Return the regular files at or below a path, except for databases that are stored there."""
+    if path.name == "lost+found":  # A mount point has this directory, which only root can read.
+        return []
     if path.is_dir():
         return [file for child in sorted(path.iterdir()) for file in _list_files(child)]
     return [path] if path.is_file() and not _belongs_to_database(path) else []

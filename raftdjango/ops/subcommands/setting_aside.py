@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+
 from django.db import connections
 
 from raftcore.quorum import majority
 from raftdjango.conf import get_settings, group_of
+from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import cluster_ids
+from raftdjango.fileio.permissions import owner_of
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_user
 from raftdjango.node.problems import sentence
 from raftdjango.ops.clone import probe_cluster_id
@@ -38,12 +42,15 @@ class SetAside(Operation):
 
     @property
     def command_for_all(self) -> str:
-        return f"{self.name} {Selection(self.aliases, self.options.only).options}"
+        # `--only` repairs one database. With `--all --only log`, a recovery would also lose the
+        # writes that exist only in the intact logs of the other databases.
+        return "" if self.options.only else f"{self.name} --all"
 
     def run(self) -> None:
         if self.options.all and self.options.database:
             raise UsageError(INCOMPATIBLE_WITH_ALL)
         selection = Selection(self.aliases if self.options.all else [self.alias], self.options.only)
+        _check_user()
         running_message = (
             "Nothing was changed, because the raftnode or another raftctl command is running on "
             f"this machine. {stop_services_advice()}"
@@ -66,7 +73,7 @@ class SetAside(Operation):
         for path, destination in moves.items():
             self.dialog.say(f"{path} will be moved to {destination}")
         if moves:
-            self._warn_if_needed_by_cluster()
+            self._warn_if_needed_by_cluster(selection)
             self.dialog.confirm(f"Set aside these files of {get_settings().node_id}?")
             # A process may have started while the operator was reading.
             _check_not_open(selection)
@@ -77,31 +84,75 @@ class SetAside(Operation):
         else:
             self.dialog.say("There are no files to set aside.")
 
-    def _warn_if_needed_by_cluster(self) -> None:
-        """Warn unless the other nodes could give the data back.
+    def _warn_if_needed_by_cluster(self, selection: Selection) -> None:
+        """Warn about each database that the other nodes could not give back.
 
         This is not an error, because most repairs set aside the files of a cluster that is down.
         """
         settings = get_settings()
-        group = group_of(self.alias)
-        cluster_id = cluster_ids(settings.data_dir).get(group)
-        running = [
-            name
-            for name, url in settings.nodes.items()
-            if cluster_id
-            and name != settings.node_id
-            and probe_cluster_id(name, url, group) == cluster_id
-        ]
-        if not running:
-            self.dialog.warn(
-                "These files may be the only copy of their data, because no running node in NODES "
-                "is known to belong to the same cluster."
+        peers = {name: url for name, url in settings.nodes.items() if name != settings.node_id}
+        # Each database has its own cluster, and a split brain may affect only some of them.
+        aliases_by_warning: dict[str, list[str]] = {}
+        for alias in selection.aliases:
+            if warning := _describe_risk(_running_members(alias, peers), selection):
+                aliases_by_warning.setdefault(warning, []).append(alias)
+        for warning, aliases in aliases_by_warning.items():
+            if aliases == selection.aliases:
+                self.dialog.warn(warning)
+                continue
+            for alias in aliases:
+                self.dialog.warn(f"Database {alias}: {warning}")
+
+
+def _running_members(alias: str, peers: dict[str, str]) -> list[str]:
+    """Return the peers that are running in the same cluster as this machine's database.
+
+    A peer that does not respond is removed from `peers`, so that it causes only one timeout.
+    """
+    group = group_of(alias)
+    cluster_id = cluster_ids(get_settings().data_dir).get(group)
+    if not cluster_id:
+        return []
+    running = []
+    for name, url in list(peers.items()):
+        peer_cluster_id = probe_cluster_id(name, url, group)
+        if peer_cluster_id is None:
+            del peers[name]
+        elif peer_cluster_id == cluster_id:
+            running.append(name)
+    return running
+
+
+def _describe_risk(running: list[str], selection: Selection) -> str | None:
+    """Return a warning unless the running members are enough to replace the selected files."""
+    if not running:
+        warning = (
+            "These files may be the only copy of their data, because no running node in NODES "
+            "is known to belong to the same cluster."
+        )
+        if not selection.only:
+            warning += (
+                " If a majority of the members start without their files and cannot reach the "
+                "other members, they form a new, empty cluster."
             )
-        elif len(running) < majority(len(settings.nodes)) and self.options.only != "database":
-            self.dialog.warn(
-                f"The other running members ({', '.join(running)}) are not a majority of NODES. "
-                "Without its log, this machine cannot vote or rejoin until a majority is running."
-            )
+        return warning
+    if len(running) < majority(len(get_settings().nodes)) and selection.only != "database":
+        return (
+            f"The other running members ({', '.join(running)}) are not a majority of NODES. "
+            "Without its log, this machine cannot vote or rejoin until a majority is running."
+        )
+    return None
+
+
+def _check_user() -> None:
+    """Raise `OperationAborted` if root would create files that the raftnode cannot use."""
+    # The raftnode creates the lock file, whereas DATA_DIR may be a volume with any owner.
+    lock = get_settings().data_dir / layout.LOCK
+    if os.geteuid() == 0 and lock.exists() and lock.stat().st_uid != 0:
+        raise OperationAborted(
+            "Nothing was changed, because this command runs as root and would create files that "
+            f"{owner_of(lock)}, the owner of {lock}, cannot use. Run the command as that user."
+        )
 
 
 def _check_not_open(selection: Selection) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import re
 import shutil
 import sqlite3
@@ -14,6 +15,7 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.fileio import durable, unsynced
 from raftdjango.node.database import quarantine
 from raftdjango.node.errors import StartupError
@@ -23,10 +25,12 @@ from raftdjango.ops.subcommands.repairs import Recover
 from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import form_with_notes
+from tests.support.simulated_nodes.clockwork import sleep
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.simulated_nodes.set_aside import follow_advice, set_aside
 
+NOBODY = 65534
 READER = """
 import sqlite3, sys
 connection = sqlite3.connect(sys.argv[1])
@@ -123,7 +127,7 @@ def test_nothing_is_moved_after_a_declined_prompt_or_a_usage_error(cluster):
     dialog.confirm = mock.Mock(side_effect=OperationAborted("declined"))
     with pytest.raises(OperationAborted, match="declined"):
         set_aside(machine, "--only database", dialog)
-    assert "raftctl set-aside --all --only database" in dialog.messages[0]
+    assert "Use --database to select" in dialog.messages[0]
     assert f"{machine.database} will be moved to" in dialog.messages[1]
     with pytest.raises(UsageError):
         set_aside(machine, "--all --database ledger")
@@ -230,3 +234,80 @@ def test_warning_if_the_other_members_are_not_a_majority():
         cluster.stop("n2")
         cluster.stop("n3")
         assert "(n1) are not a majority" in set_aside(cluster["n3"], "--all")
+
+
+def test_warning_covers_each_selected_database():
+    with Cluster(3, groups=(GROUP, "ledger")) as cluster:
+        cluster.form()
+        cluster.stop("n3")
+        directory = cluster.settings("n3").group_dir("ledger")
+        identity = open_identity(directory, group="ledger", node_id="n3")
+        write_identity(directory, with_cluster(identity, bytes(len(identity.cluster_id))))
+        output = set_aside(cluster["n3"], "--all")
+        assert "Database ledger: These files may be the only copy" in output
+        assert output.count("NODES") == 1
+
+
+def test_emptied_majority_leaves_the_data_to_the_last_member():
+    with Cluster(3) as cluster:
+        notes = form_with_notes(cluster)
+        notes.write(2)
+        cluster.settle()
+        for name in ("n2", "n3"):
+            cluster.stop(name)
+            set_aside(cluster[name], "--all")
+        cluster.start("n2", "n3")
+        sleep(10)
+        for name in ("n2", "n3"):
+            assert not cluster.status(name)["cluster_id"]
+        for name in cluster.names:
+            cluster.stop(name)
+        recover(cluster["n1"])
+        cluster.start()
+        for name in cluster.names:
+            cluster.await_ready(name)
+        notes.assert_everywhere()
+
+
+def test_root_may_not_create_files_that_the_raftnode_cannot_use(cluster):
+    machine = cluster["n1"]
+    if os.geteuid() == 0:
+        os.chown(machine.settings.data_dir / "lock", NOBODY, NOBODY)
+    before = contents(machine.directory)
+    with (
+        mock.patch("os.geteuid", return_value=0),
+        pytest.raises(OperationAborted, match="Run the command as that user"),
+    ):
+        set_aside(machine, "--all")
+    assert contents(machine.directory) == before
+
+
+def test_lost_and_found_directory_of_a_mount_point_is_not_read(cluster):
+    directory = cluster.settings("n1").group_dir(GROUP) / "lost+found"
+    directory.mkdir()
+    (directory / "#12").touch()
+    set_aside(cluster["n1"], "--all")
+    assert (directory / "#12").exists()
+
+
+def test_repeated_command_finishes_a_database_that_is_no_longer_in_the_settings(cluster):
+    machine = cluster["n1"]
+    del machine.databases["ledger"]
+    directory = machine.settings.group_dir("ledger")
+    while (directory / "identity.json").exists():
+        with interrupted_after(durable, "move"):
+            set_aside(machine, "--all")
+    set_aside(machine, "--all")
+    assert not contents(directory)
+
+
+def test_former_member_becomes_a_replica_even_with_a_database_named_log():
+    with Cluster(1, groups=(GROUP, "log")) as cluster:
+        form_with_notes(cluster).write(2)
+        machine = cluster.add_replica("r1", follow="n1", start=False)
+        open_identity(machine.settings.group_dir("log"), group="log", node_id="r1")
+        with pytest.raises(StartupError, match="DATA_DIR of a member") as error:
+            cluster.start("r1")
+        follow_advice(machine, str(error.value))
+        cluster.start("r1").await_ready("r1")
+        assert cluster.rows("r1") == cluster.rows("n1")

@@ -55,6 +55,12 @@ class TestKeptAndCaptured(TestCase):
             Account.objects.create(name="before").delete()
         super().setUpClass()
 
+    def test_injected_fault_keeps_earlier_writes(self) -> None:
+        write_in_every_way()
+        with inject(unavailable), pytest.raises(ClusterUnavailable), transaction.atomic():
+            Account.objects.filter(name="ada").update(balance=F("balance") + 1)
+        assert_written()
+
 
 class TestKept(TestCase):
     def test_nothing_is_proposed(self) -> None:
@@ -77,7 +83,7 @@ class TestKept(TestCase):
         with at_least(last_write("default"), "default"):
             assert Account.objects.count() == 1
 
-    def test_injected_faults_take_effect_immediately_and_keep_earlier_writes(self) -> None:
+    def test_faults_take_effect_as_soon_as_they_are_injected(self) -> None:
         write_in_every_way()
         with inject(unavailable), pytest.raises(ClusterUnavailable), transaction.atomic():
             Account.objects.filter(name="ada").update(balance=F("balance") + 1)

@@ -8,6 +8,7 @@ from django.db.models import F
 from django.utils import timezone
 
 from raftdjango.celery.models import QueuedTask, WorkerLease
+from raftdjango.celery.unit_status import FINISHING_PREFIX
 from raftdjango.ops.health import services, untaken_tasks
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import build_site_view
@@ -75,7 +76,7 @@ def test_only_a_busy_worker_explains_the_wait(worker, queue, minutes, is_problem
 
 def test_no_alarm_during_a_deploy_or_in_development(units, monkeypatch):
     add(60)
-    units["celery"] = {"ActiveState": "active", "StatusText": "Finishing export[1]"}
+    units["celery"] = {"ActiveState": "active", "StatusText": f"{FINISHING_PREFIX}export[1]"}
     assert check() is None
     units["celery"]["ActiveState"] = "inactive"
     assert check()

@@ -65,9 +65,10 @@ def pytest_collection() -> Generator[None, object, object]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Reject a smoke test that no stage would run, before `-m` deselects it."""
     for item in items:
-        if item.get_closest_marker("smoke") and not item.nodeid.startswith("tests/system/"):
+        is_cluster_smoke = item.get_closest_marker("smoke") and item.get_closest_marker("cluster")
+        if is_cluster_smoke and not item.nodeid.startswith("tests/system/"):
             raise pytest.UsageError(
-                f"Move {item.nodeid} to tests/system, where smoke tests are run."
+                f"Move {item.nodeid} to tests/system, where smoke tests of clusters are run."
             )
 
 

@@ -28,7 +28,7 @@ def _selection(stage: str, seed: int, markers: str, options: str) -> Lane:
 
 def basic(seed: int) -> list[Lane]:
     """Return the quick stages, which need only Python and make. Long lanes come first."""
-    in_process = "not (cluster or needs or extended)"
+    in_process = "(smoke or not extended) and not (cluster or needs)"
     smoke = "cluster and smoke and not needs"
     return [
         _selection("in-process", seed, in_process, f"-n {PROCESSORS}"),
@@ -41,7 +41,7 @@ def basic(seed: int) -> list[Lane]:
 def further(seed: int) -> list[Lane]:
     """Return the stages that are slow, or need services, other projects or other versions."""
     clusters = "needs or (cluster and not smoke)"
-    extended = "extended and not (cluster or needs)"
+    extended = "extended and not (smoke or cluster or needs)"
     unverified = "backends basic bulk_create get_or_create transactions update"
     return [
         _selection("clusters", seed, clusters, "-n 3 --dist loadfile"),

@@ -258,6 +258,7 @@ def _compare(plan: list[tuple[object, ...]], borders: list[int]) -> None:
             node.connection.close()
 
 
+@pytest.mark.smoke
 def test_failed_entry_does_not_affect_the_rest_of_its_batch(replica):
     node = replica(*SCHEMA)
     bad = [
@@ -287,6 +288,7 @@ def test_a_batch_is_one_commit_and_an_entry_with_statements_has_its_own(replica,
     assert commits == ["COMMIT"] * 3
 
 
+@pytest.mark.smoke
 def test_duplicate_proposal_is_applied_once(replica):
     node = replica(*SCHEMA)
     once = node.command(BlindInsert(P, (1,), ("a",), (0, 1)))
@@ -301,6 +303,7 @@ def test_duplicate_proposal_is_applied_once(replica):
     assert node.submit(rejected).kind == ApplyResultKind.INTEGRITY_ERROR, "a result is final"
 
 
+@pytest.mark.smoke
 def test_an_expired_proposal_writes_nothing_and_is_not_remembered(replica):
     node = replica(*SCHEMA)
     write_set = WriteSet(node.applier.state.schema_version, (BlindInsert(P, (1,), ("a",)),))

@@ -97,6 +97,7 @@ def direct_operations(node, function=""):
         yield from direct_operations(child, function)
 
 
+@pytest.mark.smoke
 def test_files_are_changed_only_through_the_helpers():
     violations = []
     used_exceptions = set()

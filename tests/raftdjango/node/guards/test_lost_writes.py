@@ -104,6 +104,7 @@ def test_member_that_heals_its_log_saves_lost_writes(cluster, writes):
     assert take_kept_rows(cluster) == LOST
 
 
+@pytest.mark.smoke
 def test_lost_writes_are_saved_from_the_log_after_power_loss(cluster):
     cluster.settle()
     before = cluster["n1"].take_image()

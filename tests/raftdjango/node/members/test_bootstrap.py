@@ -202,6 +202,7 @@ def test_wiped_node_at_another_address_is_not_admitted(cluster):
     assert not cluster_id(cluster, "other")
 
 
+@pytest.mark.smoke
 def test_two_wiped_nodes_form_no_second_cluster(cluster):
     before = cluster_id(cluster, "n1")
     wipe(cluster, "n2", "n3")

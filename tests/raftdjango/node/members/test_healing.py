@@ -38,6 +38,7 @@ def test_first_machine_resyncs_from_members_missing_from_its_settings():
 
 
 @pytest.mark.parametrize("has_uncommitted_entry", [False, True])
+@pytest.mark.smoke
 def test_snapshot_never_lowers_the_applied_index(cluster, has_uncommitted_entry):
     """The node keeps applying entries during the download. Uncommitted entries must not count."""
     transfer(cluster, "n2")

@@ -52,6 +52,7 @@ def test_leader_with_corrupt_log_rejoins_as_new_member(cluster, notes, fault):
     assert segments <= {path.name for kept in kept_files(healed) for path in kept.glob("*.wal")}
 
 
+@pytest.mark.smoke
 def test_a_node_that_lost_an_entry_does_not_vote_for_a_candidate_without_it(cluster, notes):
     """Neither the log nor the database shows the loss, and there is no leader to reveal it."""
     leader = cluster.leader()

@@ -149,6 +149,7 @@ def test_joining_large_busy_database_needs_only_one_snapshot(cluster, monkeypatc
 
 @pytest.mark.parametrize("file", ["base.unfinished", "base"])
 @pytest.mark.parametrize("is_leader", [True, False])
+@pytest.mark.smoke
 def test_kill_during_compaction_loses_nothing(cluster, file, is_leader):
     """The node is killed just before, or just after, the log's new base file is in place."""
     victim = cluster.leader() if is_leader else cluster.followers()[0]
@@ -258,6 +259,7 @@ def test_a_node_alone_compacts_its_log():
         notes.assert_everywhere()
 
 
+@pytest.mark.smoke
 def test_a_database_that_cannot_be_synced_keeps_the_log(cluster):
     def fail(path) -> None:
         if path.name.endswith("-wal"):

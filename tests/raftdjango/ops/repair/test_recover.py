@@ -96,6 +96,7 @@ def test_inspecting_the_database_keeps_its_last_write_time(cluster, notes, is_ch
         assert found.last_written.timestamp() == 10**9
 
 
+@pytest.mark.smoke
 def test_recover_keeps_entries_that_are_only_in_the_log(cluster, notes):
     """A power failure or uncommitted entries can leave the log ahead of the database."""
     cluster.lose_database("n1")

@@ -28,7 +28,7 @@ class Run:
     busy: float = 0.0
     """The share of the machine's processor time that was used."""
     bystander_ms: list[float] = field(default_factory=list)
-    """The duration of each `create()` by the bystander of the `waiting` benchmark."""
+    """The durations of the unrelated writes that the `waiting` benchmark makes."""
 
 
 @dataclass

@@ -36,7 +36,7 @@ def sources(name: str, versions: str) -> Path:
 
 
 def installed(directory: Path, needs: Sequence[str] = ()) -> Path:
-    """Install the package in a source directory, and return the installation directory.
+    """Install a package from its source directory, and return the installation directory.
 
     Some packages must be installed because they read their own metadata. `needs` must name all
     dependencies, because pip does not resolve them here.

@@ -68,7 +68,7 @@ def test_compact_can_record_snapshot_without_discarding_entries(log: LogStore) -
     log.sync()
     assert extent(log) == (1, 4, 3)
     log.compact(snapshot(4), 2)
-    log.compact(snapshot(4), 1)  # below the index that is already compacted
+    log.compact(snapshot(4), 1)  # below the previous compaction index
     log.sync()
     assert extent(log) == (3, 4, 4)
 

@@ -18,7 +18,7 @@ from tests.support.core.cluster import acknowledge, leader, log_of, member
 from tests.support.core.driven import Member
 
 ON: dict[str, Any] = {"snapshots": True, "snapshot_log_bytes": 0, "snapshot_trailing_entries": 0}
-"""Config in which only the test takes snapshots, and no trailing entries are kept."""
+"""A configuration without automatic snapshots or trailing entries."""
 
 
 def meta(index: int, term: int = 1, voters: str = "abc", **fields: Any) -> SnapshotMeta:

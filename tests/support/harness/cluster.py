@@ -38,7 +38,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until, wait_while, why_unsettl
 
 STATUS_TIMEOUT_S = 2.0
 STEADY = {"ELECTION_TIMEOUT_MS": 5000}
-"""Settings under which a busy machine causes no elections and no lost write locks.
+"""Settings that prevent spurious elections and lost write locks on a busy machine.
 
 The first election takes five seconds longer. A killed leader is replaced as quickly as usual.
 """

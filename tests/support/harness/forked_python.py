@@ -63,6 +63,6 @@ if __name__ == "__main__":
     try:
         _main()
     finally:
-        # A forked process exits without finalizers, which would leave SQLite's WAL files behind.
+        # A forked process runs no finalizers, so close the connections to remove their WAL files.
         if settings.configured:
             connections.close_all()

@@ -1,4 +1,4 @@
-"""Tracks the clients that wait on one machine for a command or read, until its process exits."""
+"""Tracks the pending commands and reads of one simulated process."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ from tests.support.simulated_nodes.replicas import Fleet, Replica
 from tests.support.simulated_nodes.world import CALM_S, Failed, World, quiet
 
 STARTING_S = 2.0
-"""The replicas start within this time, as the faults begin."""
+"""The replicas start at different times during this first part of the faulty period."""
 FAULT_S = 0.5
 """The average time between replica faults."""
 QUIET_S = 3.0

@@ -109,7 +109,7 @@ def execute_many(p: Program) -> Any:
 
 
 def strain_sqlite(p: Program) -> Any:
-    """Write with a condition that is close to one of SQLite's limits."""
+    """Run a write whose WHERE clause is close to one of SQLite's limits."""
     if p.n(2):
         condition = Q(*(Q(credit=n) for n in range(p.one(40, 995, 1005))), _connector=Q.OR)
     else:

@@ -133,7 +133,7 @@ class Site(PowerCluster):
             wait_until(partial(self._has_written, name, alias, target), f"writes on {name}")
 
     def stop_writing(self) -> None:
-        """Kill the writers, and wait until all nodes have applied their writes."""
+        """Kill the writers, and wait until all nodes have applied every committed write."""
         self.dismiss_workers()
         self.settle(*self.machines)
 

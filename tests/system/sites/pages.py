@@ -15,7 +15,7 @@ PUBLISH = {"action-publish": "1", "comments-TOTAL_FORMS": 0, "comments-INITIAL_F
 class Pages(Site):
     name = "Wagtail"
     requests_per_visit = 5
-    # Wagtail chooses a page's path and checks its slug before the transaction that rechecks both.
+    # Wagtail chooses a page's path and slug outside a transaction, so they may be taken meanwhile.
     own_races = ("Page with this Path already exists", "is already in use within the parent page")
 
     @cached_property

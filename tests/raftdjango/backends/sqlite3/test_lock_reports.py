@@ -1,4 +1,4 @@
-"""Application processes report who asks for the write lock, and why a transaction lost it."""
+"""Application processes report which code requested the write lock, and why a transaction lost it."""
 
 from __future__ import annotations
 

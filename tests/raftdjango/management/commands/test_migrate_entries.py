@@ -45,7 +45,7 @@ class MigrationTestCase(TransactionTestCase):
             yield
 
     def migrate(self, *arguments: str) -> list[list[str]]:
-        """Migrate, and return each entry as a list of its SQL statements and its rows' tables."""
+        """Migrate, and return the SQL statements and the changed tables of each entry."""
         proposer = connection.replication.proposer
         with mock.patch.object(proposer, "propose", wraps=proposer.propose) as propose:
             call_command("migrate", "sessions", *arguments, verbosity=0)

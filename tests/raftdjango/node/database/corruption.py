@@ -9,7 +9,7 @@ from tests.support.waiting import wait_until
 
 
 def await_healing(cluster, name: str) -> str:
-    """Wait until a node has healed and is ready. Return the line in its status."""
+    """Wait until a node has healed and is ready. Return the `healed` field of its status."""
     wait_until(lambda: "healed itself from a snapshot" in cluster.log_of(name), f"{name} to heal")
     return cluster.await_ready(name)["healed"]
 

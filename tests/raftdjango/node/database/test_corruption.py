@@ -164,7 +164,7 @@ def test_node_heals_after_wal_corruption_leaves_inconsistent_pages(cluster, note
 
 
 def test_snapshot_sender_does_not_spread_its_corruption(cluster, notes):
-    """Two databases are corrupt, and n3 asks n1 first. The logs still form a majority."""
+    """n3 first requests a snapshot from n1, whose database is corrupt too. No log is corrupt."""
     disk_faults.overwrite_root(cluster.database("n1"), "rare")
     cluster.stop("n3")
     overwrite_the_header(cluster.database("n3"))

@@ -1,4 +1,4 @@
-"""A downloaded snapshot is renamed over an unused database, and otherwise copied into it."""
+"""A downloaded snapshot is installed by a rename, or by a copy if the database is in use."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ def write_index(directory):
 
 
 class Builder:
-    """A project in `project`, and a machine whose files are below `root`."""
+    """Builds releases of the `project` directory for a machine whose files are under `root`."""
 
     def __init__(self, project, root, index):
         self.project = project

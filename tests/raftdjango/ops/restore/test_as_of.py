@@ -53,7 +53,7 @@ def test_history_finds_a_deletion_and_suggests_restore_commands(shop: Shop) -> N
 
 @pytest.mark.parametrize("is_watched", [False, True])
 def test_history_counts_the_rows_that_each_operation_changed(shop: Shop, is_watched: bool) -> None:
-    if is_watched:  # The applier's event triggers then run along with the counting triggers.
+    if is_watched:  # Subscriptions add triggers, which must not disturb the counts.
         shop.apply(Subscribe("shop_order", ""), Subscribe("shop_line", "a task"))
     expected: dict[int, Any] = {
         3: {"shop_line": (0, 0, 0, "created"), "shop_order": (0, 0, 0, "created")}

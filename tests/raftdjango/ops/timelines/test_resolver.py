@@ -27,7 +27,7 @@ class Fails(NamedTuple):
 class Case(NamedTuple):
     row: str
     sites: list[str]
-    """The states of the sites a, b and c, which start at 9:00, 10:00 and 11:00. See `build()`."""
+    """The state of each site, for `build()`. Sites a, b and c start at 9:00, 10:00 and 11:00."""
     expected: str | Fails
     timeline: str = ""
     as_of: str = "latest"

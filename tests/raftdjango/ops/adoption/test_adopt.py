@@ -34,10 +34,11 @@ from tests.raftdjango.ops.databases import (
 @pytest.fixture(autouse=True)
 def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Stand in for the connection of a project that has registered the SQL function `shout`."""
+    memory = sqlite3.connect(":memory:", isolation_level=None)
 
     class Worker:
         registered_names = frozenset({"shout"})
-        execute = staticmethod(sqlite3.connect(":memory:", isolation_level=None).execute)
+        execute = staticmethod(memory.execute)
 
         def ensure_connection(self) -> None:
             self.connection = self
@@ -47,6 +48,7 @@ def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
     monkeypatch.setattr(type(connections), "__getitem__", lambda self, alias: Worker())
     yield
+    memory.close()
 
 
 def quiet(done: int, total: int) -> None:

@@ -18,6 +18,8 @@
 | `deployment`  | sets up the sample project in `project`, and observes the machines         |
 | `shop`        | sets up a cookiecutter-style project with the app in `orders`              |
 | `faults`      | pauses that app's tasks and migrations, or makes them fail                 |
+| `procedures`  | sets up a site without clients, and finds commands in the manual           |
+| `terminal`    | runs those commands in a terminal, and answers their prompts               |
 | `plugin`      | provides the site to the tests                                             |
 | `steps`       | has the tests                                                              |
 | `scenarios`   | lists the steps of each scenario                                           |

@@ -24,10 +24,11 @@ from tests.system.hosts import image, sandbox, scenarios
 from tests.system.hosts.deployment import BalancedSite, DnsSite, EarlierSite, Site
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.plugin import SitePlugin
+from tests.system.hosts.procedures import ManualSite
 from tests.system.hosts.shop import ShopSite
 
 PROGRAMS = ["chromium", "debootstrap", "git", "haproxy", "ip", "pebble", "python3.14", "ssh"]
-SITES = {"dns": DnsSite, "balancer": BalancedSite, "migrations": ShopSite}
+SITES = {"dns": DnsSite, "balancer": BalancedSite, "migrations": ShopSite, "procedures": ManualSite}
 ALL_SCENARIOS = [*(f"--scenario={name}" for name in SITES), f"--upgrade={OLDEST_SUPPORTED}"]
 
 

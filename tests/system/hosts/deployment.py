@@ -100,7 +100,8 @@ class Site(ABC):
     def commit_new_version(self, checkout: Checkout | None = None) -> None:
         """Commit the checkout's changes, and increase the version that `/about/` shows."""
         checkout = checkout or self.checkout
-        old, new = f"VERSION = {self.version}\n", f"VERSION = {self.version + 1}\n"
+        old = f"VERSION = {self.version}\n"
+        new = f"VERSION = {self.version + 1}\n"
         checkout.replace("notes/views.py", old, new)
         self.version += 1
         checkout.commit(f"Release version {self.version}")

@@ -28,7 +28,7 @@ DEBIAN_RELEASE = "bookworm"
 PYTHON_VERSION = "3.11"
 NEWER_PYTHON_VERSION = python_mirror.VERSION
 NEWER_PACKAGES = ["django~=6.1.0", "django-allauth", "django-environ", "psycopg[binary]"]
-"""What is available for the newer Python, in addition to the packages for the hosts' own Python."""
+"""The packages for the newer Python, in addition to the packages for the hosts' own Python."""
 OTHER_PLATFORMS_PACKAGES = ["colorama", "typing-extensions", "tzdata"]
 """`uv lock` also resolves the dependencies for Windows and for other versions of Python."""
 GLIBC_MINOR_VERSION = 36
@@ -42,7 +42,7 @@ INSTALLED_PACKAGES = [
     "systemd",
     "systemd-sysv",
 ]
-"""What an empty host has in addition to a minimal Debian. Python is deliberately missing."""
+"""The packages that an empty host adds to a minimal Debian. Python is deliberately missing."""
 AVAILABLE_PACKAGES = [
     "ca-certificates",
     "caddy",
@@ -52,14 +52,14 @@ AVAILABLE_PACKAGES = [
     "python3-venv",
     "sqlite3",
 ]
-"""What `apt-get install` can install on a host."""
+"""The packages that `apt-get install` can install on a host."""
 
 APT_REPOSITORY = "/mnt/apt"
 WHEELHOUSE = "/mnt/wheels"
 """Where `boot.sh` mounts the cached packages on a host."""
 MIRROR_PORT = 8900
 MIRROR_URL = f"http://{network.ADDRESS}:{MIRROR_PORT}"
-"""The wheelhouse's URL, which is valid on both the laptops and the hosts, as a lock file needs."""
+"""The wheelhouse's URL. A lock file records it, so it must work on the laptops and the hosts."""
 UV_CONFIG = f'python-downloads-json-url = "{MIRROR_URL}/python.json"\n'
 
 

@@ -42,6 +42,11 @@ class SitePlugin:
         project.checkout.commands.clear()
         project.install()
         clients = project.clients
+        if clients is None:
+            yield project
+            project.wait_until_healthy()
+            project.assert_no_write_is_lost()
+            return
         requests = clients.request_count
         tolerated = len(clients.tolerated)
         maintenance = clients.maintenance_count

@@ -160,7 +160,7 @@ class ShopSite(DnsSite):
 
     @contextmanager
     def expecting_loss_of(self, host: Host) -> Iterator[None]:
-        """Avoid a machine, and send tasks with `acks_late`, as other tasks die with a worker."""
+        """Avoid a machine, and send tasks with `acks_late`, so that they survive a lost worker."""
         self.clients.task = "pay_idempotently"
         self.route_to(self.others(host))
         self.assert_no_write_is_lost()

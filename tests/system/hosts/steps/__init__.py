@@ -1,4 +1,4 @@
-"""The tests, which `scenarios` combines into the life of a site.
+"""The tests, which `scenarios` combines into sequences.
 
 The tests of a scenario run in order on the same hosts. Each test leaves the site healthy, so you
 can select any subset; the site is installed when a test first needs it. After each test, the `site`

@@ -1,4 +1,4 @@
-"""What the proxies and the load balancer expect of each other."""
+"""Forwarded headers, proxy reloads and partitions behind a load balancer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Settings that would make a site lose sight of its data."""
+"""A deploy rejects settings that would change the path of live data."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ AUDIT_QUERY = 'Note.objects.using("audit").create(key=key)\n        '
 
 
 def test_databases_are_added_in_one_deploy_and_removed_in_another(site: Site) -> None:
-    # Uploads are not replicated yet, so a replaced machine has taken its files with it.
+    # Uploads are not replicated yet, so the files of a replaced machine are lost.
     earlier_keys = set(site.clients.acknowledged)
     uploaded = {name for host in site.hosts for name in site.get(host, "/uploads/")["names"]}
     assert uploaded

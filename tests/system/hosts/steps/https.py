@@ -1,4 +1,4 @@
-"""What visitors get from each machine of a site without a load balancer."""
+"""HTTPS, WebSockets and uploads on a site without a load balancer."""
 
 from __future__ import annotations
 

@@ -1,0 +1,150 @@
+"""A site without background traffic, on which the tests follow the manual's procedures."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import textwrap
+import uuid
+
+from raftdjango.archive import open_archive
+from tests import ROOT
+from tests.system.hosts.deployment import BalancedSite
+from tests.system.hosts.host import NAS, SSH_USER, Host
+from tests.system.hosts.terminal import run_in_terminal
+from tests.system.hosts.waiting import wait_until
+
+DATA = "/srv/mysite/data"
+CODE = re.compile(
+    r"^ *```\w*\n(?P<fenced>(?s:.*?))^ *```$|(?P<indented>(?:^ {4,}\S.*\n)+)|`(?P<inline>[^`\n]+)`",
+    re.MULTILINE,
+)
+MODELS = """
+from django.db import models
+
+class Order(models.Model):
+    name = models.TextField()
+
+class Line(models.Model):
+    order = models.ForeignKey(Order, models.CASCADE)
+"""
+IMPORTS = """
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from shop.models import Order
+"""
+QUERY = """
+import json, sqlite3, sys
+connection = sqlite3.connect(f"file:{sys.argv[1]}?mode=rw", uri=True, isolation_level=None, timeout=60)
+print(json.dumps([row[0] for row in connection.execute(sys.argv[2])]))
+"""
+ORDERS = "SELECT name FROM shop_order JOIN shop_line ON order_id = shop_order.id"
+
+
+def printed(section: str, text: str) -> str:
+    """Return the first code that contains `text` in a section such as `guides/undo#Heading`.
+
+    If the code is a transcript, return only its command.
+    """
+    page, heading = section.split("#")
+    content = (ROOT / f"docs/{page}.md").read_text()
+    if heading:
+        content = content.split(f"# {heading}\n")[1].split("\n##")[0]
+    for match in CODE.finditer(content):
+        code = textwrap.dedent(match[match.lastgroup]).strip()
+        if text in code:
+            return code.splitlines()[0].removeprefix("$ ") if code.startswith("$ ") else code
+    raise AssertionError(f"{section} has no code that contains {text!r}.")
+
+
+def query(host: Host, sql: str, path: str = f"{DATA}/db.sqlite3") -> list:
+    """Run a statement directly on a database file, and return the first column."""
+    return json.loads(host.run("runuser -u mysite -- python3 -c " + shlex.join([QUERY, path, sql])))
+
+
+def python(host: Host, code: str) -> str:
+    return host.run(f"mysite-manage shell -v 0 -c {shlex.quote(IMPORTS + code)}")
+
+
+class ManualSite(BalancedSite):
+    """The sample project with a cache, uploads, and the model `shop.Order` of the examples."""
+
+    def _create_project(self) -> None:
+        super()._create_project()
+        self.orders: set[str] = set()
+        """The names of the orders that the site must have. Each has a line and an uploaded file."""
+        checkout = self.checkout
+        checkout.run("mkdir shop; touch shop/__init__.py")
+        checkout.append("shop/models.py", MODELS)
+        checkout.replace("mysite/settings.py", '"notes",', '"notes", "shop",')
+        checkout.replace(
+            "mysite/settings.py", "celery=True", "celery=True, cache=True, uploads=True"
+        )
+        checkout.append(
+            "mysite/production.py", 'RAFTDJANGO["DEPLOY"].update(DRAIN_S=1, READMIT_S=1)'
+        )
+        checkout.run("python manage.py makemigrations shop")
+        checkout.commit("Add the shop")
+
+    def install(self) -> None:
+        if not self.orders:
+            self.deploy()
+            self.add_order()
+
+    def type(self, host: Host | None, script: str, *, answer: str = "yes", status: int = 0) -> str:
+        """Type commands after logging in to a machine, or in the checkout if `host` is None."""
+        if host:
+            script = shlex.join(["ssh", "-qt", f"{SSH_USER}@{host.address}", f"set -e\n{script}"])
+        script = f"{self.checkout.prelude}\n{script}"
+        result = run_in_terminal(self.lab.laptop, script, answer, self.lab.logs / "terminal.log")
+        assert result.status == status, f"{script}\n{result.output}"
+        return result.output
+
+    def add_order(self, *, survives: bool = True) -> str:
+        """Write an order on the first machine, and return its name."""
+        name = uuid.uuid4().hex
+        python(
+            self.hosts[0],
+            f"Order.objects.create(name={name!r}).line_set.create()\n"
+            f"default_storage.save({name!r}, ContentFile(b'invoice'))",
+        )
+        if survives:
+            self.orders.add(name)
+        return name
+
+    def assert_has_data(self, host: Host) -> None:
+        wait_until(lambda: sorted(query(host, ORDERS)) == sorted(self.orders), f"orders on {host}")
+        for name in self.orders:
+            wait_until(
+                lambda name=name: self.request(host, f"/uploads/{name}").text == "invoice",
+                f"the upload {name} on {host}",
+            )
+
+    def assert_no_write_is_lost(self) -> None:
+        for host in self.hosts:
+            self.assert_has_data(host)
+
+    def replace_with_empty_machine(self, host: Host) -> None:
+        host.wipe()
+        host.power_on()
+        host.wait_until_booted()
+        self.checkout.run(f"ssh-keygen -R {host.address}")
+
+    def wait_until_archived(self) -> None:
+        """Wait until the archive has every write that the first machine has applied."""
+        for alias in ("default", "files"):
+            status = json.loads(
+                self.hosts[0].run(f"mysite-manage raftctl status --json --database {alias}")
+            )
+            archive = open_archive(alias, str(NAS / "archive"))
+
+            def is_archived(archive=archive, status=status) -> bool:
+                timelines = archive.timelines(status["cluster_id"])
+                return any(
+                    timeline.bases
+                    and timeline.bases_for(max(status["applied_index"], timeline.end.last))
+                    for timeline in timelines
+                )
+
+            wait_until(is_archived, f"the archive of {alias}")

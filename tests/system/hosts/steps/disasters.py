@@ -1,0 +1,96 @@
+"""The procedures of the guide to disaster recovery."""
+
+from __future__ import annotations
+
+import re
+
+from tests.system.hosts.deployment import environment
+from tests.system.hosts.host import Host
+from tests.system.hosts.procedures import DATA, ManualSite, printed
+from tests.system.hosts.waiting import wait_until
+
+RECOVERY = "guides/disaster-recovery#Recover without a majority"
+STOP = printed(RECOVERY, "systemctl stop")
+START = printed(RECOVERY, "systemctl start")
+RECOVER = printed(RECOVERY, "manage raftctl recover")
+
+
+def wait_for_status(host: Host, pattern: str) -> str:
+    """Return the part of the machine's status that matches the pattern."""
+    command = "mysite-manage raftctl status --database default"
+    return wait_until(lambda: re.search(pattern, host.run(command, check=False)), pattern)[0]
+
+
+def test_lost_writes_are_recovered(site: ManualSite) -> None:
+    section = "guides/disaster-recovery#Recover lost writes"
+    first, second, third = site.hosts
+    # Only the main database is rolled back, and only the first machine keeps the order.
+    third.run(STOP)
+    files = "db.sqlite3* $(dirname $(find . -maxdepth 3 -path '*/default/identity.json'))"
+    second.run(f"{STOP}; cd {DATA}; tar -cf /root/snapshot.tar {files}")
+    second.run("systemctl start mysite-raftnode")
+    wait_for_status(first, "Degraded")
+    site.add_order()
+    first.run(STOP)
+    second.run(f"{STOP}; cd {DATA}; rm -r {files}; tar -xf /root/snapshot.tar; {START}")
+    third.run(START)
+    site.route_to([second, third])
+    first.run(START)
+    wait_for_status(first, "raftctl resync")
+
+    site.type(first, printed(section, "resync"))
+    saved = wait_for_status(first, r"/\S+\.lost-writes-[\d-]+")
+    preview = printed(section, "restore FILE").replace("FILE", saved)
+    assert "shop_order" in site.type(first, preview, answer="no", status=1)
+    restore = printed(section, "--missing-rows").replace("FILE", saved)
+    site.type(first, restore.replace("TABLE ...", "shop_order shop_line"))
+    site.type(first, printed(section, "mv ").replace("FILE", saved))
+
+
+def test_split_brain_after_a_recovery_without_the_log_is_resolved(site: ManualSite) -> None:
+    section = "guides/disaster-recovery#Resolve a split brain"
+    first, *others = site.hosts
+    for host in site.hosts:
+        host.run(STOP)
+    site.type(
+        first, printed("guides/disaster-recovery#If `recover` fails on a log entry", "set-aside")
+    )
+    site.type(first, f"{RECOVER} --database default")
+    for host in site.hosts:
+        host.run("systemctl start mysite-raftnode")
+    wait_for_status(others[0], "raftctl set-aside")
+
+    site.type(others[0], printed(section, "raftctl backup"))
+    for host in others:
+        site.type(host, printed(section, "systemctl stop"))
+    for host in others:
+        site.type(host, printed(section, "set-aside"))
+        site.type(host, printed(section, "systemctl start"))
+    first.run(START)
+
+
+def test_cluster_is_recovered_from_one_machine(site: ManualSite) -> None:
+    chosen, survivor, lost = site.hosts
+    site.replace_with_empty_machine(lost)
+    for host in (chosen, survivor):
+        site.type(host, STOP)
+    assert "The last entry is" in site.type(survivor, RECOVER, answer="no", status=1)
+
+    site.type(chosen, f"{RECOVER}\n{START}")
+    site.route_to([chosen])
+    site.add_order()
+
+    site.type(survivor, printed(RECOVERY, "set-aside"))
+    site.type(None, printed(RECOVERY, "raftctl deploy"))
+
+
+def test_site_is_restored_after_all_disks_are_lost(site: ManualSite) -> None:
+    site.type(None, printed("guides/deploy#", "raftsite secrets ~"))
+    secret_key = environment(site.hosts[0])["SECRET_KEY"]
+    site.wait_until_archived()
+    for host in site.hosts:
+        site.replace_with_empty_machine(host)
+
+    site.type(None, printed("guides/disaster-recovery#All disks are lost", "--raftnodes-only"))
+
+    assert environment(site.hosts[0])["SECRET_KEY"] == secret_key

@@ -1,0 +1,76 @@
+"""The procedures of the guides to repairs and machines."""
+
+from __future__ import annotations
+
+import re
+
+from tests.system.hosts.host import Host
+from tests.system.hosts.procedures import DATA, ORDERS, ManualSite, printed, query
+from tests.system.hosts.waiting import wait_until
+
+SET_ASIDE = printed("guides/healing#Set aside a machine's data", "set-aside --all")
+
+
+def active_units(host: Host) -> set[str]:
+    output = host.run("systemctl list-units --plain --no-legend --state=active 'mysite-*'")
+    return {line.split()[0] for line in output.splitlines()}
+
+
+def test_database_that_is_corrupt_everywhere_is_rebuilt(site: ManualSite) -> None:
+    """This test must precede every restore, because the log does not contain restored files."""
+    for host in site.hosts:
+        host.run("systemctl stop 'mysite-*'")
+    for host in site.hosts:
+        query(host, "PRAGMA wal_checkpoint(TRUNCATE)")
+        host.run(f"dd if=/dev/urandom of={DATA}/db.sqlite3 bs=4096 count=1 conv=notrunc")
+        host.run("systemctl start multi-user.target timers.target")
+
+    site.type(site.hosts[0], printed("guides/healing#If a node cannot heal", "set-aside"))
+
+
+def test_set_aside_explains_how_to_stop_and_start_the_services(site: ManualSite) -> None:
+    host = site.hosts[1]
+    units = active_units(host)
+    stop, set_aside, start = SET_ASIDE.splitlines()
+    assert "the raftnode or another" in site.type(host, set_aside, status=1)
+    host.run("systemctl stop mysite-raftnode")
+    error = site.type(host, set_aside, status=1)
+    assert re.search(r"process \d+ \(.+\) has \S+ open", error)
+    assert stop in error
+    assert start in error
+
+    site.type(host, stop)
+    assert not active_units(host)
+    output = site.type(host, f"{set_aside}\n{start}")
+
+    kept = re.search(r"\S+/db\.sqlite3\.set-aside-[\d-]+", output)[0]
+    assert set(query(host, ORDERS, kept)) == site.orders
+    wait_until(lambda: active_units(host) >= units, "all units")
+
+
+def test_diverged_node_is_resynced(site: ManualSite) -> None:
+    section = "guides/healing#Resync a node that has diverged"
+    query(site.hosts[2], "UPDATE shop_order SET name = 'wrong'")
+    assert "diverged" in site.type(site.hosts[0], printed(section, "verify"), status=1)
+    site.type(site.hosts[0], printed(section, "resync"))
+    site.type(site.hosts[0], printed(section, "verify"))
+
+
+def test_database_is_shrunk(site: ManualSite) -> None:
+    site.type(site.hosts[1], printed("guides/machines#Shrink the database file", "vacuum"))
+
+
+def test_machine_is_removed_emptied_and_added_again(site: ManualSite) -> None:
+    def run(subcommand: str) -> str:
+        command = printed("guides/machines#Remove a machine", f"raftctl {subcommand}")
+        # Removing n3 instead of n4 avoids the installation of a fourth machine.
+        return site.type(site.hosts[0], command.replace("4", "3"))
+
+    removed = site.hosts[2]
+    run("remove")
+    wait_until(lambda: "n3" not in run("members"), "the removal")
+    advice = "sudo mysite-manage raftctl set-aside --all"
+    wait_until(lambda: advice in removed.run("journalctl -u mysite-raftnode -n 50"), "the advice")
+    run("add")
+    site.type(removed, SET_ASIDE)
+    wait_until(lambda: site.status()["health"]["survives"] == 1, "three voters")

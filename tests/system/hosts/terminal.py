@@ -1,0 +1,34 @@
+"""Run commands in a terminal on a laptop, and answer their prompts as an operator would."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tests.system.hosts.command import Result
+from tests.system.hosts.laptop import Laptop
+
+PROMPT = re.compile(rb"(\[y/N\]|\(yes/no.*\)\?) $")
+
+
+def run_in_terminal(laptop: Laptop, script: str, answer: str, log_path: Path) -> Result:
+    """Run a script until its first failing command, and give the same answer to every prompt."""
+    controller, terminal = os.openpty()
+    command = ["setsid", "--ctty", laptop.shell, "-eo", "pipefail", "-c", script]
+    process = subprocess.Popen(command, stdin=terminal, stdout=terminal, stderr=terminal)
+    os.close(terminal)
+    output = b""
+    with os.fdopen(controller, "r+b", 0) as screen, log_path.open("ab", 0) as log:
+        log.write(f"\n{datetime.now(UTC):%H:%M:%S} $ {script}\n".encode())
+        with suppress(OSError):  # Reading fails once the script has closed the terminal.
+            while chunk := screen.read(65536):
+                log.write(chunk)
+                output += chunk
+                if PROMPT.search(output):
+                    screen.write(f"{answer}\n".encode())
+        status = process.wait()
+    return Result(status, output.decode().replace("\r\n", "\n"))

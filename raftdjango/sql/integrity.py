@@ -10,6 +10,7 @@ passed the check can also be restored.
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
@@ -27,6 +28,8 @@ _UNREADABLE_CODES = frozenset(
 )
 _PAGE_FINDING_PREFIX = "*** in database main ***"
 _KEY_ORDER_FINDING_PREFIX = "row not in PRIMARY KEY order"
+_IMPRECISE_VALUE_FINDING = re.compile(r"index (.+) stores an imprecise floating-point value")
+"""Reported by SQLite 3.53 and newer. All other findings about an index end with its name."""
 _FINDINGS_MAX = 2**31 - 1
 
 
@@ -89,6 +92,8 @@ def index_named_in(finding: str) -> str:
 
     Return an empty string if the finding does not mention an index.
     """
+    if match := _IMPRECISE_VALUE_FINDING.match(finding):
+        return match[1]
     return finding.partition(" index ")[2]
 
 

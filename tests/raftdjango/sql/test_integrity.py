@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from contextlib import closing
 
@@ -52,3 +53,18 @@ def test_missing_function_does_not_hide_corruption_in_other_tables(tmp_path):
     schema = f"{SCHEMA} CREATE TABLE loud (a); CREATE INDEX shouted ON loud (shout(a));"
     assert finding(tmp_path / "sound", schema) == ""
     assert finding(tmp_path / "db", schema, ("t (a)", "t (b)")) == "row 1 missing from index i"
+
+
+@pytest.mark.parametrize("name", ["by_price", "an index of prices"])
+def test_an_index_whose_values_differ_in_the_last_bit_is_stale(name):
+    """SQLite 3.53 introduced a separate message for this mismatch."""
+    results = [1.1]
+    stale = []
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.create_function("price", 1, lambda _: results[-1], deterministic=True)
+        connection.executescript(
+            f'CREATE TABLE t (a); CREATE INDEX "{name}" ON t (price(a)); INSERT INTO t VALUES (1);'
+        )
+        results.append(math.nextafter(1.1, 2))
+        assert find_corruption(connection, on_stale=stale.append) == ""
+    assert stale == [name]

@@ -76,7 +76,9 @@ def test_analyze_does_not_change_the_cost_of_running_a_task(
             queues.acknowledge("default", keys)
 
     def cost() -> int:
-        run_a_task()  # The first run also reads the schema and creates the capture triggers.
+        # The first two runs also read the schema and create the capture triggers.
+        run_a_task()
+        run_a_task()
         return count_steps(connection.replication.capture.connection, run_a_task)
 
     schedule(1000)

@@ -193,7 +193,7 @@ class TestMake:
             ["make", "--dry-run", "demo", *arguments],
             cwd=BASE_DIR,
             # Don't inherit the variables of an enclosing `make test`.
-            env={k: v for k, v in os.environ.items() if not k.startswith("MAKE")} | environment,
+            env={"PATH": os.environ["PATH"], **environment},
             capture_output=True,
             text=True,
             check=True,

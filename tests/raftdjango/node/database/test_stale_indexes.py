@@ -40,6 +40,8 @@ pytestmark = pytest.mark.extended
 
 OLD, NEW = str.upper, str.lower
 NAMES = "SELECT name FROM place ORDER BY id"
+WRITES_DETECT_STALE_INDEXES = sqlite3.sqlite_version_info < (3, 53)
+"""Newer versions find and delete a row's stale index entry without reporting an error."""
 
 
 @dataclass
@@ -93,6 +95,12 @@ def compare(cluster):
     change(cluster, "n1", Compare())
     for name in cluster.running:
         wait_until(lambda name=name: (cluster.status(name)["compared_index"] or 0) > before, name)
+
+
+def delete_row_with_stale_entry(cluster, name):
+    run_sql(cluster.client(name), "DELETE FROM place WHERE id = 1")
+    if not WRITES_DETECT_STALE_INDEXES:
+        compare(cluster)
 
 
 def await_all_healthy(cluster):
@@ -156,7 +164,7 @@ def test_indexes_are_rebuilt_if_function_results_change_at_run_time(cluster, sof
     if found_by == "comparison":
         compare(cluster)
     elif found_by == "write":
-        run_sql(cluster.client("n1"), "DELETE FROM place WHERE id = 1")
+        delete_row_with_stale_entry(cluster, "n1")
     else:
         for name in cluster.names:
             report_corruption(cluster.settings(name).group_dir(GROUP))
@@ -172,7 +180,7 @@ def test_a_replica_rebuilds_its_indexes_without_a_new_snapshot(cluster, software
     cluster.await_ready("r1")
     assert software.findings("r1") == []
     software.functions["r1"] = OLD
-    run_sql(cluster.client("r1"), "DELETE FROM place WHERE id = 1")
+    delete_row_with_stale_entry(cluster, "r1")
     wait_until(lambda: cluster.status("r1")["compared_index"], "a comparison")
     assert not cluster.status("r1")["suspect"]
     assert software.findings("r1") == []
@@ -218,8 +226,9 @@ def test_a_unique_index_that_cannot_be_rebuilt_is_a_warning(cluster, software):
     compare(cluster)
     assert_none_has_left_service(cluster)
     client = cluster.client("n1")
-    with pytest.raises((AssertionError, OperationalError), match="malformed"):
-        run_sql(client, "DELETE FROM place WHERE id = 2")
+    if WRITES_DETECT_STALE_INDEXES:
+        with pytest.raises((AssertionError, OperationalError), match="malformed"):
+            run_sql(client, "DELETE FROM place WHERE id = 2")
     await_problem(ProblemKind.STALE_INDEX, partial(cluster.status, "n1"))
     assert "Drop the index or constraint in a migration, correct the rows" in advice
     run_sql(

@@ -157,7 +157,7 @@ def _build_apt_repository(tree: Path, repository: Path) -> None:
 
 def _requirements() -> list[str]:
     pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    requirements = ["gunicorn", "pip", "uvicorn", "websockets", "whitenoise"]
+    requirements = ["gunicorn", "pip", "pyyaml", "uvicorn", "websockets", "whitenoise"]
     requirements += [f"uv=={UV_VERSION}", f"django-celery-beat=={BEAT_RELEASE}"]
     requirements += OTHER_PLATFORMS_PACKAGES
     requirements += pyproject["build-system"]["requires"]

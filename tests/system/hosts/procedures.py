@@ -32,6 +32,7 @@ class Line(models.Model):
 IMPORTS = """
 from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage
+from notes.tasks import tick
 from shop.models import Order
 """
 QUERY = """
@@ -70,6 +71,8 @@ def python(host: Host, code: str) -> str:
 class ManualSite(BalancedSite):
     """The sample project with a cache, uploads, and the model `shop.Order` of the examples."""
 
+    _spare: Host | None = None
+
     def _create_project(self) -> None:
         super()._create_project()
         self.orders: set[str] = set()
@@ -81,9 +84,7 @@ class ManualSite(BalancedSite):
         checkout.replace(
             "mysite/settings.py", "celery=True", "celery=True, cache=True, uploads=True"
         )
-        checkout.append(
-            "mysite/production.py", 'RAFTDJANGO["DEPLOY"].update(DRAIN_S=1, READMIT_S=1)'
-        )
+        checkout.append("requirements.txt", "pyyaml")
         checkout.run("python manage.py makemigrations shop")
         checkout.commit("Add the shop")
 
@@ -113,6 +114,10 @@ class ManualSite(BalancedSite):
             self.orders.add(name)
         return name
 
+    def schedule_task(self) -> str:
+        """Queue a task that is due tomorrow, and return its id."""
+        return python(self.hosts[0], "print(tick.apply_async(countdown=86400).id)")
+
     def assert_has_data(self, host: Host) -> None:
         wait_until(lambda: sorted(query(host, ORDERS)) == sorted(self.orders), f"orders on {host}")
         for name in self.orders:
@@ -130,6 +135,25 @@ class ManualSite(BalancedSite):
         host.power_on()
         host.wait_until_booted()
         self.checkout.run(f"ssh-keygen -R {host.address}")
+
+    def boot_spare_machine(self) -> Host:
+        """Return an empty machine that is not in `hosts`."""
+        if host := self._spare:
+            self._spare = None
+            host.power_on()
+        else:
+            host = self.lab.add_host()
+            self.hosts.remove(host)
+        host.wait_until_booted()
+        return host
+
+    def discard(self, host: Host) -> None:
+        """Wipe a machine. The next spare machine reuses its address, which HAProxy knows."""
+        if host in self.hosts:
+            self.hosts.remove(host)
+        host.wipe()
+        self.checkout.run(f"ssh-keygen -R {host.address}")
+        self._spare = host
 
     def wait_until_archived(self) -> None:
         """Wait until the archive has every write that the first machine has applied."""

@@ -29,7 +29,7 @@ SCENARIOS = {
         "daily_work",
     ],
     # The manual's procedures, with the commands that its pages print.
-    "procedures": ["repairs", "restores", "disasters", "rotation", "other_sites"],
+    "procedures": ["repairs", "restores", "disasters", "rotation", "other_sites", "membership"],
 }
 BRIEF = "not (prerequisites.py or stopped_raftnode or broken_code or dns_failures.py)"
 """Selects the steps of the `dns` scenario that CI runs."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.system.hosts.command import Result
 from tests.system.hosts.laptop import Laptop
 
-PROMPT = re.compile(rb"(\[y/N\]|\(yes/no.*\)\?) $")
+PROMPT = re.compile(rb"(\[y/N\]|\(yes/no.*\)\?|'no' to cancel:) $")
 
 
 def run_in_terminal(laptop: Laptop, script: str, answer: str, log_path: Path) -> Result:

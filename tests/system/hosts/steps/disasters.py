@@ -1,4 +1,4 @@
-"""The procedures of the guide to disaster recovery."""
+"""Recover from lost writes, a split brain, and the loss of most or all machines."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ RECOVERY = "guides/disaster-recovery#Recover without a majority"
 STOP = printed(RECOVERY, "systemctl stop")
 START = printed(RECOVERY, "systemctl start")
 RECOVER = printed(RECOVERY, "manage raftctl recover")
+SAVE_SECRETS = printed("guides/deploy#", "raftsite secrets ~")
 
 
 def wait_for_status(host: Host, pattern: str) -> str:
@@ -84,8 +85,20 @@ def test_cluster_is_recovered_from_one_machine(site: ManualSite) -> None:
     site.type(None, printed(RECOVERY, "raftctl deploy"))
 
 
+def test_cluster_is_recovered_from_the_database_files_alone(site: ManualSite) -> None:
+    chosen, *others = site.hosts
+    for host in site.hosts:
+        site.type(host, STOP)
+    chosen.run(f"rm -r {DATA}/raft {DATA}/cache.sqlite3*")
+
+    site.type(chosen, f"{RECOVER}\n{START}")
+    for host in others:
+        site.type(host, printed(RECOVERY, "set-aside"))
+    site.type(None, printed(RECOVERY, "raftctl deploy"))
+
+
 def test_site_is_restored_after_all_disks_are_lost(site: ManualSite) -> None:
-    site.type(None, printed("guides/deploy#", "raftsite secrets ~"))
+    site.type(None, f"rm -f ~/mysite.env\n{SAVE_SECRETS}")
     secret_key = environment(site.hosts[0])["SECRET_KEY"]
     site.wait_until_archived()
     for host in site.hosts:
@@ -94,3 +107,12 @@ def test_site_is_restored_after_all_disks_are_lost(site: ManualSite) -> None:
     site.type(None, printed("guides/disaster-recovery#All disks are lost", "--raftnodes-only"))
 
     assert environment(site.hosts[0])["SECRET_KEY"] == secret_key
+
+
+def test_backup_on_the_laptop_is_imported_after_all_disks_are_lost(site: ManualSite) -> None:
+    site.type(None, f"rm -f ~/mysite.env\n{SAVE_SECRETS}")
+    site.type(None, printed("guides/backups#Make a backup", "raftsite backup"))
+    for host in site.hosts:
+        site.replace_with_empty_machine(host)
+
+    site.type(None, printed("guides/disaster-recovery#All disks are lost", "raftsite import"))

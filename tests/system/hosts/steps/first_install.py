@@ -1,4 +1,4 @@
-"""What the first deploy installs, with or without a load balancer."""
+"""Check the results of the first deploy, with or without a load balancer."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ HOLDING = "Holding requests."
 MIGRATING = "n1: Migrating."
 STARTING = "Starting release"
 STEPS = [STOPPING, HOLDING, MIGRATING, STARTING]
-"""What the deploy prints at the start of each step."""
+"""The text that the deploy prints at the start of each step."""
 RECORD = "/var/lib/raftdjango-deploy/mysite/cutover.json"
 MARKERS = {STOPPING: RECORD, HOLDING: "/run/mysite.holding"}
 """The files that show that a machine has begun a step."""

@@ -1,13 +1,20 @@
-"""Copy the site's data to a staging site, and export it for plain Django."""
+"""Copy the site's data to a staging site and a replica, and export it for plain Django."""
 
 from __future__ import annotations
 
 import re
-import sqlite3
-from contextlib import closing
+import shlex
+
+import pytest
 
 from tests.system.hosts.host import Host
-from tests.system.hosts.procedures import ORDERS, ManualSite, printed, query
+from tests.system.hosts.procedures import DATA, ORDERS, ManualSite, printed, query
+from tests.system.hosts.waiting import wait_until
+
+PLAIN_SETTINGS = """
+INSTALLED_APPS += ["django_celery_beat", "django_celery_results"]
+DATABASES["default"]["NAME"] = BASE_DIR / "export" / {name!r}
+"""
 
 
 def clone(site: ManualSite, staging: Host, source: str) -> None:
@@ -22,44 +29,107 @@ def clone(site: ManualSite, staging: Host, source: str) -> None:
     assert not query(staging, "SELECT name FROM django_celery_beat_periodictask WHERE enabled")
 
 
-def test_staging_is_created_and_refreshed(site: ManualSite) -> None:
-    staging = site.lab.add_host()
-    site.hosts.remove(staging)
+def test_staging_is_created_and_refreshed_and_the_refresh_is_undone(site: ManualSite) -> None:
+    staging = site.boot_spare_machine()
     checkout = site.checkout
     checkout.run("cp mysite/production.py mysite/staging.py; git add mysite/staging.py")
     machines = '"10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"'
     checkout.replace("mysite/staging.py", machines, f'"{staging.address}"')
     checkout.replace("mysite/staging.py", '"/mnt/nas"', "None")
-    staging.wait_until_booted()
     try:
         site.type(None, printed("guides/staging#Prepare the staging settings", "deploy"))
         site.wait_until_archived()
         clone(site, staging, "From the archive")
-        site.add_order()
+        newer_order = site.add_order()
         clone(site, staging, "From a backup")
+
+        earlier = staging.run(f"ls {DATA}/db.sqlite3.set-aside-*[0-9]").split()[-1]
+        undo = printed("guides/staging#Undo a clone", "restore FILE")
+        site.type(staging, undo.replace("FILE", earlier).replace("ALIAS", "default"))
+        assert set(query(staging, ORDERS)) == site.orders - {newer_order}
     finally:
-        staging.wipe()
-        checkout.run(f"git rm --force mysite/staging.py; ssh-keygen -R {staging.address}")
+        site.discard(staging)
+        checkout.run("git rm --force mysite/staging.py")
 
 
-def test_site_is_exported_for_plain_sqlite(site: ManualSite) -> None:
+def install_by_hand(site: ManualSite, host: Host) -> None:
+    """Give an empty machine a member's code, its CA certificate and the saved secrets."""
+    site.type(None, f"rm -f ~/mysite.env; {printed('guides/deploy#', 'raftsite secrets ~')}")
+    site.hosts[0].run(
+        f"tar -cf /mnt/nas/code.tar --exclude={DATA} /srv/mysite /etc/mysite/tls/ca.crt"
+    )
+    host.run(f"""
+        apt-get update; apt-get install --yes --no-install-recommends python3
+        useradd --create-home mysite
+        tar -C / -xf /mnt/nas/code.tar; rm /mnt/nas/code.tar
+        install -d -o mysite {DATA}
+    """)
+    host.path("/home/mysite/mysite.env").write_text(
+        (site.lab.laptop.home / "mysite.env").read_text()
+    )
+
+
+def test_replica_is_started_and_its_backup_is_restored(site: ManualSite) -> None:
+    replica = site.boot_spare_machine()
+    exports, _, start = printed("guides/replicas#Start a replica", "--follow").rpartition("\n")
+
+    def in_shell(command: str) -> str:
+        script = f"cd /srv/mysite/current; PATH=$PWD/.venv/bin:$PATH\n{exports}\n{command}"
+        return f"sudo -u mysite sh -ec {shlex.quote(script)}"
+
+    try:
+        install_by_hand(site, replica)
+        replica.run(f"systemd-cat {in_shell(start)} &")
+        is_ready = in_shell("python manage.py raftctl status --check >&2; echo ready")
+        wait_until(lambda: replica.run(is_ready, check=False), "the replica")
+        site.add_order()
+        backup = printed("guides/disaster-recovery#", "raftctl backup DIRECTORY")
+        replica.run(in_shell(f"python manage.py {backup.replace('DIRECTORY', '~/backup')}"))
+        replica.run("mv /home/mysite/backup /mnt/nas/replica")
+    finally:
+        site.discard(replica)
+
+    site.add_order(survives=False)
+    first = site.hosts[0]
+    first.run("chown -R mysite /mnt/nas/replica")
+    restore = printed("guides/backups#Restore a backup", "/mnt/nas")
+    site.type(first, restore.replace("backups", "replica"))
+
+
+def run_without_raftdjango(site: ManualSite, database: str, commands: str) -> None:
+    """Run commands with Django's own backend, and check that the database then has all orders."""
+    directory = site.checkout.directory
+    settings = (directory / "mysite/settings.py").read_text().partition("configure(globals()")[0]
+    (directory / "mysite/plain.py").write_text(settings + PLAIN_SETTINGS.format(name=database))
+    show_orders = """python manage.py shell -v 0 -c 'print(*Line.objects.values_list("order__name", flat=True))'"""
+    script = f"export DJANGO_SETTINGS_MODULE=mysite.plain\n{commands}\n{show_orders}"
+    assert set(site.type(None, script).splitlines()[-1].split()) == site.orders
+
+
+@pytest.mark.needs("sqlite3")
+def test_site_is_exported_for_plain_django(site: ManualSite) -> None:
     page = "guides/leaving#"
     first = site.hosts[0]
+    site.schedule_task()
+    uploads = set(site.get(first, "/uploads/")["names"])
     for host in site.hosts:
         site.type(host, printed(page, "systemctl stop"))
     assert site.type(first, printed(page, "Message.objects")).split()[-1] == "0"
     # The hosts have no Redis. The test of this page in `system/manual` uses a real server.
     script = printed(page, "QueuedTask").replace("redis://localhost:6379/0", "memory://")
     first.path("/home/admin/move_tasks.py").write_text(script)
-    assert "Not moved:" in site.type(first, printed(page, "move_tasks.py"))
+    assert "Not moved: []" in site.type(first, printed(page, "move_tasks.py"))
     site.type(first, printed(page, "raftfiles export"))
     site.type(first, printed(page, "raftctl backup"))
+    site.type(first, printed(page, "export/default.yaml"))
     site.type(None, printed(page, "tar -x"))
 
     export = site.checkout.directory / "export"
-    assert {path.name for path in export.iterdir()} == {"default.sqlite3", "files.sqlite3", "media"}
-    assert {path.name for path in (export / "media").iterdir()} == site.orders
-    with closing(sqlite3.connect(export / "default.sqlite3")) as database:
-        assert {name for (name,) in database.execute(ORDERS)} == site.orders
+    assert {path.name for path in export.glob("*.sqlite3")} == {"default.sqlite3", "files.sqlite3"}
+    assert {path.name for path in (export / "media").iterdir()} == uploads >= site.orders
+    run_without_raftdjango(site, "default.sqlite3", printed(page, "remove_stale_contenttypes"))
+    run_without_raftdjango(site, "loaded.sqlite3", printed(page, "manage.py loaddata"))
+
+    site.checkout.run("rm -r export mysite/plain.py")
     for host in site.hosts:
         host.run("systemctl start multi-user.target timers.target")

@@ -1,14 +1,29 @@
-"""The procedures of the guides to repairs and machines."""
+"""Repair and maintain individual machines."""
 
 from __future__ import annotations
 
 import re
 
 from tests.system.hosts.host import Host
-from tests.system.hosts.procedures import DATA, ORDERS, ManualSite, printed, query
+from tests.system.hosts.procedures import DATA, ORDERS, ManualSite, printed, python, query
 from tests.system.hosts.waiting import wait_until
 
 SET_ASIDE = printed("guides/healing#Set aside a machine's data", "set-aside --all")
+PROPOSE_ENDLESS_ENTRY = """
+from contextlib import suppress
+from raftdjango.client import proposal_ids
+from raftdjango.client.socket import SocketClient
+from raftdjango.entries import Command, Pins, Statement, WriteSet, encode_command
+from raftdjango.exceptions import CommitUncertain
+
+sql = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT max(x) FROM n"
+statement = Statement(sql, (), Pins(bytes(16), "2026-01-01 00:00:00.000"))
+client = SocketClient("default")
+proposal_id = proposal_ids.next()
+command = Command(proposal_id, client.cluster_time_ms() + 600_000, WriteSet(0, (statement,)))
+with suppress(CommitUncertain):
+    client.propose(proposal_id, encode_command(command), timeout_s=10)
+"""
 
 
 def active_units(host: Host) -> set[str]:
@@ -56,6 +71,18 @@ def test_diverged_node_is_resynced(site: ManualSite) -> None:
     site.type(site.hosts[0], printed(section, "verify"))
 
 
+def test_endless_entry_is_rejected(site: ManualSite) -> None:
+    host = site.hosts[0]
+    python(host, PROPOSE_ENDLESS_ENTRY)
+    wait_until(lambda: site.status().get("stuck_entry"), "a stuck entry")
+    site.type(host, printed("guides/healing#Reject an entry that no node can apply", "reject"))
+    site.add_order()
+
+
+def test_alert_email_is_tested(site: ManualSite) -> None:
+    assert "ops@mysite.test" in site.type(site.hosts[0], printed("guides/monitoring#", "--test"))
+
+
 def test_database_is_shrunk(site: ManualSite) -> None:
     site.type(site.hosts[1], printed("guides/machines#Shrink the database file", "vacuum"))
 
@@ -68,7 +95,7 @@ def test_machine_is_removed_emptied_and_added_again(site: ManualSite) -> None:
 
     removed = site.hosts[2]
     run("remove")
-    wait_until(lambda: "n3" not in run("members"), "the removal")
+    wait_until(lambda: "n3" not in run("status"), "the removal")
     advice = "sudo mysite-manage raftctl set-aside --all"
     wait_until(lambda: advice in removed.run("journalctl -u mysite-raftnode -n 50"), "the advice")
     run("add")

@@ -1,4 +1,4 @@
-"""The procedures of the guides to mistakes and backups. Only indexes and dates are replaced."""
+"""Undo mistakes, and restore backups on a running site."""
 
 from __future__ import annotations
 
@@ -26,6 +26,15 @@ def test_deleted_rows_are_restored(site: ManualSite) -> None:
     site.add_order()
     command = printed("guides/undo#Restore deleted rows", "raftctl restore")
     site.type(site.hosts[1], command.replace("26", index))
+
+
+def test_deleted_file_is_restored_with_its_row(site: ManualSite) -> None:
+    name = site.add_order()
+    before = datetime.now(UTC).isoformat()
+    python(site.hosts[0], f"Order.objects.get(name={name!r}).delete()")
+    python(site.hosts[0], f"default_storage.delete({name!r})")
+    commands = printed("guides/files#Bring back a deleted file", "raft_file")
+    site.type(site.hosts[0], commands.replace("14:02", before).replace("Invoice", "Order"))
 
 
 def test_overwritten_values_are_restored(site: ManualSite) -> None:
@@ -62,6 +71,37 @@ def test_backup_on_a_machine_is_restored(site: ManualSite) -> None:
 
     site.add_order(survives=False)
     site.type(host, printed("guides/backups#Restore a backup", "/data/backup"))
+
+
+def test_backup_on_the_laptop_is_restored(site: ManualSite) -> None:
+    site.type(None, printed("guides/backups#Make a backup", "raftsite backup"))
+    site.add_order(survives=False)
+    site.type(None, printed("guides/backups#Restore a backup", "raftsite import"))
+    site.checkout.run("rm -r ~/mysite-backup")
+
+
+def test_restored_task_is_held_and_canceled_in_the_celery_shell(site: ManualSite) -> None:
+    section = "guides/celery#Restore a backup that contains tasks"
+    first = site.hosts[0]
+
+    def queues(options: str) -> str:
+        shell = printed("guides/celery#", "sudo -u mysite")
+        command = f"{printed('guides/celery#', 'mysite queues')} --id {task_id} {options}"
+        return site.type(first, f"echo {command} | {shell}")
+
+    task_id = site.schedule_task()
+    site.type(first, printed("guides/backups#Make a backup", "raftctl backup"))
+    queues("--cancel --yes")
+    assert task_id not in queues("--list")
+
+    for host in site.hosts:
+        site.type(host, printed(section, "systemctl stop"))
+    site.type(first, printed("guides/backups#Restore a backup", "/data/backup") + " --hold-tasks")
+    for host in site.hosts:
+        site.type(host, printed(section, "systemctl start"))
+
+    assert re.search(f"{task_id}.*dead", queues("--list"), re.IGNORECASE)
+    queues("--cancel --yes")
 
 
 def test_daily_backups_are_restored(site: ManualSite) -> None:

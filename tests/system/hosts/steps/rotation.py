@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import ssl
+from contextlib import closing
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftdjango.ops.certificates import issue_disposable
+from tests.system.hosts.clients import Clients
 from tests.system.hosts.deployment import environment, nothing_restarts
 from tests.system.hosts.host import Host
 from tests.system.hosts.procedures import ManualSite, printed
@@ -44,13 +46,15 @@ def test_deploy_renews_the_certificates_without_a_restart(site: ManualSite) -> N
     site.add_order()
 
 
-def test_secret_is_rotated(site: ManualSite) -> None:
+def test_secret_is_rotated_without_a_failed_request(site: ManualSite) -> None:
     section = "guides/security#Rotate the secret"
     old_secret = environment(site.hosts[0])["RAFTDJANGO_SECRET"]
     site.checkout.append("mysite/production.py", printed(section, "SECRET_FALLBACKS"))
     site.checkout.commit("Accept a second secret")
 
-    site.type(None, printed(section, "raftctl deploy"))
+    with closing(Clients(site.addresses(site.hosts))) as clients:
+        site.type(None, printed(section, "raftctl deploy"))
+        clients.assert_no_failures()
 
     saved_secrets = (site.lab.laptop.home / "mysite-new.env").read_text()
     for host in site.hosts:

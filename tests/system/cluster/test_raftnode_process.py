@@ -338,7 +338,9 @@ def test_health_is_503_with_the_reason_while_the_node_cannot_apply(machine):
 
     with (
         ThreadPoolExecutor(1) as thread,
-        closing(sqlite3.connect(machine.database, TIMEOUT_S, isolation_level=None)) as intruder,
+        closing(
+            sqlite3.connect(machine.database, timeout=TIMEOUT_S, isolation_level=None)
+        ) as intruder,
     ):
         intruder.execute("BEGIN IMMEDIATE")
         writing = thread.submit(write, client, version, 1)

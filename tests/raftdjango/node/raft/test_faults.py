@@ -54,7 +54,9 @@ def test_sqlite_lock_holder_is_reported_and_applying_resumes_on_release(node, mo
     monkeypatch.setattr(local, "BLOCKED_THRESHOLD_S", 0.1)
     client = node.client()
     proposal = command(insert(make_table(client), 1, "x"), client=client, expires_in_ms=600_000)
-    with closing(sqlite3.connect(node.database, NODE_TIMEOUT_S, isolation_level=None)) as holder:
+    with closing(
+        sqlite3.connect(node.database, timeout=NODE_TIMEOUT_S, isolation_level=None)
+    ) as holder:
         holder.execute("BEGIN IMMEDIATE")
         with pytest.raises(CommitUncertain) as uncertain:
             client.propose(*proposal, timeout_s=0.2)

@@ -96,6 +96,17 @@ def await_site(cluster, *names: str) -> None:
     wait_until(lambda: all(has_all(*pair) for pair in itertools.product(names, GROUPS)), "the site")
 
 
+def stored_values(cluster, name: str, group: str) -> bytes:
+    """Return the values of all rows. The file itself may still contain deleted values."""
+    tables = cluster.rows(name, "SELECT name FROM sqlite_master WHERE type = 'table'", group)
+    return b" ".join(
+        value if isinstance(value, bytes) else str(value).encode()
+        for (table,) in tables
+        for row in cluster.rows(name, f"SELECT * FROM {table}", group)
+        for value in row
+    )
+
+
 def assert_independent(cluster, staging, copied: list[int], production: list[int]) -> None:
     await_site(cluster, *staging)
     add_note(cluster, staging[-1], 100)
@@ -106,7 +117,8 @@ def assert_independent(cluster, staging, copied: list[int], production: list[int
         old, new = (bytes.fromhex(cluster.status(n, group)["cluster_id"]) for n in ("n1", "s1"))
         assert old[-ORIGIN_BYTES:] != new[-ORIGIN_BYTES:]
         for name in staging:
-            content = cluster.database(name, group).read_bytes()
+            content = stored_values(cluster, name, group)
+            assert new in content
             assert old not in content
             assert b"http://n" not in content
     assert not any("://s" in cluster.log_of(name) for name in PRODUCTION)

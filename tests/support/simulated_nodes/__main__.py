@@ -45,6 +45,10 @@ def main() -> int:
             done += 1
             if options.minutes and time.monotonic() - began > 60 * options.minutes:
                 break
+        else:
+            # Leaving the block sends SIGTERM, which an idle process can miss under coverage.py.
+            pool.close()
+            pool.join()
     tell(f"{done} seeds in {time.monotonic() - began:.0f} s, {failures} failed")
     for what, count in coverage.most_common():
         tell(f"{count:10,} {what}")

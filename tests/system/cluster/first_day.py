@@ -13,6 +13,7 @@ from django.core.handlers.asgi import ASGIHandler
 from django.core.management import call_command
 from django.db import connections, transaction
 from django.test import Client, override_settings
+from django.utils import timezone
 
 from tests.support.project.models import Item
 
@@ -24,6 +25,7 @@ def become_nobody() -> None:
     """Switch to the user `nobody`, and discard the existing connection."""
     # Trigger the lazy imports now, because `nobody` may be unable to read the modules.
     create_in_block("warm")
+    timezone.get_default_timezone()
     connections.close_all()
     del connections["default"]
     os.setgroups([])

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from functools import reduce
-from operator import or_
+import sqlite3
+from contextlib import closing
 
 from django.db import OperationalError, connection
 from django.db.models import Q
@@ -36,6 +36,8 @@ def has_table(name: str) -> bool:
     return name in connection.introspection.table_names()
 
 
-def update_by_a_deep_condition(count: int) -> int:
-    condition = reduce(or_, (Q(value=n) for n in range(count)))
+def update_by_a_deep_condition() -> int:
+    with closing(sqlite3.connect(":memory:")) as plain:
+        depth_max = plain.getlimit(sqlite3.SQLITE_LIMIT_EXPR_DEPTH)
+    condition = Q(*(Q(value=n) for n in range(depth_max + 500)), _connector=Q.OR)
     return Item.objects.filter(condition).update(value=0)

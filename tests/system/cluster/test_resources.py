@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
+import os
+import re
 import resource
 import signal
 import socket
@@ -17,6 +20,20 @@ from tests.support.harness import Cluster
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 
+def watch(directory):
+    """Return an inotify stream that reports the files that are opened in a directory."""
+    in_open = 0x20
+    libc = ctypes.CDLL(None)
+    descriptor = libc.inotify_init1(os.O_NONBLOCK)
+    assert libc.inotify_add_watch(descriptor, bytes(directory), in_open) >= 0
+    return os.fdopen(descriptor, "rb", buffering=0)
+
+
+def has_opened_temporary_file(events) -> bool:
+    """SQLite either unlinks such a file immediately, or creates it without a name."""
+    return bool(re.search(rb"etilqs_|#\d+", events.read(2**20) or b""))
+
+
 @pytest.mark.parametrize(("variable", "is_used"), [("TMPDIR", False), ("SQLITE_TMPDIR", True)])
 def test_temporary_files_go_to_data_dir_unless_sqlite_tmpdir_is_set(
     tmp_path, monkeypatch, variable, is_used
@@ -29,13 +46,10 @@ def test_temporary_files_go_to_data_dir_unless_sqlite_tmpdir_is_set(
         cluster.start_and_migrate()
         worker = cluster.worker("n1")
         worker.call("large_block", "notes", 300, 500)
-        directories = elsewhere, cluster.data_dir("n1")
-        before = [directory.stat().st_mtime_ns for directory in directories]
-        assert worker.call("set_notes", "y" * 500) == 300
-        # SQLite unlinks a temporary file immediately, so the only trace is the directory's
-        # modification time.
-        after = [directory.stat().st_mtime_ns for directory in directories]
-    assert [old != new for old, new in zip(before, after, strict=True)] == [is_used, not is_used]
+        with watch(elsewhere) as configured, watch(cluster.data_dir("n1")) as default:
+            assert worker.call("set_notes", "y" * 500) == 300
+            assert has_opened_temporary_file(configured) == is_used
+            assert has_opened_temporary_file(default) != is_used
 
 
 def connect(cluster: Cluster, count: int, stack: ExitStack) -> None:

@@ -100,7 +100,7 @@ def test_errors_raised_in_the_application_do_not_reach_the_nodes(shared):
     with pytest.raises(WorkerError, match="malformed"):
         worker.call("execute", 'DELETE FROM "text" WHERE "text"."id" = 1')
     with pytest.raises(WorkerError, match="Expression tree is too large"):
-        worker.call("update_by_a_deep_condition", 1500)
+        worker.call("update_by_a_deep_condition")
     worker.call("create_item", "goes on")
     assert shared.await_ready("n1")["rejected_entries"] == rejected
 

@@ -80,7 +80,7 @@ def command(guide: str, start: str, value: object = "") -> list[str]:
     """Return the first command that starts with these words, with `value` as its path or time."""
     page = (ROOT / f"docs/guides/{guide}.md").read_text()
     line = re.search(rf"(?:manage\.py |-manage |run `)raftctl ({start}[^`\n]*)", page)[1]
-    return [str(value) if re.match(r"/|\d\d:", word) else word for word in shlex.split(line)]
+    return [str(value) if re.match(r"~?/|\d\d:", word) else word for word in shlex.split(line)]
 
 
 def run(cluster: Cluster, script: str, name: str = "n1") -> None:
@@ -112,7 +112,7 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
     with new_site(tmp_path / "development", BACKUPS=str(daily)) as site:
         site.start_and_migrate()
         run(site, f"{ADD_USER}; {UPLOAD}")
-        site.raftctl("n1", *command("deploy", "backup /", backup))
+        site.raftctl("n1", *command("deploy", "backup ~/", backup))
         site.raftctl("n1", "autobackup")
         run(site, DOWNLOAD.format(directory=str(download)) + CHECK_ALERTS)
         assert names_in(backup) == names_in(daily) == names_in(download) == ["default", "files"]

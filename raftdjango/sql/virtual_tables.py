@@ -8,7 +8,6 @@ may batch the same log entries into different transactions.
 from __future__ import annotations
 
 import sqlite3
-from contextlib import suppress
 
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fetch_all
@@ -40,6 +39,10 @@ def shadow_tables(virtual_names: frozenset[str], *, index_only: bool = False) ->
 def rebuild_indexes(connection: sqlite3.Connection) -> None:
     """Rebuild the index of every full-text table from its content."""
     for name in map(quote, sorted(virtual_tables(connection))):
-        # The 'rebuild' command fails for contentless tables and for other types of virtual table.
-        with suppress(sqlite3.OperationalError):
+        try:
             connection.execute(f"INSERT INTO main.{name} ({name}) VALUES ('rebuild')")
+        except sqlite3.OperationalError as error:
+            # Contentless tables and other types of virtual table don't support the command. Any
+            # other error, such as a full disk, may have rolled back the caller's transaction.
+            if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_ERROR:
+                raise

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from contextlib import closing
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -18,8 +18,9 @@ from raftdjango.applier import (
     OutOfOrder,
     open_database,
 )
+from raftdjango.applier.errors import may_be_caused_by_entry
 from raftdjango.client.local_database import adoption_instructions, local_outcome, local_state
-from raftdjango.entries import FORMAT_VERSION, ApplyResultKind, Insert, Table, WriteSet
+from raftdjango.entries import FORMAT_VERSION, ApplyResultKind, Insert, Reads, Table, WriteSet
 from raftdjango.system_tables.schema import project_tables_and_views, read_state
 from raftdjango.testing.applier import VerificationFailed, expected_digest, verify_digest
 from tests.raftdjango.applier.replica import Replica, sql
@@ -246,3 +247,113 @@ def test_opening_waits_for_an_exclusive_lock(tmp_path, for_applier):
         if for_applier:
             assert connection.execute("PRAGMA busy_timeout").fetchall() == [(0,)]
     closing_other.join()
+
+
+@contextmanager
+def aborting(node: Replica, text: str):
+    """Make SQLite abort the first statement that contains `text`, as an I/O error would."""
+    matches = []
+    aborts = iter([True])
+
+    def trace(statement: str) -> None:
+        if text in statement:
+            matches.append(statement)
+
+    node.connection.set_trace_callback(trace)
+    node.connection.set_progress_handler(lambda: bool(matches) and next(aborts, False), 1)
+    yield
+    node.connection.set_trace_callback(None)
+    node.connection.set_progress_handler(None, 0)
+
+
+def assert_fault_leaves_no_trace(node: Replica, command: bytes, aborted_text: str) -> None:
+    """Assert that an aborted entry changes nothing, and that it succeeds when it is retried."""
+    before = node.dump()
+    with aborting(node, aborted_text), pytest.raises(EnvironmentFault, match="SQLITE_INTERRUPT"):
+        node.submit(command)
+    assert not node.connection.in_transaction
+    assert node.dump() == before
+    assert node.submit(command).kind is ApplyResultKind.APPLIED
+
+
+def test_fault_in_a_foreign_key_check_is_not_an_apply_result(replica):
+    node = replica(
+        "CREATE TABLE parent (id integer PRIMARY KEY)",
+        "CREATE TABLE t (id integer PRIMARY KEY, v REFERENCES parent)",
+        "INSERT INTO parent VALUES (1)",
+    )
+    assert_fault_leaves_no_trace(node, node.command(Insert(T, (1, 1))), 'FROM main."parent"')
+
+
+def test_fault_in_a_repeated_query_is_not_a_conflict(replica):
+    node = replica(SCHEMA)
+    query = node.query("SELECT id FROM t WHERE v = 77", tables=("t",))
+    reads = Reads(node.state.applied_index, (), (query,))
+    node.apply(Insert(T, (1, 1)))
+    assert_fault_leaves_no_trace(node, node.command(Insert(T, (2, 2)), reads=reads), "v = 77")
+
+
+def test_fault_while_beginning_a_transaction_is_not_taken_for_a_lock(replica):
+    node = replica(SCHEMA)
+    node.connection.execute("PRAGMA query_only = ON")
+    with pytest.raises(EnvironmentFault, match="SQLITE_READONLY"):
+        node.apply(Insert(T, (1, 1)))
+
+
+def test_entries_that_fail_inline_can_be_applied_by_the_thread(replica):
+    node = replica(SCHEMA)
+    node.apply(Insert(T, (1, 1)))
+    entries = node.entries([node.command(Insert(T, (2, 2))), node.command(Insert(T, (3, "last")))])
+    before = node.dump()
+    with aborting(node, "'last'"):
+        assert node.applier.apply_inline(entries) is None
+    assert node.dump() == before
+    node.applier.apply_batch(entries)
+    assert node.select("SELECT id FROM t") == [(1,), (2,), (3,)]
+
+
+def test_fault_while_rebuilding_computed_indexes_ends_the_transaction(replica):
+    node = replica(SCHEMA, "CREATE INDEX by_upper ON t (upper(v))")
+    with aborting(node, "SELECT name FROM"), pytest.raises(EnvironmentFault, match="INTERRUPT"):
+        node.applier.rebuild_indexes(["by_upper"])
+    assert node.applier.rebuild_indexes() == ["by_upper"]
+
+
+@pytest.fixture
+def unindexed(replica):
+    """A replica whose full-text indexes are missing rows, so deleting a row causes a rebuild."""
+    node = replica(
+        SCHEMA,
+        "CREATE TABLE words (v)",
+        "CREATE VIRTUAL TABLE contentless USING fts5 (v, content='')",
+        "CREATE VIRTUAL TABLE large USING fts5 (v, content=words)",
+        "CREATE VIRTUAL TABLE small USING fts5 (v, content=t)",
+        "INSERT INTO t VALUES (1, 'word')",
+    )
+    node.apply(sql("INSERT INTO words VALUES (?)", " ".join(map(str, range(10_000)))))
+    return node
+
+
+def test_fault_while_rebuilding_full_text_indexes_stops_the_entry(unindexed):
+    command = unindexed.command(sql("DELETE FROM small"))
+    assert_fault_leaves_no_trace(unindexed, command, "rootpage = 0")
+
+
+def test_full_disk_while_rebuilding_full_text_indexes_is_not_the_entrys_fault(unindexed):
+    """SQLite rolls back, so an applier that continued would run the entry in autocommit mode."""
+    # Make SQLite write the index during the rebuild, as it does for a large table.
+    unindexed.connection.execute("INSERT INTO large (large, rank) VALUES ('hashsize', 1)")
+    unindexed.apply(sql("INSERT INTO words VALUES ('more')"))
+    before = unindexed.dump()
+    unindexed.connection.execute("PRAGMA max_page_count = 1")
+    with pytest.raises(EnvironmentFault, match="SQLITE_FULL") as caught:
+        unindexed.apply(sql("DELETE FROM small"))
+    assert not may_be_caused_by_entry(caught.value)
+    assert unindexed.dump() == before
+
+
+def test_missing_state_row_is_not_taken_for_an_empty_database(replica):
+    node = replica(SCHEMA)
+    node.connection.execute("DELETE FROM raftdjango_state")
+    with pytest.raises(EnvironmentFault, match="raftdjango_state is missing"):
+        read_state(node.connection)

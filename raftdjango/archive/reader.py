@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 from raftdjango.archive.errors import ArchiveError
+from raftdjango.archive.files import BASE
 from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS, TimeIndex
 from raftdjango.archive.timeline import PointInTimeUnreachable, Timeline, local_time
 from raftdjango.conf import get_settings
@@ -180,12 +181,16 @@ def has_writes(timeline: Timeline, *, application_only: bool = False) -> bool:
             return False
         return not all(map(is_transient_operation, body.operations))
 
-    if not timeline.segments:
+    # A segment that an earlier read found to be unusable is no longer listed, but may have writes.
+    segments = [file for file in [*timeline.segments, *timeline.unusable] if file.kind != BASE]
+    if not segments:
         return bool(timeline.bases)
+    first = min(segment.first for segment in segments)
+    last = max(file.last for file in [*segments, *timeline.bases])
     try:
         return any(
             entry.is_applied and is_write(decode_command(entry.command).body)
-            for entry in timeline.entries(timeline.segments[0].first, timeline.end.last)
+            for entry in timeline.entries(first, last)
             if entry.command
         )
     except (PointInTimeUnreachable, MalformedCommand):

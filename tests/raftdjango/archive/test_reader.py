@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 import sqlite3
 import stat
 from contextlib import closing
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 from django.core.files.storage import InMemoryStorage
 
 from raftdjango.archive import ArchiveError, PointInTimeUnreachable, files, open_archive
-from raftdjango.archive.reader import TimelineSelector
+from raftdjango.archive.reader import TimelineSelector, has_writes
 from raftdjango.archive.writing import write_segment
 from raftdjango.entries import Barrier, Command, Restore
 from raftdjango.fileio.locations import StorageLocation
@@ -202,3 +204,42 @@ def test_a_newer_format_asks_for_an_upgrade(source, monkeypatch):
         add(source, 1)
     with pytest.raises(ArchiveError, match="Upgrade raftdjango on this machine"):
         any_of(source.archive).at_index(12)
+
+
+@pytest.mark.parametrize("is_decodable", [True, False])
+def test_segment_with_valid_checksum_but_wrong_content_is_not_replayed(source, is_decodable):
+    timeline = source.timeline
+    after_ms = source.last.cluster_ms
+    content = files.encode_segment([source.last], after_ms) if is_decodable else b"no segment"
+    with mock.patch.object(files, "encode_segment", return_value=content):
+        add(source, 1)
+    timeline.refresh()
+    with pytest.raises(PointInTimeUnreachable, match="is corrupt"):
+        next(timeline.entries(12, 12))
+    assert timeline.latest().index == 11
+
+
+@pytest.mark.parametrize("position", [0, 1, 2])
+def test_timeline_with_an_unreadable_segment_may_have_writes(source, directory, position):
+    timeline = source.timeline
+    entries = list(timeline.entries(1, 11))
+    flip_a_bit(directory / timeline.segments[position].name)
+    # The first call removes the segment from the timeline's listing.
+    assert [has_writes(timeline) for _ in range(2)] == [True, True]
+    write_segment(timeline, entries, after_ms=files.UNKNOWN_TIME_MS, machine="n2")
+    timeline.refresh()
+    assert not has_writes(timeline)
+
+
+def test_timeline_with_only_a_base_backup_may_have_writes(source, directory):
+    for segment in source.timeline.segments:
+        (directory / segment.name).unlink()
+    source.timeline.refresh()
+    assert has_writes(source.timeline)
+
+
+def test_partly_extracted_base_backup_is_an_error(source, tmp_path):
+    progress = mock.Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    with pytest.raises(ArchiveError, match=r"Cannot extract .* No space left"):
+        source.timeline.fetch_base(11, tmp_path / "fetched", progress)
+    assert source.timeline.fetch_base(11, tmp_path / "fetched") == 2

@@ -195,3 +195,20 @@ def test_indexes_that_other_software_has_computed_are_rebuilt(
     assert replica.do(ENTRY).kind is ApplyResultKind.APPLIED
     assert replica.select("SELECT name FROM shop_item WHERE upper(name) = 'PEN'") == [("pen",)]
     assert replica.select("PRAGMA integrity_check") == [("ok",)]
+
+
+def test_restore_that_ends_with_an_io_error_cannot_be_rejected(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The commit may have reached the disk despite the error."""
+
+    def copy_and_fail(*arguments) -> None:
+        copy_into(*arguments)
+        error = sqlite3.OperationalError("disk I/O error")
+        error.sqlite_errorcode = sqlite3.SQLITE_IOERR_FSYNC
+        raise error
+
+    monkeypatch.setattr(restoring, "copy_into", copy_and_fail)
+    with pytest.raises(EnvironmentFault, match="disk I/O error"):
+        replica.do(ENTRY)
+    assert not replica.applier.gate.close(replica.state.applied_index + 1)

@@ -235,3 +235,58 @@ def test_a_storage_that_deletes_nothing_still_gets_bases(source, monkeypatch):
     with pytest.raises(ArchiveError, match=r"Cannot delete .*: Access denied"):
         run(maintainer, source, 10**6)
     assert len(snapshots) == 1
+
+
+def test_merging_continues_after_a_corrupt_first_segment(source, directory):
+    timeline = source.timeline
+    flip_a_bit(directory / timeline.segments[0].name)
+    merge(timeline)
+    retention.delete_merged(timeline, lambda: None)
+    assert ranges(timeline) == [(5, 20), (19, 20)]
+
+
+def test_merging_does_not_join_two_histories(source):
+    timeline = source.timeline
+    foreign = replace(source.last, index=21)
+    write_segment(timeline, [foreign], after_ms=source.last.cluster_ms - 1, machine="n3")
+    timeline.refresh()
+    merge(timeline)
+    retention.delete_merged(timeline, lambda: None)
+    timeline.refresh()
+    with pytest.raises(ArchiveError, match="different history"):
+        list(timeline.entries(1, 21))
+
+
+def test_required_base_backup_is_taken_before_it_is_due(source):
+    add(source, 1)
+    maintainer, _ = make_maintenance(source)
+    maintainer.run(
+        is_writer=True, is_trusted=True, cluster_ms=source.last.cluster_ms, base_required_after=20
+    )
+    assert source.archive.timelines()[0].bases[-1].last == 21
+
+
+def test_base_backup_is_not_stored_before_its_entry(source, monkeypatch):
+    monkeypatch.setattr(maintenance, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(maintenance, "SEGMENT_POLLS_MAX", 2)
+    add(source, 1)
+    source.apply(Barrier())
+    maintainer, _ = make_maintenance(source)
+    with pytest.raises(ArchiveError, match="entry 22 has not been archived"):
+        run(maintainer, source, 2 * maintenance.BASE_INTERVAL_MS)
+    assert source.archive.timelines()[0].bases[-1].last == 20
+
+
+def test_base_backup_that_the_storage_corrupts_is_deleted(source, directory, monkeypatch):
+    save = source.archive.location.save
+
+    def save_and_corrupt(name, content):
+        saved_name = save(name, content)
+        flip_a_bit(directory / saved_name)
+        return saved_name
+
+    add(source, 1)
+    monkeypatch.setattr(source.archive.location, "save", save_and_corrupt)
+    with pytest.raises(ArchiveError, match="checksum does not match"):
+        source.base()
+    assert source.archive.timelines()[0].bases[-1].last == 20

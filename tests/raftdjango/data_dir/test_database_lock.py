@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftdjango.conf import ENGINE
+from raftdjango.data_dir.database_lock import DatabaseInUse, DatabaseLock
+from raftdjango.fileio import unsynced
 from raftdjango.node.errors import StartupError
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover, vacuum
@@ -128,3 +130,21 @@ def test_lock_is_released_when_the_node_exits(cluster):
     cluster.start("n1").stop("n1")
     assert not list(cluster["n1"].directory.glob(".*"))
     cluster.start("n1")
+
+
+def test_lock_is_exclusive_if_its_holder_exits_while_another_node_starts(tmp_path, monkeypatch):
+    database = tmp_path / "db"
+    holders = [DatabaseLock(database, "n1", tmp_path)]
+    open_descriptor = unsynced.open_descriptor
+
+    def open_and_release(path):
+        descriptor = open_descriptor(path)
+        if holders:
+            holders.pop().release()
+        return descriptor
+
+    monkeypatch.setattr(unsynced, "open_descriptor", open_and_release)
+    lock = DatabaseLock(database, "n2", tmp_path)
+    with pytest.raises(DatabaseInUse, match="in use by n2"):
+        DatabaseLock(database, "n3", tmp_path)
+    lock.release()

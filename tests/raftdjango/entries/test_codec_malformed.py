@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.entries import (
+    FORMAT_VERSION,
     Barrier,
     Command,
     Insert,
@@ -69,6 +70,8 @@ def _message(*, kind=1, **fields):
         ({"kind": 8, "key": b"\x91\x01\x91"}, "middle|not MessagePack"),
         ({"kind": 8, "key": b"\x90"}, "too few"),
         ({"kind": 1, "rows": 2, "new": b"\x92\x01\x01"}, "declared count"),
+        ({"kind": 1, "rows": 1, "new": b"\x92\x01\x01" * 2}, "declared count"),
+        ({"kind": 7, "key": b"\x91\x01", "columns": [1], "new": b"\x90"}, "columns and values"),
         ({"kind": 1, "rows": 2}, "declared count"),
         ({"kind": 1, "rows": 1, "new": b"\x91\x01"}, "too few"),
         ({"kind": 3, "rows": 1, "key": b"\x91\x01"}, "digest"),
@@ -192,3 +195,18 @@ def test_empty_or_overlong_proposal_id_is_rejected(proposal_id):
     message = pb.Command(proposal_id=proposal_id, barrier=pb.Barrier())
     with pytest.raises(MalformedCommand, match="proposal id"):
         decode_command(message.SerializeToString())
+
+
+@pytest.mark.parametrize(
+    ("body", "error"),
+    [
+        ({"raise_format_version": {"format_version": FORMAT_VERSION + 1}}, "Upgrade this node"),
+        ({"restore": {"digest": b"short"}}, "invalid file digest"),
+        ({"change_member": {"url": "http://n1"}}, "member id or role"),
+        ({"migration_lock": {"until_ms": 2**63}}, "out of range"),
+        ({"write_set": {"schema_version": 2**63}}, "out of range"),
+    ],
+)
+def test_invalid_body_is_malformed(body, error):
+    with pytest.raises(MalformedCommand, match=error):
+        decode_command(pb.Command(proposal_id=b"1", **body).SerializeToString())

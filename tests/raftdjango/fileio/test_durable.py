@@ -63,3 +63,13 @@ def test_failed_directory_sync_is_reported_unless_it_is_unsupported(tmp_path, mo
     save(errno.EINVAL)
     with pytest.raises(LocationError, match="Input/output error"):
         save(errno.EIO)
+
+
+def test_link_can_be_repeated_but_does_not_replace_another_file(tmp_path):
+    for name in ("first", "second"):
+        (tmp_path / name).write_text(name)
+    for _ in range(2):
+        durable.link_or_copy(tmp_path / "first", tmp_path / "link")
+    with pytest.raises(FileExistsError):
+        durable.link_or_copy(tmp_path / "second", tmp_path / "link")
+    assert (tmp_path / "link").read_text() == "first"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from raftdjango.applier import Applier, ApplyGate, open_database
 from raftdjango.entries import Barrier, Command, KeyLease, encode_command
 from raftdjango.node.archiving import feed as feed_module
 from raftdjango.node.archiving.applied import FeedGap
+from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
 from raftdjango.node.archiving.feed import Feed, remove_entry_metadata
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.database.applier_runner import AppliedBatch, log_entries
@@ -217,3 +219,13 @@ def test_proposers_clock_does_not_date_entries_that_node_missed(hours):
     times.update_offsets(9_001_000)
     proposed = ((82_000_000 + hours * 3_600_000) * 10**6).to_bytes(8)
     assert times.unix_time_ms(3, 1_001_000, proposed) == 82_000_000
+
+
+def test_apply_results_that_cannot_be_saved_are_reported_as_a_gap(node):
+    node.apply(*COMMANDS)
+    error = sqlite3.OperationalError("database or disk is full")
+    with mock.patch.object(EntryMetadataStore, "append", side_effect=error), pytest.raises(FeedGap):
+        node.outcomes()
+    node.apply(Command(b"next", 0, Barrier()))
+    assert node.outcomes(6) == [(True, True, "")]
+    assert node.feed.first_index == 7

@@ -198,3 +198,12 @@ def test_clone_with_writers_name_does_not_change_the_timeline(archive):
     copy = Node(archive, "n1", forks_at=5).sees(7)
     copy.fill_gaps(lambda: None)
     assert (copy.is_writer, written(archive)) == (False, before)
+
+
+def test_cluster_that_was_rolled_back_to_before_its_archive_starts_a_new_timeline(archive):
+    Node(archive, "n1", first_index=7).sees(9).writes()
+    rolled_back = Node(archive, "n1").sees(4)
+    rolled_back.fork_if_diverged(has_all_entries=False)
+    assert rolled_back.timeline.name == "aa-1"
+    rolled_back.fork_if_diverged(has_all_entries=True)
+    assert rolled_back.timeline.name == "aa-2"

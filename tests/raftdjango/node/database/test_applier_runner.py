@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterator
 from itertools import count
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -372,3 +373,15 @@ def test_runner_tolerates_a_closed_event_loop(applying):
     applying.loop.run()
     wait_until(lambda: applying.runner.pending_bytes == 0, "the batch")
     assert applying.end()
+
+
+def test_job_is_retried_while_the_database_is_locked_and_is_not_replaced(applying):
+    """A job rebuilds stale indexes, so dropping the job would leave queries with wrong results."""
+    job = mock.Mock(side_effect=[Locked("locked"), None])
+    applying.occupy()
+    assert applying.runner.schedule_job(job)
+    assert not applying.runner.schedule_job(mock.Mock())
+    applying.put(2)
+    applying.applier.gate.set()
+    applying.hear(2)
+    assert job.call_count == 2

@@ -8,11 +8,13 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.entries import Compare
+from raftdjango.node.members import healing
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.node.database.corruption import (
@@ -200,3 +202,29 @@ def test_single_node_keeps_corrupt_file_and_gives_recovery_advice():
         follow_advice(cluster["n1"], advice)
         cluster.start()
         notes.assert_everywhere()
+
+
+def test_single_node_that_cannot_recreate_its_database_stops_serving_and_loses_nothing():
+    error = sqlite3.OperationalError("database or disk is full")
+    with Cluster(1) as cluster, mock.patch.object(healing, "copy_into", side_effect=error):
+        notes = form_with_notes(cluster)
+        notes.write()
+        cluster.lose_database("n1")
+        await_reason(cluster, "n1", "could not be recreated")
+        assert not cluster.status("n1")["may_serve_reads"]
+        cluster.stop("n1")
+        cluster.start()
+        notes.assert_everywhere()
+
+
+def test_applier_error_is_reported_if_the_database_turns_out_to_be_intact(cluster, notes):
+    error = sqlite3.DatabaseError("database disk image is malformed")
+    error.sqlite_errorcode = sqlite3.SQLITE_CORRUPT
+    victim = cluster.followers()[0]
+    cluster[victim].before_applying = mock.Mock(side_effect=error)
+    notes.through(cluster.leader()).write()
+    await_reason(cluster, victim, "stopped applying entries")
+    cluster[victim].before_applying = None
+    cluster.kill(victim)
+    cluster.start(victim)
+    notes.assert_everywhere()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
+import hashlib
 import shutil
 import sqlite3
 from contextlib import closing
@@ -16,6 +18,7 @@ from raftdjango.applier import open_database
 from raftdjango.node.database.installing import Download, install, received_snapshot_path
 from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
+from raftdjango.node.link.client import CallFailed
 from raftdjango.wire.peer_pb2 import CallEnvelope
 
 
@@ -138,3 +141,20 @@ def test_required_free_space_matches_the_manual(context, monkeypatch):
         2 * size + 1000 + LOG_RETAINED_BYTES_MAX,
         lambda: describe_restore_shortage(context.directory, context.database, size),
     )
+
+
+@pytest.mark.parametrize(
+    ("responses", "error"),
+    [
+        ([CallEnvelope()], "shorter than expected"),
+        ([CallEnvelope(data=b"x"), CallEnvelope(name=b"2", digest=b"2")], "no longer available"),
+    ],
+    ids=["truncated", "another snapshot is confirmed"],
+)
+def test_incomplete_or_unconfirmed_snapshot_is_not_accepted(context, responses, error):
+    received_snapshot_path(context).unlink()
+    sender = SimpleNamespace(call=mock.AsyncMock(side_effect=responses))
+    header = CallEnvelope(size=1, digest=hashlib.sha256(b"x").digest())
+    with pytest.raises(CallFailed, match=error):
+        asyncio.run(Download(context).receive_snapshot(sender, header))
+    assert not received_snapshot_path(context).exists()

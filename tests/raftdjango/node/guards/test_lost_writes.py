@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 from unittest import mock
 
@@ -22,7 +23,7 @@ from tests.raftdjango.node.guards.lost_writes import (
     lose_writes,
     take_kept_rows,
 )
-from tests.support.node.members import ask, await_voters, change, wipe
+from tests.support.node.members import ask, await_voters, change, formed, wipe
 from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reason, log_directory
 from tests.support.waiting import wait_until
 
@@ -263,3 +264,27 @@ def test_the_status_names_a_wrong_clock(cluster, ahead_s, words):
     assert [problem["code"] for problem in cluster.status("n1")["health"]["problems"]] == ["clock"]
     cluster["n2"].clock_ahead_s = 0
     await_advice_ends(cluster)
+
+
+@pytest.mark.smoke
+def test_resync_discards_nothing_until_the_lost_writes_are_saved(cluster):
+    def fail(path):
+        if "lost-writes" in path.name:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    lose_writes(cluster)
+    cluster.kill("n1")
+    await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
+    with mock.patch.object(cluster["n1"], "before_io", fail):
+        ask(cluster, "n1", Resync(), through="n2")
+        await_reason(cluster, "n1", "The resync failed")
+        cluster.pass_time(3)
+    assert cluster.rows("n1") == LOST
+    ask(cluster, "n1", Resync(), through="n2")
+    cluster.await_ready("n1")
+    assert take_kept_rows(cluster) == LOST
+
+
+def test_sole_member_declines_a_resync():
+    with formed(1) as cluster, pytest.raises(CallFailed, match="no other member"):
+        ask(cluster, "n1", Resync())

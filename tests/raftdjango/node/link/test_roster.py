@@ -289,3 +289,11 @@ def test_leader_proposes_cluster_id_once_and_binds_incarnations() -> None:
 def test_the_digest_of_nodes_is_that_of_earlier_releases() -> None:
     digest = digest_of_nodes("default", (("n1", "http://a"),))
     assert digest.hex() == "68773426793347951580fe6aa98535ab"
+
+
+def test_older_table_of_members_does_not_bring_back_a_removed_member():
+    roster = formed("n1")
+    rows = [MemberRow(name, url, b"1") for name, url in URLS.items()]
+    roster.set_members(rows[:2], 9)
+    roster.set_members(rows, 8)
+    assert list(roster.members) == ["n1", "n2"]

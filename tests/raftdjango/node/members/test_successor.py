@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
+import sqlite3
+from contextlib import closing
 from functools import partial
+from unittest import mock
 
 import pytest
 
 from raftcore import Config
 from raftdjango.data_dir import layout
+from raftdjango.data_dir.errors import LogLost
 from raftdjango.node.errors import StartupError
 from raftdjango.node.raft import opening as startup
 from tests.raftdjango.node.database.corruption import (
@@ -19,6 +24,7 @@ from tests.raftdjango.node.database.corruption import (
 from tests.raftdjango.node.members.voters import await_three_voters
 from tests.raftdjango.ops.repair.recovery import recover
 from tests.support.harness import disk_faults
+from tests.support.node.members import await_log
 from tests.support.node.nodes import GROUP, make_table, member
 from tests.support.node.notes import NOTE_BYTES, Notes, await_reason, form_with_notes, log_directory
 from tests.support.simulated_nodes.cluster import Cluster
@@ -205,3 +211,45 @@ def test_single_node_keeps_corrupt_log_and_advises_recover():
         recover(cluster, "n1")
         cluster.start()
         notes.assert_everywhere()
+
+
+def test_node_keeps_its_new_identity_while_it_waits_to_install_the_snapshot(cluster, notes):
+    cluster.stop("n2")
+    for path in log_directory(cluster, "n2").glob("*.wal"):
+        path.unlink()
+    with closing(sqlite3.connect(cluster.database("n2"))) as shell:
+        shell.execute("BEGIN IMMEDIATE")
+        cluster.start("n2", wait=False)
+        await_log(cluster, "n2", "holds the file's write lock")
+    await_healing(cluster, "n2")
+    await_three_voters(cluster)
+    notes.assert_everywhere()
+
+
+def test_node_with_corrupt_record_of_its_peers_rejoins_as_new_member(cluster, notes):
+    former_id = member(cluster.status("n2"), "n2")["member"]
+    cluster.stop("n2")
+    (cluster.settings("n2").group_dir(GROUP) / layout.PEERS).write_text("{")
+    await_healing(cluster.start("n2"), "n2")
+    await_three_voters(cluster)
+    notes.assert_everywhere()
+    assert member(cluster.status("n2"), "n2")["member"] != former_id
+
+
+def test_node_that_cannot_determine_its_former_identity_refuses_to_start(cluster, notes):
+    cluster.stop("n2")
+    cluster.lose_database("n2")
+    (cluster.settings("n2").group_dir(GROUP) / layout.IDENTITY).write_text("{")
+    with pytest.raises(StartupError, match="former identity cannot be determined"):
+        cluster.start("n2")
+
+
+@pytest.mark.parametrize(("code", "expected"), [(errno.EIO, LogLost), (errno.EMFILE, StartupError)])
+def test_log_that_cannot_be_opened_counts_as_lost_only_after_an_io_error(tmp_path, code, expected):
+    (tmp_path / layout.LOG_DIR).mkdir()
+    with (
+        mock.patch("os.open", side_effect=OSError(code, "failed")),
+        pytest.raises(expected) as caught,
+    ):
+        startup.open_log(tmp_path)
+    assert caught.type is expected

@@ -7,10 +7,12 @@ import sqlite3
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from raftcore.status import MemberStatus
+from raftcore.storage.wal import WriteAheadLog
 from raftdjango.entries import ApplyResultKind, MemberRole
 from raftdjango.node.database import installing
 from raftdjango.node.limits import ABSENCE_TIMEOUT_MS
@@ -274,3 +276,16 @@ def test_a_database_that_cannot_be_synced_keeps_the_log(cluster):
     cluster["n1"].before_io = lambda path: None
     await_compaction(cluster, "n1")
     notes.assert_everywhere()
+
+
+def test_disk_error_during_compaction_stops_the_raftnode_and_loses_nothing(monkeypatch):
+    with Cluster(1) as cluster:
+        notes = form_with_notes(cluster)
+        with monkeypatch.context() as patch:
+            patch.setattr(compaction, "LOG_COMPACT_BYTES", 1 << 30)
+            notes.write(ENOUGH)
+        error = OSError(errno.EIO, "Input/output error")
+        with mock.patch.object(WriteAheadLog, "compact", side_effect=error):
+            assert "Input/output error" in cluster.await_end("n1")
+        cluster.start()
+        notes.assert_everywhere()

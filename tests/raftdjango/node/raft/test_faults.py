@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from raftcore import RaftCore
 from raftdjango.applier import EnvironmentFault
 from raftdjango.entries import ApplyResultKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
@@ -131,3 +132,10 @@ def test_node_that_exits_early_does_not_announce_readiness(failed):
         else:
             cluster.stop("n1")
         assert not cluster["n1"].is_announced
+
+
+def test_error_in_the_cores_timer_stops_the_raftnode():
+    with Cluster(2) as cluster:
+        leader = cluster.form().leader()
+        with mock.patch.object(RaftCore, "handle_timer", side_effect=RuntimeError("a bug")):
+            assert "RuntimeError: a bug" in cluster.await_end(leader)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+from unittest import mock
 
 import pytest
 
@@ -46,3 +48,16 @@ def test_tail_grows_for_lagging_replica_up_to_a_limit() -> None:
         tail.read(2)
     add(1, needed_after=tail.last_index)
     assert tail.last_index - tail.first_index < RECENT_ENTRIES_BYTES_MAX >> 20
+
+
+def test_source_that_cannot_search_its_log_for_rejections_serves_nothing() -> None:
+    log = MemoryLog()
+    log.append(None, [Entry(index, 1, EntryKind.NOOP, 1, b"") for index in (1, 2)])
+    state = member_state(log=log)
+    state.applied_index = 2
+    entries = LogEntries(state)
+    error = OSError(errno.EIO, "Input/output error")
+    with mock.patch("raftdjango.node.replica.applied.rejections_in", side_effect=error):
+        for _ in range(2):
+            with pytest.raises(FeedGap):
+                asyncio.run(entries.begin_after(1))

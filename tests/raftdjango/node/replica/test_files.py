@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import shutil
 import sqlite3
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
+from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.data_dir.database_marker import record_database
 from raftdjango.entries import FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.errors import StartupError
 from raftdjango.node.replica import follower
+from raftdjango.node.replica.applied import LogEntries
 from raftdjango.ops.repair.recover import start_new_cluster
 from tests.support.harness import disk_faults
+from tests.support.node.members import await_log
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, make_table, write
 from tests.support.node.replicas import add_chain, copies
 from tests.support.simulated_nodes.cluster import Cluster
@@ -258,3 +264,42 @@ def test_replica_finds_member_listed_only_in_its_database(cluster):
     cluster.settle()
     cluster.kill("n1", "r1")
     cluster.start("r1").await_ready("r1")
+
+
+def test_replica_heals_after_application_reports_corruption(cluster):
+    disk_faults.overwrite_root(cluster.database("r1"), "note")
+    report_corruption(cluster.settings("r1").group_dir(GROUP))
+    await_log(cluster, "r1", "The corrupt database was moved")
+    cluster.settle()
+    assert cluster.rows("r1") == FIRST
+
+
+def test_replica_resumes_after_a_full_disk_without_a_snapshot(cluster):
+    fail = mock.Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    with mock.patch.object(cluster["r1"], "before_applying", fail):
+        write(cluster, cluster.client("n1"), 2)
+        await_reason(cluster, "is full")
+    write(cluster, cluster.client("n1"), 3)
+    cluster.assert_equal()
+    assert copies(cluster) == [1]
+
+
+@pytest.mark.parametrize("pattern", ["copy.*.part", "copy.taken"], ids=["download", "install"])
+def test_replica_serves_no_reads_until_it_can_store_its_snapshot(cluster, pattern):
+    def fail(path):
+        if path.match(pattern):
+            raise OSError(errno.EIO, "Input/output error")
+
+    with mock.patch.object(cluster["r1"], "before_io", fail):
+        cluster.lose_database("r1")
+        await_log(cluster, "r1", "cannot write to its database")
+        assert not cluster.status("r1")["may_serve_reads"]
+        write(cluster, cluster.client("n1"), 2)
+    cluster.assert_equal()
+
+
+def test_replica_leaves_a_source_that_cannot_read_the_next_entry(cluster):
+    with mock.patch.object(LogEntries, "read", side_effect=FeedGap("The log is corrupt.")):
+        write(cluster, cluster.client("n1"), 2)
+        await_reason(cluster, "no longer has the entries")
+    cluster.assert_equal()

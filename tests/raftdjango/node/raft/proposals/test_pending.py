@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.applier import Applied
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.proposals import pending
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
 from raftdjango.wire.placement import NotAppended
@@ -414,3 +415,15 @@ def test_appending_a_proposal_may_dispatch_and_settle_others(view, monkeypatch):
     assert sorted(set(view.appended)) == [b"holder", b"one"]
     view.apply([b"holder", b"one"])
     assert len(view.proposals) == 0
+
+
+def test_nothing_is_written_while_the_node_checks_for_a_split_brain(view):
+    view.lead("me", 1)
+    view.problems[ProblemKind.ASKS_FOR_OTHER_CLUSTERS] = "The node is contacting n2."
+    view.submit(b"a", timeout_s=5)
+    view.submit(b"b", timeout_s=60)
+    view.pass_time(5.1)
+    assert view.ends[b"a"].reason is FailureReason.UNAVAILABLE
+    view.problems[ProblemKind.ASKS_FOR_OTHER_CLUSTERS] = ""
+    view.pass_time(0.1)
+    assert view.appended == [b"b"]

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 
+from raftdjango.applier import ApplyGate
 from raftdjango.entries import ApplyResultKind
 from raftdjango.exceptions import CommitUncertain
+from raftdjango.node.link.calls import RejectEntry
+from raftdjango.node.raft.stuck import record
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import collect_notes
 from raftdjango.ops.repair.reject import format_stuck_entry
 from raftdjango.ops.repair.resync import resync
+from raftdjango.wire.peer_pb2 import StuckEntry
 from tests.raftdjango.node.raft.stuck.entries import (
     ENDLESS,
     begin_statement,
@@ -17,7 +23,10 @@ from tests.raftdjango.node.raft.stuck.entries import (
     raftctl_reject,
     stuck_entry,
 )
+from tests.support.node.members import ask, await_log
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, write
+from tests.support.simulated_nodes.clockwork import Event
+from tests.support.simulated_nodes.cluster import running_on
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
@@ -107,3 +116,47 @@ def test_lost_member_is_ignored_only_if_operator_names_it(cluster, failing):
     wait_until(lambda: len(cluster.status("n1")["members"]) == 2, "n3 to be removed")
     cluster.assert_equal()
     assert cluster.rows("n1") == [(2, "note 2")]
+
+
+def test_member_waits_until_it_can_save_the_decision(cluster, failing, monkeypatch):
+    write_atomically = record.write_atomically
+    full_machines = {"n2"}
+
+    def write_unless_full(path, text):
+        if running_on() in full_machines and '"promises": []' in text:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write_atomically(path, text)
+
+    monkeypatch.setattr(record, "write_atomically", write_unless_full)
+    failing.update(cluster.names)
+    writing = begin_statement(cluster, "n1", INSERT.format(1))
+    await_log(cluster, "n1", "agreed to reject")
+    failing.clear()
+    cluster.pass_time(3)
+    assert "agreed to reject" not in cluster.log_of("n2")
+    full_machines.clear()
+    assert "Nothing was written" in writing.result().message
+    cluster.assert_equal()
+    assert cluster.rows("n2") == []
+
+
+@pytest.mark.smoke
+def test_entry_is_not_rejected_while_a_member_is_committing_it(cluster, failing, monkeypatch):
+    before_commit = ApplyGate.before_commit
+    may_commit = Event()
+
+    def pause_in_commit(gate, index):
+        before_commit(gate, index)
+        may_commit.wait()
+
+    cluster.settle()
+    monkeypatch.setattr(ApplyGate, "before_commit", pause_in_commit)
+    failing.update({"n1", "n2"})
+    writing = begin_statement(cluster, "n3", INSERT.format(1))
+    index = stuck_entry(cluster, "n1", n2="failed", n3="applied")["index"]
+    for name in cluster.names:
+        ask(cluster, name, RejectEntry(StuckEntry(index=index)))
+    cluster.pass_time(5)
+    assert not any("agreed to reject" in cluster.log_of(name) for name in cluster.names)
+    may_commit.set()
+    assert writing.result().kind is ApplyResultKind.APPLIED

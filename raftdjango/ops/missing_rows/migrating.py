@@ -64,6 +64,7 @@ def migrate_file(alias: str, path: Path, confirm: Callable[[list[str]], None]) -
             for migration, backwards in executor.migration_plan(targets)
             if not backwards
         ]
+        _check_nothing_is_skipped(executor, pending, plan)
         if not plan:
             return []
         _confirm_and_observe(connection, plan, cluster_times, confirm)
@@ -104,6 +105,34 @@ def _known_migrations(executor: MigrationExecutor) -> set[tuple[str, str]]:
     for squashed in replacements.values():
         known.update(squashed.replaces)
     return known
+
+
+def _check_nothing_is_skipped(
+    executor: MigrationExecutor,
+    pending: set[tuple[str, str]],
+    plan: Sequence[tuple[Migration, bool]],
+) -> None:
+    """Raise `OperationAborted` unless the plan includes or replaces every pending migration.
+
+    A replaced migration is skipped if the cluster has not recorded the squashed migration yet. It
+    is also skipped if its file was deleted and the copy has only some of the replaced migrations.
+    """
+    squashed = executor.loader.replacements
+    covered: set[tuple[str, str]] = set()
+    keys = {(migration.app_label, migration.name) for migration, _ in plan}
+    while keys:  # A squashed migration can replace other squashed migrations.
+        covered |= keys
+        keys = {old for key in keys & squashed.keys() for old in squashed[key].replaces} - covered
+    if skipped := pending - covered - squashed.keys():
+        raise OperationAborted(
+            gettext(
+                "Nothing was changed, because the following migrations have been squashed and "
+                "cannot be applied to the earlier database: %(names)s. Run 'manage.py migrate' "
+                "and try again. If this error remains, add the deleted files of the replaced "
+                "migrations back to the project."
+            )
+            % {"names": ", ".join(map(".".join, sorted(skipped)))}
+        )
 
 
 def _confirm_and_observe(

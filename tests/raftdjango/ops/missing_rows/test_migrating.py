@@ -13,7 +13,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from django.db import connection, models
+from django.db import connection, connections, models
 from django.db.migrations import (
     AddField,
     AddIndex,
@@ -252,3 +252,51 @@ def test_backup_migrated_by_the_operator_is_accepted(tmp_path, monkeypatch) -> N
     migrate_file("default", tmp_path / "backup", lambda names: None)
     then.restore("ledger_payment")
     assert sql("SELECT amount FROM ledger_payment WHERE name = 'Ann'") == [(300,)]
+
+
+def test_migration_of_the_backup_cannot_write_to_the_cluster(tmp_path, monkeypatch) -> None:
+    cluster_connection = connections["default"]
+
+    def convert(*_: Any) -> None:
+        with cluster_connection.cursor() as cursor:
+            cursor.execute("UPDATE ledger_payment SET amount = amount * 100")
+
+    monkeypatch.setattr(CHANGE, "operations", [RunPython(convert)])
+    then = day(tmp_path, deletes=True)
+    before = rows()
+    with pytest.raises(OperationAborted, match="tried to access another database"):
+        then.restore("ledger_payment", trust_migrations=True)
+    assert rows() == before
+
+
+@pytest.mark.parametrize("case", ["unrecorded", "partly in the backup"])
+def test_squashing_does_not_hide_a_data_migration(tmp_path, monkeypatch, case) -> None:
+    """Django plans nothing in these cases, so the restored amount would still be in euros."""
+    monkeypatch.setattr(CHANGE, "operations", [TO_CENTS])
+    monkeypatch.setattr(CHANGE, "replaces", [("ledger", "0002_cents")])
+    then = day(tmp_path, deletes=True)
+    if case == "unrecorded":  # `migrate` has not run since the migrations were squashed.
+        sql("DELETE FROM django_migrations WHERE app = 'ledger' AND name = '0002_change'")
+    else:
+        monkeypatch.setattr(CHANGE, "dependencies", [])
+        monkeypatch.setattr(CHANGE, "replaces", [("ledger", "0001_initial"), *CHANGE.replaces])
+    before = rows()
+    with pytest.raises(OperationAborted, match=r"squashed.*: ledger\.0002_cents\."):
+        then.restore("ledger_payment", trust_migrations=True)
+    assert rows() == before
+    if case == "unrecorded":
+        migrate("0002_change")
+        then.restore("ledger_payment", trust_migrations=True)
+        assert sql("SELECT amount FROM ledger_payment WHERE name = 'Ann'") == [(300,)]
+
+
+def test_squashing_migrations_that_the_backup_has_is_harmless(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(CHANGE, "replaces", [("ledger", "0002_cents")])
+    day(tmp_path, deletes=False)
+    sql("DELETE FROM django_migrations WHERE app = 'ledger' AND name = '0002_change'")
+    then = Backup(tmp_path)
+    expected = rows()
+    migrate("0002_change")
+    sql("DELETE FROM ledger_payment")
+    then.restore("ledger_payment")
+    assert (rows(), then.migrations) == (expected, [])

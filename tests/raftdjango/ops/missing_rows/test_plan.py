@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -304,3 +306,51 @@ def test_restoring_a_few_rows_needs_less_space_than_a_full_restore(m, backup, mo
     free = 2 * (then.directory / "backup").stat().st_size
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=free, total=1 << 40))
     assert then.restore("store.Order").rows == 1
+
+
+def test_trigger_that_discards_a_row_aborts_the_restore(m, backup) -> None:
+    m.Line.objects.create(order=m.Order.objects.create(number="lost"))
+    then = backup()
+    m.Order.objects.all().delete()
+    sql("CREATE TRIGGER discards BEFORE INSERT ON store_line BEGIN SELECT RAISE(IGNORE); END")
+    try:
+        with pytest.raises(OperationAborted, match="A trigger prevented"):
+            then.restore("store.Order")
+    finally:
+        sql("DROP TRIGGER discards")
+    assert not m.Order.objects.exists()
+
+
+def test_partial_restore_of_oversized_rows_is_reported(m, backup, monkeypatch) -> None:
+    def take_second_number(done: int, total: int) -> None:
+        m.Order.objects.create(number="b")
+
+    monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 100)
+    m.Order.objects.bulk_create(m.Order(number=name, text="x" * 200) for name in "ab")
+    then = backup()
+    m.Order.objects.all().delete()
+    with then.plan("store.Order") as plan, pytest.raises(OperationAborted, match="Only 1 of 2"):
+        RowWriter("default", plan).write(take_second_number)
+    assert dict(m.Order.objects.values_list("number", "text")) == {"a": "x" * 200, "b": ""}
+
+
+def test_rows_are_not_matched_by_a_different_primary_key(backup) -> None:
+    create = "CREATE TABLE seat (a integer NOT NULL, b integer NOT NULL, PRIMARY KEY ({}))"
+    sql(create.format("a"), "INSERT INTO seat VALUES (1, 2)")
+    try:
+        then = backup()
+        sql("DROP TABLE seat", create.format("b"))
+        with pytest.raises(OperationAborted, match="different primary key"):
+            then.restore("seat")
+    finally:
+        sql("DROP TABLE seat")
+
+
+def test_row_whose_parent_is_in_neither_database_is_skipped(m, backup) -> None:
+    m.Line.objects.create(order=m.Order.objects.create(number="lost"))
+    then = backup()
+    with closing(sqlite3.connect(then.directory / "backup")) as file:
+        file.executescript("DELETE FROM store_order")
+    m.Order.objects.all().delete()
+    assert then.restore("store.Line").rows == 0
+    assert "The referenced row in store_order does not exist." in then.conflicts[0]

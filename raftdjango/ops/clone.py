@@ -231,7 +231,6 @@ def make_database(
     Pending work, such as the tasks in the outbox, is discarded unless `is_same_site` is true.
     """
     prepared = directory / "prepared"
-    new_database = directory / f"{group_of(alias)}.sqlite3"
     prepare_file(source, prepared, alias, progress)
     connections[alias].close()
     check_source_shard(alias, prepared)
@@ -241,6 +240,11 @@ def make_database(
         with open_for_editing(prepared) as connection:
             tables = [table for table in PENDING_WORK_TABLES if has_table(connection, table)]
             connection.executescript("".join(f"DELETE FROM {table};" for table in tables))
+    return _build_from_prepared(alias, prepared)
+
+
+def _build_from_prepared(alias: str, prepared: Path) -> Path:
+    new_database = prepared.with_name(f"{group_of(alias)}.sqlite3")
     with closing(sqlite3.connect(":memory:")) as page_size_reference:
         make_cluster_database(new_database, prepared, page_size_reference, group_of(alias))
     remove_database(prepared)
@@ -251,9 +255,8 @@ def make_empty_database(alias: str, directory: Path) -> Path:
     """Build a database without tables for a new cluster, and return its path."""
     source = directory / "empty"
     copy_cloned_database(alias, None, source, no_progress)
-    new_database = make_database(alias, source, directory, no_progress)
-    remove_database(source)
-    return new_database
+    # `prepare_file()` would connect to the current database, which may be missing or corrupt.
+    return _build_from_prepared(alias, source)
 
 
 def recreate_empty(alias: str) -> None:

@@ -197,6 +197,12 @@ class Clone(FileOperation):
         for alias in self.aliases:
             self.result[alias] = {}
             cloned_file = cloned_files[alias]
+            if cloned_file is None:
+                new_files[alias] = clone.make_empty_database(alias, directory)
+                # This text is part of the released JSON output, so it must not be reworded.
+                self.result[alias]["source"] = "nothing, since it is new"
+                dialog.say(f"Database {alias} is new and will start empty.")
+                continue
             source = directory / f"copy of {alias}"
             if error := clone.copy_cloned_database(
                 alias, cloned_file, source, dialog.step("Copying")
@@ -205,12 +211,7 @@ class Clone(FileOperation):
             progress = dialog.step("Checking the file")
             new_files[alias] = clone.make_database(alias, source, directory, progress)
             remove_database(source)
-            if cloned_file is None:
-                # This text is part of the released JSON output, so it must not be reworded.
-                self.result[alias]["source"] = "nothing, since it is new"
-                dialog.say(f"Database {alias} is new and will start empty.")
-            else:
-                self._report_source(alias, str(cloned_file))
+            self._report_source(alias, str(cloned_file))
         return new_files
 
     def _report_source(self, alias: str, source_name: str) -> None:

@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.init.dialog import Dialog
 from raftdjango.init.execution import Execution
 from raftdjango.init.requirements.plan import Action, RequirementsError
 from tests.support.postgresql import running_postgresql
@@ -140,11 +141,16 @@ def test_copy_from_postgresql(site):
         server = {"HOST": "127.0.0.1", "PORT": port, "USER": "site", "NAME": "postgres"}
         server["ENGINE"] = "django.db.backends.postgresql"
         site.add_settings('INSTALLED_APPS = ["mysite"]', f'DATABASES["default"] = {server}')
-        site.shell(create_table + add_price)
+        site.shell(create_table)
         site.sql(NOTES)
         assert "--database-file" in site.rejection("--yes")
         options = ["--yes", "--database-file=new.sqlite3"]
+        with after_step("reject_check_errors", lambda: site.shell(add_price)):
+            assert "has gained values" in site.init(*options, status=1)
+        assert not (site.root / "new.sqlite3").exists()
         assert "--accept-changed-values" in site.rejection(*options)
+        with mock.patch.object(Dialog, "confirm", return_value=False):
+            assert "Change the fields" in site.rejection(*options)
         with mock.patch.object(Execution, "_call", side_effect=[None, KeyboardInterrupt]):
             site.init(*options, "--accept-changed-values", status=130)
         assert site.shell(add_price) == "2"
@@ -164,3 +170,14 @@ def test_colleague_who_pulled_the_settings_imports_their_own_uploads(site):
     site.add_settings("from raftdjango.settings import *", "configure(globals(), uploads=True)")
     site.init("--yes")
     assert site.shell(STORAGE + "print(storage.open('a.txt').read().decode())") == "my own upload"
+
+
+def test_failure_does_not_revert_a_file_that_the_user_has_edited(site, requirements_plan):
+    def install(*args):
+        site.append("requirements.txt", "edited")
+        raise RequirementsError("pip failed.")
+
+    requirements_plan.edits = {site.root / "requirements.txt": b"django\n"}
+    requirements_plan.actions = [Action("Install.", install)]
+    site.init("--yes", status=1)
+    assert (site.root / "requirements.txt").read_text() == "django\nedited\n"

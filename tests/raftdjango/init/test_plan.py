@@ -227,3 +227,36 @@ def test_yes_names_the_directories_that_wagtail_needs(site):
     site.append("wagtail/images/__init__.py")
     site.add_settings('INSTALLED_APPS = ["wagtail.images"]')
     assert "Wagtail needs images/" in site.plan()
+
+
+def test_uploads_among_the_source_files_are_not_left_behind(site):
+    site.append(
+        "mysite/models.py",
+        "from django.db import models",
+        "class Scan(models.Model): file = models.FileField()",
+    )
+    site.add_settings('INSTALLED_APPS = ["mysite"]', "MEDIA_ROOT = BASE_DIR")
+    assert "among the project's source files" in site.rejection("--yes", "--dry-run", "--uploads")
+
+
+def test_database_is_not_imported_as_an_upload(site):
+    site.append("media/a.txt", "an upload")
+    site.add_settings('DATABASES["default"]["NAME"] = MEDIA_ROOT / "db.sqlite3"')
+    assert "also contains the database" in site.rejection("--yes", "--dry-run", "--uploads")
+
+
+def test_broker_with_queued_tasks_is_not_replaced(site, monkeypatch):
+    site.add_settings('CELERY_BROKER_URL = "redis://redis.invalid"')
+    terminal = io.StringIO("n\n")
+    terminal.isatty = lambda: True
+    monkeypatch.setattr("sys.stdin", terminal)
+    output = site.rejection("--cache", "--uploads", "--celery", "--keep-lock")
+    assert "Let the workers finish the queued tasks" in output
+
+
+def test_existing_module_is_not_overwritten_by_new_production_settings(site):
+    site.add_module("production", POSTGRESQL, BUCKET)
+    site.add_module("dev")
+    site.append("mysite/cluster.py", "def k_means(): pass")
+    output = site.rejection("--yes", "--dry-run", "--settings=mysite.dev", *PRODUCTION)
+    assert "cannot create the module mysite.cluster" in output

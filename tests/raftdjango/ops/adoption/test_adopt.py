@@ -309,3 +309,11 @@ def test_the_cache_is_emptied(tmp_path):
     with closing(sqlite3.connect(tmp_path / "new")) as new:
         assert new.execute("SELECT * FROM raft_cache").fetchall() == []
         assert new.execute("SELECT * FROM raft_cache_usage").fetchall() == []
+
+
+def test_utf16_database_is_rejected(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "db")) as source:
+        source.executescript(
+            "PRAGMA encoding = 'UTF-16le'; CREATE TABLE a (id integer PRIMARY KEY)"
+        )
+    assert "encoding is UTF-16le" in error_message(tmp_path / "db")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -75,6 +76,15 @@ def test_new_backup_is_kept_even_if_others_have_later_names(failing_aliases, tmp
     (tmp_path / f"default-29990101T000000000000-{SERIES}.sqlite3").touch()
     names = daily.back_up_site(tmp_path, 1, asked_by="", series=SERIES)
     assert set(names) < set(map(str, tmp_path.iterdir()))
+
+
+def test_new_backup_in_a_storage_is_kept_even_if_others_have_later_names(failing_aliases):
+    storage = InMemoryStorage()
+    location = StorageLocation("the bucket", storage)
+    for name in daily.back_up_site(location, 1, asked_by="", series=SERIES):
+        storage.save(re.sub(r"\d{8}T", "29990101T", name), ContentFile(b"data"))
+    names = daily.back_up_site(location, 1, asked_by="", series=SERIES)
+    assert [storage.exists(name) for name in names] == [True, True]
 
 
 @pytest.mark.parametrize("time", ["20250101T0300", "20250101T030000000000-before-upgrade"])

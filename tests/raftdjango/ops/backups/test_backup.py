@@ -218,3 +218,15 @@ def test_backup_does_not_replace_a_database_in_use(database: Path, tmp_path: Pat
         user.execute("DELETE FROM shop_code")
         with pytest.raises(OperationAborted, match="copy-wal belongs to a database that is in use"):
             back_up(database, target, quiet)
+
+
+def test_failed_write_keeps_the_previous_backup(database: Path, tmp_path: Path) -> None:
+    def fail(done: int, total: int) -> None:
+        raise OSError("No space left on device")
+
+    target = stock_database(tmp_path / "copy.sqlite3")
+    before = target.read_bytes()
+    with pytest.raises(OperationAborted, match="could not be written: No space"):
+        back_up(database, target, fail)
+    assert target.read_bytes() == before
+    assert list(tmp_path.glob("copy*")) == [target]

@@ -197,3 +197,39 @@ def test_the_guide_imports_a_fixture_that_is_too_large_for_the_cluster(site):
     assert "1234567890.12345678 (pk=2) became 1234567890.12346000" in output
     site.run(page.take("raftctl adopt").replace("adopt", "adopt --yes"))
     assert site.python("from shop.models import Note; print(Note.objects.count())") == "20\n"
+
+
+def test_a_copy_with_rejected_rows_is_discarded(site):
+    site.postgresql("""
+        ALTER TABLE shop_item DROP CONSTRAINT small_stock;
+        UPDATE shop_item SET stock = 100 WHERE id = 3;
+    """)
+    output = site.python("""
+import pathlib
+from raftdjango.ops.conversion import copy_to_sqlite
+try:
+    copy_to_sqlite("default", pathlib.Path("new.sqlite3"), print)
+except Exception as error:
+    print(error)
+""")
+    assert "shop.Item: 1 row cannot be stored" in output
+    assert "the row with id=3" in output
+    assert site.output_files() == []
+
+
+def test_rows_that_a_trigger_deletes_from_the_copy_are_noticed(site):
+    site.add_applied_migration("""
+        schema_editor.execute("CREATE VIRTUAL TABLE words USING fts5(name)")
+        schema_editor.execute(
+            "CREATE TRIGGER prune AFTER INSERT ON shop_item BEGIN "
+            "INSERT INTO words VALUES (new.name); DELETE FROM shop_item WHERE id = 3; END"
+        )
+    """)
+    assert "shop_item has 3 rows, but its copy has 2" in site.convert("--accept-changes", status=1)
+    assert site.output_files() == []
+
+
+def test_a_model_without_a_table_on_sqlite_cannot_be_omitted(site):
+    site.add_applied_migration('schema_editor.execute("DROP TABLE shop_line")')
+    assert "shop.Line is missing" in site.convert("--accept-changes", status=1)
+    assert site.output_files() == []

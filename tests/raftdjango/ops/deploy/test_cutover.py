@@ -3,11 +3,13 @@
 import itertools
 import random
 from contextlib import suppress
+from dataclasses import replace
 from unittest import mock
 
 import pytest
 
 from raftdjango.management.cutover.migrating import choose_fit
+from raftdjango.ops.deploy import migration_plan
 from raftdjango.ops.deploy.remote import activation, workers
 from raftdjango.ops.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -393,3 +395,22 @@ def test_a_deploy_can_overtake_the_watchdogs(fleet, seed):
 def test_which_code_fits_if_the_second_migration_fails(first, second, fit):
     steps = [migration_step(1, **first), migration_step(2, **second)]
     assert choose_fit(steps, lambda step: step["name"] == "1") == fit
+
+
+def test_an_impossible_reversal_changes_nothing(fleet, monkeypatch):
+    def make_plan(*args, **kwargs):
+        plan = fleet.schema.make_plan(*args, **kwargs)
+        return replace(plan, reversal=None, reversal_problem="Irreversible.", warnings=["Beware."])
+
+    fleet.deploy(2, schema=1)
+    monkeypatch.setattr(migration_plan, "make_plan", make_plan)
+    with pytest.raises(OperationAborted, match=r"The site was not changed\. Irreversible"):
+        fleet.deploy(1, reverse_migrations=True)
+    assert "Beware." in fleet.dialog.messages
+    assert fleet.schema.applied == 1
+    fleet.assert_deployed(2)
+
+
+def test_migrations_cannot_be_both_kept_and_reversed(fleet):
+    with pytest.raises(UsageError, match="--reverse-migrations"):
+        fleet.deploy(1, reverse_migrations=True, keep_migrations=True)

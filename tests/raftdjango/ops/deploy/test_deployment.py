@@ -561,3 +561,12 @@ def test_series_of_interrupted_and_broken_deploys(new_fleet, seed):
     fleet.require_availability()
     fleet.deploy(8)
     fleet.assert_deployed(8)
+
+
+def test_empty_machines_are_not_started_if_the_survivor_reports_no_cluster(fleet):
+    fleet.hosts["n1"].cluster = None
+    fleet.add_host("n2")
+    fleet.add_host("n3")
+    with pytest.raises(OperationAborted, match="n1: This machine has run the site before"):
+        fleet.deploy(1)
+    assert fleet.clusters_formed == 1

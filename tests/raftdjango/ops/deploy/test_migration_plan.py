@@ -396,3 +396,31 @@ INSTALLED_APPS += ["django.contrib.contenttypes", "raftdjango"]
         assert warnings() == []
     site.deploy(V3)
     assert warnings() == []
+
+
+def test_reversal_that_needs_two_releases_is_not_attempted(site):
+    create = f"CreateModel('Post', [{ID}, ('order', ForeignKey('shop.Order', CASCADE))])"
+    site.deploy(V1 | migration("blog.a", create, after=["shop.0001"]))
+    site.deploy(V3)
+    plan = site.plan(site.build(V2))
+    assert "No single release" in plan.reversal_problem
+    assert plan.reversal is None
+
+
+def test_plan_lists_data_that_is_dropped_indirectly(site):
+    line = f"CreateModel('Line', [{ID}, ('order', ForeignKey('shop.Order', CASCADE))])"
+    ordered = "AlterOrderWithRespectTo('line', 'order')"
+    old = migration("shop.0001", CREATE, line, ordered)
+    site.deploy(old)
+    operations = [
+        "AlterOrderWithRespectTo('line', None)",
+        "SeparateDatabaseAndState([RemoveField('order', 'total')])",
+    ]
+    plan = site.plan(site.build(old | migration("shop.0002", *operations, after=["shop.0001"])))
+    assert plan.steps[0]["drops"] == ["the column shop.Line._order", "the column shop.Order.total"]
+
+
+def test_nested_irreversible_operation_prevents_the_reversal(site):
+    operation = "SeparateDatabaseAndState([RunSQL('SELECT 1')])"
+    site.deploy(V1 | migration("shop.0002", operation, after=["shop.0001"]))
+    assert "RunSQL operation is irreversible" in site.plan(site.build(V1)).reversal_problem

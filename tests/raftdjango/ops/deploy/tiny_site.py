@@ -7,9 +7,12 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing, contextmanager
+from importlib.util import find_spec
 from types import SimpleNamespace
 
+from raftdjango.ops.deploy import release_analysis
 from raftdjango.ops.deploy.migration_plan import make_plan
+from raftdjango.ops.deploy.release_analysis import _read_sources
 from raftdjango.ops.deploy.remote import analysis, installed
 from raftdjango.ops.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
@@ -54,6 +57,14 @@ def model(label, *fields):
     return {f"{app}/models.py": f"{IMPORTS}class {name}(Model): {'; '.join(fields) or 'pass'}\n"}
 
 
+def _sources_with_file_names():
+    """Wrap the analysis's modules, so that coverage.py can tell which file each came from."""
+    return {
+        name: f"exec(compile({source!r}, {find_spec(name).origin!r}, 'exec'))"
+        for name, source in _read_sources().items()
+    }
+
+
 class TinySite:
     """A substitute for `Machine` that runs the remote functions as the current user."""
 
@@ -75,6 +86,7 @@ class TinySite:
         self.process_count = 0
         self.running = None
         self._environments = {}
+        monkeypatch.setattr(release_analysis, "_read_sources", _sources_with_file_names)
         monkeypatch.setattr(analysis, "try_run", self._run)
         monkeypatch.setattr(analysis, "durable", SimpleNamespace(write_text=self._write))
         monkeypatch.setattr(

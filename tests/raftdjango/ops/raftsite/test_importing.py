@@ -147,3 +147,34 @@ def test_an_unusable_backup_is_rejected_before_any_login(hosts, backup, name, er
     with pytest.raises(CommandError, match=error):
         run("import", backup)
     assert not hosts[0].server.commands
+
+
+def test_a_site_that_starts_during_the_import_is_not_replaced(hosts, backup, capfd, monkeypatch):
+    unit = hosts[0].root / "units/shop-web.service"
+    unit.unlink()
+    monkeypatch.setattr(importing, "deploy", lambda *args: unit.write_text("\n[Install]"))
+    with pytest.raises(CommandError, match="Another deploy has started the site"):
+        run("import", backup, "--yes", "--skip=n2")
+    assert steps(capfd) == []
+
+
+def test_a_failed_preparation_prevents_the_restore(backup, hosts, capfd):
+    migrations = json.dumps({"applied": {"default": MIGRATIONS}, "in_code": MIGRATIONS})
+    hosts[0].on_manage(f"case $3 in *DROP*) exit 1; esac; echo '{migrations}'")
+    with pytest.raises(CommandError, match="The backup could not be prepared"):
+        run("import", backup, "--yes", "--replace", "--skip=n2")
+    assert steps(capfd) == []
+
+
+def test_tasks_are_held_on_request(backup, capfd):
+    run("import", backup, "--replace", "--hold-tasks", "--skip=n2")
+    assert steps(capfd) == ["restore default.sqlite3 --hold-tasks"]
+
+
+def test_the_main_database_cannot_be_omitted(hosts, backup):
+    (backup / "default.sqlite3").unlink()
+    with pytest.raises(CommandError, match="does not exist"):
+        run("import", backup)
+    with pytest.raises(CommandError, match="default cannot be excluded"):
+        run("import", backup, "--exclude=default")
+    assert not hosts[0].server.commands

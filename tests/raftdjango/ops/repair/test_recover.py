@@ -16,7 +16,7 @@ from raftdjango.ops.repair import recover as recovering
 from tests.raftdjango.ops.repair.recovery import recover
 from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP
-from tests.support.node.notes import Notes, log_directory
+from tests.support.node.notes import ENOUGH, Notes, await_compaction, log_directory
 from tests.support.simulated_nodes.commands import run_command
 
 pytestmark = pytest.mark.extended
@@ -111,3 +111,19 @@ def test_recover_keeps_entries_that_are_only_in_the_log(cluster, notes):
     assert set(found.other_members) == {"n2", "n3"}
     assert (recover(cluster, "n1") / "log").is_dir()
     assert_cluster_resumes(notes)
+
+
+@pytest.mark.usefixtures("small_logs")
+def test_recover_rejects_a_database_that_ends_before_the_log_begins(cluster):
+    cluster.stop("n2")
+    disk_faults.checkpoint(cluster.database("n2"))
+    outdated = cluster.database("n2").read_bytes()
+    cluster.start("n2")
+    Notes(cluster, "n1").write(ENOUGH)
+    await_compaction(cluster, "n1")
+    cluster.kill()
+    cluster.lose_database("n1")
+    cluster.database("n1").write_bytes(outdated)
+    with pytest.raises(OperationAborted, match="the entries in between are missing"):
+        recover(cluster, "n1")
+    assert cluster.database("n1").read_bytes() == outdated

@@ -189,3 +189,17 @@ def test_upload_that_fails_without_a_message_is_reported_as_failed(pending, monk
     upload = restore.FileUpload("default", pending.path, b"", 1000)
     recipients = [restore.Recipient("n2", "", voter=True)]
     assert upload.send(recipients, mock.Mock()) == {"n2": "TimeoutError"}
+
+
+def test_second_restore_does_not_touch_the_file_of_the_first(tmp_path, settings, monkeypatch):
+    settings.RAFTDJANGO = {"DATA_DIR": tmp_path}
+    (tmp_path / "default").mkdir()
+    monkeypatch.setattr(restore, "get_status", mock.Mock())
+    with restore.begin_restore("default", timeout_s=1) as first:
+        first.path.write_bytes(b"confirmed")
+        with (
+            pytest.raises(OperationAborted, match="Another raftctl restore"),
+            restore.begin_restore("default", timeout_s=1),
+        ):
+            pass
+        assert first.path.read_bytes() == b"confirmed"

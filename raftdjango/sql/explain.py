@@ -18,6 +18,8 @@ ANY_TABLE = ""
 _INTERNAL_PREFIXES = ("sqlite_", "raftdjango_")
 _PURE_VIRTUAL_TABLES = frozenset({"json_each", "json_tree"})
 """Virtual tables whose rows depend only on their arguments."""
+_WRITE_RESULT_FUNCTIONS = frozenset({"changes", "last_insert_rowid", "total_changes"})
+"""Functions that report the effect of earlier writes, which may have depended on any table."""
 _DECLARATION_SQL = (
     "SELECT name, sql FROM main.sqlite_master"
     " WHERE type IN ('table', 'view') AND name = ? COLLATE NOCASE"
@@ -74,10 +76,12 @@ class Explainer:
         views: set[str] = set()
 
         def observe(
-            action: int, table: str | None, _: object, __: object, view: str | None
+            action: int, table: str | None, name: str | None, _: object, view: str | None
         ) -> None:
             if action == sqlite3.SQLITE_READ and table and table not in _PURE_VIRTUAL_TABLES:
                 tables.add(table)
+            if action == sqlite3.SQLITE_FUNCTION and name in _WRITE_RESULT_FUNCTIONS:
+                tables.add(ANY_TABLE)
             if view is not None:
                 views.add(view)
 

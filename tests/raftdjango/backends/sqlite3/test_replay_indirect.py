@@ -1,0 +1,124 @@
+"""A replay handles reads and writes that are not apparent from the tables that a statement names."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+from django.db import connection, transaction
+
+from raftdjango.exceptions import TransactionConflict
+from tests.support.backend.blind_support import committed
+from tests.support.backend.block_support import (
+    INSERT,
+    balance,
+    change_elsewhere,
+    create,
+    give_way,
+    meanwhile,
+)
+from tests.support.backend.helpers import elsewhere, raw
+from tests.support.backend.models import Booking, Reading, Tag
+
+pytestmark = [committed, pytest.mark.usefixtures("accounts")]
+
+JOIN = "SELECT name FROM backend_account JOIN backend_booking USING (id)"
+
+
+@pytest.fixture
+def _view(transactional_db):
+    raw(f"CREATE VIEW booked AS {JOIN}")
+    yield
+    raw("DROP VIEW booked")
+
+
+@pytest.mark.usefixtures("_view")
+@pytest.mark.parametrize(
+    "query",
+    [
+        JOIN,
+        "SELECT name FROM backend_account NATURAL JOIN backend_booking",
+        "SELECT name FROM booked",
+    ],
+)
+def test_change_to_a_table_that_is_joined_by_name_conflicts(accounts, query):
+    ada, _ = accounts
+    with pytest.raises(TransactionConflict), transaction.atomic():
+        assert raw(query) == []
+        meanwhile(lambda: Booking.objects.create(pk=ada.pk, account=ada))
+        Tag.objects.create(slug="nothing-booked")
+    assert not Tag.objects.exists()
+
+
+def test_change_to_an_internal_table_conflicts():
+    with pytest.raises(TransactionConflict), transaction.atomic():
+        ((last_key,),) = raw("SELECT seq FROM sqlite_sequence WHERE name = 'backend_account'")
+        meanwhile(lambda: create("eve"))
+        Tag.objects.create(slug=last_key)
+    assert not Tag.objects.exists()
+
+
+def test_own_random_write_that_is_joined_by_name_conflicts(accounts):
+    keys = iter(account.pk for account in accounts)
+    connection.connection.create_function("next_key", 0, keys.__next__)
+    with pytest.raises(TransactionConflict), transaction.atomic():
+        raw(
+            "INSERT INTO backend_booking (id, account_id, amount, note)"
+            " VALUES (next_key(), %s, 0, '')",
+            [accounts[0].pk],
+        )
+        assert raw(JOIN) == [("ada",)]
+        give_way()
+    assert not Booking.objects.exists()
+
+
+@pytest.mark.parametrize("call", ["changes()", '"Changes" ()'])
+def test_changed_row_count_that_was_read_with_sql_conflicts(call):
+    with pytest.raises(TransactionConflict), transaction.atomic():
+        raw("UPDATE backend_account SET balance = balance - 1 WHERE name = 'ada' AND balance > 0")
+        assert raw(f"SELECT {call}") == [(1,)]
+        Tag.objects.create(slug="paid")
+        change_elsewhere(balance=0)
+    assert not Tag.objects.exists()
+
+
+def test_key_that_was_read_with_sql_never_refers_to_another_row():
+    with suppress(TransactionConflict), transaction.atomic():
+        raw(INSERT, ["eve"])
+        ((key,),) = raw("SELECT last_insert_rowid()")
+        meanwhile(lambda: create("other"))
+        Booking.objects.create(account_id=key)
+    assert not Booking.objects.exclude(account__name="eve").exists()
+
+
+def test_unchanged_key_and_row_count_survive_a_replay():
+    with transaction.atomic():
+        raw(INSERT, ["eve"])
+        ((key, count),) = raw("SELECT last_insert_rowid(), changes()")
+        meanwhile(lambda: Tag.objects.create(slug="other"))
+        Booking.objects.create(account_id=key, amount=count)
+    assert list(Booking.objects.values_list("account__name", "amount")) == [("eve", 1)]
+
+
+@pytest.mark.parametrize("replayed_by", [None, "commit", "statement"])
+def test_write_from_an_sql_function_is_never_applied_twice(replayed_by):
+    def audit(value):
+        raw("INSERT INTO backend_reading (number) VALUES (%s)", [value])
+        return value
+
+    connection.connection.create_function("audit", 1, audit)
+    try:
+        with transaction.atomic():
+            # Install the table's capture triggers now, since that would abort a running statement.
+            raw("DELETE FROM backend_reading")
+            raw("UPDATE backend_account SET balance = audit(balance + 1) WHERE name = 'ada'")
+            if replayed_by:
+                give_way()
+            if replayed_by == "statement":
+                Tag.objects.create(slug="later")
+    except TransactionConflict:
+        assert replayed_by
+        expected = (1, 0)
+    else:
+        expected = (2, 1)
+    assert elsewhere(lambda: (balance(), Reading.objects.count())) == expected

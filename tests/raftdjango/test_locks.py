@@ -14,7 +14,7 @@ from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 
 from raftdjango import locks
-from raftdjango.exceptions import LockLost, LockNotAcquired, TransactionConflict
+from raftdjango.exceptions import ClusterUnavailable, LockLost, LockNotAcquired, TransactionConflict
 from raftdjango.locks import HeldLock, leader_only, lock
 from raftdjango.models import LockPlace, NamedLock
 from raftdjango.testing.cluster import InProcessClient
@@ -79,6 +79,18 @@ class TestQueue(TransactionTestCase):
             with pytest.raises(LockLost):
                 dead.renew()
             assert dead.lost
+
+    def test_waiter_whose_slot_was_removed_does_not_get_the_lock(self) -> None:
+        join_queue()
+        waiter = join_queue()
+        LockPlace.objects.filter(token=waiter.token).delete()
+        with pytest.raises(LockLost):
+            waiter.is_first()
+
+    def test_renewals_continue_after_an_outage_until_the_lock_is_lost(self) -> None:
+        renew = mock.Mock(side_effect=[ClusterUnavailable("away"), None, LockLost("lost")])
+        with mock.patch.object(HeldLock, "renew", renew), lock("report", lease=0.03):
+            wait_until(lambda: renew.call_count == 3, "three renewals")
 
     def test_slot_from_another_clusters_backup_is_removed(self) -> None:
         join_queue()

@@ -337,6 +337,26 @@ def test_a_transaction_marks_all_its_keys_again_in_one_commit(cache):
     ]
 
 
+def test_a_transaction_marks_its_keys_again_even_without_blind_writes(cache, monkeypatch):
+    monkeypatch.setattr(database, "_allows_blind_write", lambda *args: False)
+    with transaction.atomic():
+        cache.delete("key")
+        Group.objects.create(name="mine")
+    index = connections["default"].replication.last_index
+    assert query("SELECT log_index FROM raft_cache_position WHERE bucket >= 0") == [(index,)]
+
+
+def test_a_value_that_was_computed_just_before_a_restore_is_not_stored(cache):
+    cache.set("key", "older")
+    state = restores.RestoreState({"default"}, [], is_writer_behind=False)
+    with (
+        mock.patch.object(restores, "read_state", return_value=state),
+        mock.patch.object(database, "schema_position", return_value=FAR_AHEAD),
+    ):
+        cache.set("key", "old")
+    assert cache.get("key") is None
+
+
 @pytest.fixture
 def new_cluster(monkeypatch):
     """Give the test databases a cluster id, which they normally don't have."""

@@ -98,6 +98,17 @@ class TestOnChange(Listening, TransactionTestCase):
         assert [deliver("default") for _ in range(4)] == [2, 2, 1, 0]
         assert self.keys == ["a", "b", "c", 1, "d"]
 
+    def test_change_that_arrives_while_a_batch_is_read_waits_for_the_next_batch(self) -> None:
+        self.listen(Tag)
+        Tag.objects.create(slug="a")
+        (listener,) = changes.listeners(["default"])
+        state = listener.source.state()
+        Tag.objects.create(slug="b")
+        with patch.object(ChangeSource, "state", return_value=state):
+            assert deliver("default") == 1
+        assert deliver("default") == 1
+        assert self.keys == ["a", "b"]
+
     def test_listener_gets_only_the_changes_of_its_database(self) -> None:
         self.listen(Tag, using="other")
         Tag.objects.create(slug="here")

@@ -11,10 +11,12 @@ from celery.states import FAILURE, STARTED, SUCCESS
 from django.db import connection
 from django.test import TransactionTestCase
 from django.test.utils import CaptureQueriesContext
+from django_celery_results.backends import DatabaseBackend
 from django_celery_results.models import ChordCounter, TaskResult
 
+from raftdjango.celery.broker.worker import WorkerProcessState
 from raftdjango.celery.results import ResultBackend
-from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 
 app = Celery("chords", backend="raftdjango.celery.results.ResultBackend", set_as_current=False)
 
@@ -146,3 +148,28 @@ class TestChords(TransactionTestCase):
         self.backend.on_chord_part_return(request, FAILURE, ValueError("no"))
         assert not self.called
         assert not ChordCounter.objects.exists()
+
+    def test_two_workers_that_both_see_a_complete_chord_send_one_callback(self) -> None:
+        self.done(0)
+        self.done(1)
+        with patch("raftdjango.celery.results._is_chord_complete", return_value=True):
+            self.done(2)
+            self.done(1)
+        assert self.called == [([1, 2, 3],)]
+
+    def test_a_worker_records_a_chord_once_there_is_a_majority(self) -> None:
+        apply_chord = DatabaseBackend.apply_chord
+        errors = [ClusterUnavailable("no majority"), CommitUncertain("unknown")]
+
+        def failing(*args: Any, **options: Any) -> None:
+            if errors:
+                raise errors.pop()
+            apply_chord(*args, **options)
+
+        with (
+            patch.object(WorkerProcessState, "is_worker", new=True),
+            patch("raftdjango.celery.results.RETRY_DELAY_S", 0),
+            patch.object(DatabaseBackend, "apply_chord", failing),
+        ):
+            self.backend.apply_chord(("later", [app.AsyncResult("part")]), add_up.s())
+        assert ChordCounter.objects.filter(group_id="later").exists()

@@ -22,6 +22,7 @@ from django.db import OperationalError, connection, connections, transaction
 from django.test import TestCase
 
 from raftdjango.channels import ChannelLayer, encoding, endpoint, inboxes
+from raftdjango.events import broadcasts
 from raftdjango.events.broadcasts import Reader
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.models import ChannelMessage
@@ -427,3 +428,20 @@ assert "channels" not in sys.modules
 import raftdjango.channels
 """
     subprocess.run([sys.executable, "-c", script], cwd=ROOT, check=True)
+
+
+@in_event_loop
+async def test_group_send_does_not_fail_once_some_members_have_the_message(new_layer, caplog):
+    def append_except_copies(alias, rows):
+        if rows[0].kind == ChannelMessage.Kind.QUEUED:
+            raise ClusterUnavailable("Nothing was written.")
+        append(alias, rows)
+
+    append = broadcasts.append
+    layer = new_layer()
+    channel = await join(layer)
+    await layer.group_add("room", "normal")
+    with mock.patch.object(broadcasts, "append", append_except_copies):
+        await layer.group_send("room", numbered(1))
+    assert await drain(layer, channel) == [1]
+    assert "may not have reached" in caplog.text

@@ -10,8 +10,9 @@ from unittest import mock
 import pytest
 
 from raftcore.messages import AppendEntries
-from raftdjango.client import pool
+from raftdjango.client import LockedOut, pool
 from raftdjango.client.socket import SocketClient, UnknownOutcome
+from raftdjango.client.stream import ConnectionLost
 from raftdjango.entries import ApplyResultKind, Barrier, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.app_socket import frames
@@ -113,6 +114,26 @@ def test_rejection_of_a_possibly_accepted_proposal_omits_nothing_was_written(clu
         cluster.client("n1")._handle_rejection(rejection, maybe_accepted=True)
     with pytest.raises(ClusterUnavailable, match="Nothing was written"):
         cluster.client("n1")._handle_rejection(rejection, maybe_accepted=False)
+
+
+def test_commit_stays_uncertain_if_the_node_cannot_be_started_again(node):
+    client = node.client()
+    proposal = command(Barrier(), client=client)
+    starter = mock.Mock(**{"start.side_effect": ClusterUnavailable("The disk is full.")})
+    with (
+        mock.patch.object(client, "_starter", starter),
+        mock.patch.object(client._stream, "_receive", side_effect=ConnectionLost("It exited.")),
+        pytest.raises(CommitUncertain, match="disk is full"),
+    ):
+        client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
+
+
+def test_possibly_accepted_proposal_is_not_reported_as_locked_out(node):
+    """After `LockedOut`, the backend would send the same write under a new proposal id."""
+    rejection = application_pb2.ErrorResponse(reason="LOCKED", message="The lock is held.")
+    assert node.client()._handle_rejection(rejection, maybe_accepted=True) == rejection.message
+    with pytest.raises(LockedOut):
+        node.client()._handle_rejection(rejection, maybe_accepted=False)
 
 
 def test_expired_proposal_is_uncertain_once_outcomes_are_pruned(cluster):

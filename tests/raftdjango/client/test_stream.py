@@ -135,3 +135,9 @@ def test_timeout_error_of_a_signal_handler_propagates(stream: Stream, call: str)
     broken = mock.Mock(**{f"{call}.side_effect": TimeoutError("the task took too long")})
     with mock.patch.object(stream, "_socket", broken), pytest.raises(TimeoutError, match="task"):
         ask(stream)
+
+
+def test_pipeline_fails_if_the_node_rejects_the_connection(node: Node, stream: Stream) -> None:
+    node.answers = lambda n: [frame(0), frame(n)]
+    with pytest.raises(ConnectionLost):
+        stream.pipeline([application_pb2.Request()], time.monotonic() + NODE_TIMEOUT_S)

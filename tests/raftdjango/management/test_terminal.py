@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import io
 import time
+from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from django.core.management.base import BaseCommand
@@ -57,3 +59,11 @@ def test_error_without_a_terminal_shows_the_question_that_yes_would_answer(monke
         module.Terminal(BaseCommand(), wants_json=False, assume_yes=False).confirm(question)
     assert question in str(error.value)
     module.Terminal(BaseCommand(), wants_json=False, assume_yes=True).confirm(question)
+
+
+@pytest.mark.parametrize("answer", ["y", " YES ", "", "n", "yes?", EOFError, KeyboardInterrupt])
+def test_only_an_explicit_yes_confirms(monkeypatch, answer):
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
+    monkeypatch.setattr("builtins.input", mock.Mock(side_effect=[answer]))
+    with nullcontext() if answer in {"y", " YES "} else pytest.raises(OperationAborted):
+        module.Terminal(BaseCommand(), wants_json=False, assume_yes=False).confirm("Restore?")

@@ -22,6 +22,7 @@ from django.db.models import F
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
+from raftdjango.middleware.saved_request import SavedRequest
 from raftdjango.testing.faults import conflict, inject
 from raftdjango.transaction import retry as retry_module
 from tests.support.backend.models import Account, Tag
@@ -143,3 +144,13 @@ def test_retry_works_with_an_uncopyable_asgi_scope() -> None:
         assert asyncio.run(ask()) == (200, b"added")
     assert runs == [0, 0, 0]
     assert Account.objects.get(name="ada").balance == 1
+
+
+def test_retry_sees_the_whole_form_that_a_later_middleware_has_parsed(rf: Any) -> None:
+    request = rf.post("/", {"upload": io.BytesIO(b"data")})
+    saved = SavedRequest(request)
+    assert request.FILES
+    saved.save_forms_when_parsed()
+    request.FILES.pop("upload")[0].read()
+    saved.restore()
+    assert request.FILES["upload"].read() == b"data"

@@ -209,3 +209,9 @@ def test_uuids_are_the_same_on_every_node(version):
     assert first != second
     assert UUID(first).version == version
     assert first.startswith("017f22e279b0") is (version == 7)  # RFC 9562, appendix A.6
+
+
+def test_subsec_without_a_time_value_uses_the_pinned_time(connection):
+    expected = ask(connection, f"datetime('{NOW}.789', 'subsec')")  # NULL before SQLite 3.42.
+    with Pinning(connection).pinned(PINS):
+        assert ask(connection, "datetime('SubSec')") == expected

@@ -324,3 +324,16 @@ def test_a_block_that_raises_leaves_the_stored_file(storage, caplog):
     del file
     assert tree(storage) == {"a": b"new"}
     assert not caplog.records
+
+
+def test_opening_an_open_file_rewinds_it(storage):
+    with storage.open(storage.save("a", ContentFile(b"data"))) as file:
+        file.read()
+        assert file.open().read() == b"data"
+
+
+def test_exclusive_mode_does_not_change_an_existing_file(storage):
+    storage.save("a", ContentFile(b"data"))
+    with pytest.raises(ValueError, match="Invalid mode"), storage.open("a", "xb") as file:
+        file.write(b"other")
+    assert tree(storage) == {"a": b"data"}

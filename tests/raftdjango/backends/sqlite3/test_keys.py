@@ -7,7 +7,7 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test.utils import isolate_apps
 
-from raftdjango.exceptions import TransactionConflict
+from raftdjango.exceptions import NotReplicable, TransactionConflict
 from tests.support.backend.blind_models import OnlyKey, Place, Visit
 from tests.support.backend.blind_support import both_ways, committed, overtake
 from tests.support.backend.helpers import elsewhere, raw, together
@@ -236,3 +236,11 @@ def test_a_field_keeps_its_own_placeholder_beside_the_key(monkeypatch, way):
     monkeypatch.setattr(field, name, hook, raising=False)
     key = way("mine")
     assert stored()["MINE"] == key
+
+
+@committed
+def test_unrecognized_write_to_the_sequence_table_is_rejected_instead_of_dropped():
+    last = create("last")
+    with pytest.raises(NotReplicable, match="sqlite_sequence"):
+        raw("WITH step AS (SELECT 9) UPDATE sqlite_sequence SET seq = seq + (SELECT * FROM step)")
+    assert create("next") == last + 1

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.models import F
@@ -9,9 +11,14 @@ from django.db.models import F
 from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.backends.sqlite3.keys import KeyTracker
 from raftdjango.backends.sqlite3.proposer import Proposer
+from raftdjango.client import LockedOut
 from raftdjango.client.own_writes import recording
 from raftdjango.entries import Stage, Unstage
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    CommitUncertain,
+    TransactionTooLarge,
+)
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import serializable
 from tests.support.backend.blind_support import committed
@@ -206,3 +213,34 @@ def test_an_insert_that_gets_no_lease_sends_the_rows_of_its_replay(monkeypatch):
     with transaction.atomic():
         raw(f'INSERT INTO "backend_account" ("name", "balance") VALUES {values}', [*range(26)])
     assert Account.objects.count() == 14
+
+
+def test_insert_that_is_locked_out_acquires_the_lock_and_commits_once(monkeypatch, proposed):
+    def require_lock(proposer, body, token, **options):
+        attempts.append(connection.replication.has_write_lock)
+        if len(attempts) == 1:
+            raise LockedOut
+        return propose(proposer, body, token, **options)
+
+    attempts = []
+    propose = Proposer.propose
+    monkeypatch.setattr(Proposer, "propose", require_lock)
+    create()
+    assert attempts == [False, True]
+    assert proposed == [["InsertStaged"]]
+    assert Account.objects.count() == 13
+
+
+def test_insert_is_not_chunked_if_the_request_for_a_lease_fails(proposed):
+    """Without a lease, another transaction could use the same keys between two chunks."""
+    with mock.patch.object(Proposer, "propose_leases", side_effect=ClusterUnavailable("away")):
+        create()
+    assert proposed == [["Insert"] * 13]
+    assert Account.objects.count() == 13
+
+
+def test_insert_into_a_table_that_resolves_conflicts_is_not_chunked(proposed, request):
+    raw("CREATE TABLE lenient (id INTEGER PRIMARY KEY, code INTEGER UNIQUE ON CONFLICT REPLACE)")
+    request.addfinalizer(lambda: raw("DROP TABLE lenient"))
+    raw(f'INSERT INTO "lenient" ("code") VALUES {", ".join(["(%s)"] * 13)}', list(range(13)))
+    assert proposed[-1] == ["Insert"] * 13

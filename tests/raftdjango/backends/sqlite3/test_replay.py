@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from contextlib import suppress
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.db import IntegrityError, OperationalError, connection, transaction
 from django.db.models import OuterRef, Subquery
 from django.test import TransactionTestCase
 
+from raftdjango.backends.sqlite3.cursor import UserStatement
+from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 from raftdjango.exceptions import NotReplicable, TransactionConflict
 from tests.support.backend.block_support import give_way, meanwhile
 from tests.support.backend.helpers import elsewhere, far_key, raw
@@ -177,3 +180,55 @@ class TestCollisionWithNewRow(TransactionTestCase):
             with pytest.raises(IntegrityError), transaction.atomic():
                 Account.objects.create(name="eve")
             Tag.objects.create(slug="there was none")
+
+
+class TestDisturbedReplay(TransactionTestCase):
+    """Each write takes effect exactly once, even if the replay has to start over."""
+
+    def setUp(self) -> None:
+        Account.objects.create(name="ada")
+
+    def add(self, amount: int) -> None:
+        raw("UPDATE backend_account SET balance = balance + %s", [amount])
+
+    def test_exception_from_a_signal_handler_reaches_the_application(self) -> None:
+        run = UserStatement.run
+
+        def run_and_time_out(statement: UserStatement) -> None:
+            run(statement)
+            raise TimeoutError
+
+        with transaction.atomic():
+            self.add(1)
+            self.add(10)
+            give_way()
+            with (
+                mock.patch.object(UserStatement, "run", run_and_time_out),
+                pytest.raises(TimeoutError),
+            ):
+                self.add(100)
+        assert Account.objects.get().balance == 11
+
+    def test_replay_waits_for_a_busy_database_file(self) -> None:
+        begin_write = LocalTransaction.begin_write
+        failures = [False]
+
+        def busy_once(local: LocalTransaction, timeout_s: float) -> bool:
+            return failures.pop() if failures else begin_write(local, timeout_s)
+
+        with transaction.atomic():
+            self.add(1)
+            give_way()
+            with mock.patch.object(LocalTransaction, "begin_write", busy_once):
+                self.add(10)
+        assert not failures
+        assert Account.objects.get().balance == 11
+
+    def test_rollback_to_an_unknown_savepoint_fails_before_the_commit(self) -> None:
+        with transaction.atomic():
+            self.add(1)
+            give_way()
+            with pytest.raises(OperationalError, match="no such savepoint"):
+                transaction.savepoint_rollback("unknown")
+            self.add(10)
+        assert Account.objects.get().balance == 11

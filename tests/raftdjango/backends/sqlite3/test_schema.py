@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from functools import partial
 
 import pytest
 from django.core.management import call_command
@@ -296,3 +297,33 @@ class TestQuotedName(TransactionTestCase):
             theirs = elsewhere(lambda: Quoted.objects.create(name="theirs"))
         assert (mine.pk, theirs.pk) == (2, 3)
         assert Quoted.objects.get(pk=2).name == "mine"
+
+
+@pytest.mark.django_db(transaction=True)
+@isolate_apps("tests.support.backend")
+def test_many_to_many_table_is_copied_and_dropped_in_one_entry(request) -> None:
+    """With several entries, a link that was added after the copy would be lost."""
+
+    class Book(models.Model):
+        class Meta:
+            app_label = "backend"
+
+    class Shelf(models.Model):
+        old = models.ManyToManyField(Book, related_name="+")
+        new = models.ManyToManyField(Book, related_name="+")
+
+        class Meta:
+            app_label = "backend"
+
+    for table in ("backend_book", "backend_shelf", "backend_shelf_old", "backend_shelf_new"):
+        request.addfinalizer(partial(raw, f"DROP TABLE IF EXISTS {table}"))
+    with connection.schema_editor() as editor:
+        editor.create_model(Book)
+        editor.create_model(Shelf)
+        editor.remove_field(Shelf, Shelf.new.field)
+    link = (1, Shelf.objects.create().pk, Book.objects.create().pk)
+    raw("INSERT INTO backend_shelf_old VALUES (%s, %s, %s)", link)
+    with connection.schema_editor(atomic=False) as editor, entries() as found:
+        editor.alter_field(Shelf, Shelf.old.field, Shelf.new.field)
+    assert len(found) == 1
+    assert raw("SELECT * FROM backend_shelf_new") == [link]

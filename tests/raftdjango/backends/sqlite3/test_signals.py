@@ -154,3 +154,12 @@ class TestSignals(TransactionTestCase):
             connection.replication.transaction.roll_back()
 
         assert self.outcomes(work, files=("write_lock.py",)) == {0}
+
+    def test_transaction_left_open_by_an_interruption_is_never_committed(self) -> None:
+        for write in (self.add, transaction.atomic(self.add)):
+            before = Account.objects.get().balance
+            transaction.set_autocommit(False)
+            Account.objects.update(balance=100)
+            connection.autocommit = True  # Django now believes that the transaction has ended.
+            write()
+            assert elsewhere(Account.objects.get).balance == before + 1

@@ -179,3 +179,22 @@ def test_the_command_cancels_one_task_or_all_of_one_name(app: Celery) -> None:
     assert "Tasks cancelled: 2" in run_command(app, "--cancel", "--task=echo", input="y\n").output
     assert queued() == ["d"]
     assert {result.state for result in results} == {"REVOKED"}
+
+
+def test_revoking_by_stamp_spares_a_task_that_only_mentions_the_stamp(app: Celery) -> None:
+    signature = echo(app, "wanted")
+    signature.stamp(other=["order", "8"])
+    signature.delay()
+    app.control.revoke_by_stamped_headers({"order": "8"})
+    assert queued() == ["wanted"]
+
+
+def test_task_that_starts_while_it_is_being_cancelled_keeps_its_row(app, monkeypatch) -> None:
+    result = echo(app, "started").delay()
+    rows = QueuedTask.objects.all()
+    monkeypatch.setattr(
+        cancelling, "_acquire_write_lock", lambda _: rows.update(state=State.RUNNING)
+    )
+    assert cancelling.cancel(app, rows) == 0
+    assert rows.count() == 1
+    assert result.state == "PENDING"

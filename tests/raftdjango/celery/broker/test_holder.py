@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from concurrent.futures import Future
 from contextlib import suppress
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
+from celery.exceptions import TaskRevokedError
 from celery.worker import state
 from django.db import connection, transaction
 
 from raftdjango.celery.broker import holder as holder_module
 from raftdjango.celery.broker import leases, queues
+from raftdjango.celery.broker import worker as worker_module
 from raftdjango.celery.broker.gate import TaskGate
-from raftdjango.celery.broker.holder import Holder
+from raftdjango.celery.broker.holder import Disposition, Holder
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from raftdjango.exceptions import CommitUncertain
-from tests.raftdjango.celery.broker.fake_workers import TASKS, Worker, World, put
+from tests.raftdjango.celery.broker.fake_workers import TASKS, Request, Worker, World, put
 
 pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 
@@ -399,3 +402,71 @@ def test_single_message_that_crashes_workers_during_decoding_is_dead_lettered(wo
             workers_started += 1
         world.pass_time(2)
     assert (world.runs, workers_started) == ([], crashes + 1)
+
+
+def start_task(world: World, **methods: Mock) -> tuple[Worker, Request]:
+    """Start a task with `acks_late`, and give its request these methods in place of Celery's."""
+    put("task")
+    worker = world.add()
+    add = worker.gate.add
+
+    def add_with_methods(held, request: Request) -> None:
+        vars(request).update(methods)
+        add(held, request)
+
+    with patch.object(worker.gate, "add", add_with_methods):
+        world.pass_time(4)
+    (request,) = worker.running
+    worker.holder.cancel("a")  # Otherwise, the worker would take the task again.
+    return worker, request
+
+
+@pytest.mark.parametrize("method", ["execute_using_pool", "on_success"])
+def test_task_that_exits_the_worker_is_requeued_as_a_crash(world: World, method: str) -> None:
+    _, request = start_task(world, **{method: Mock(side_effect=SystemExit)})
+    with pytest.raises(SystemExit):
+        getattr(request, method)(None)
+    world.pass_time(2)
+    assert rows() == {"task": (State.READY, 1)}
+
+
+def test_task_that_is_revoked_as_it_starts_is_not_requeued(world: World) -> None:
+    worker, request = start_task(world, execute_using_pool=Mock(side_effect=TaskRevokedError))
+    with pytest.raises(TaskRevokedError):
+        request.execute_using_pool(worker.pool)
+    world.pass_time(2)
+    assert rows() == {"task": (State.RUNNING, 0)}
+
+
+def test_task_whose_thread_fails_to_store_the_result_is_dead_lettered(world: World) -> None:
+    future: Future[None] = Future()
+    execute = Mock(return_value=SimpleNamespace(f=future))
+    worker, request = start_task(world, execute_using_pool=execute)
+    request.execute_using_pool(worker.pool)
+    future.set_exception(OSError("no result backend"))
+    world.pass_time(2)
+    assert rows() == {"task": (State.ASIDE, 0)}
+    assert "no result backend" in QueuedTask.objects.get().error
+
+
+def test_task_that_is_rejected_without_a_reason_is_dead_lettered(world: World) -> None:
+    worker, request = start_task(world)
+    worker.finish(request, Disposition.REJECTED)
+    world.pass_time(2)
+    assert rows() == {"task": (State.ASIDE, 0)}
+
+
+def test_exiting_worker_outwaits_an_outage_to_acknowledge_its_task(world, monkeypatch) -> None:
+    def join(timeout_s: float) -> bool:
+        world.fault = faults.pop(0)
+        world.pass_time(2)
+        return False
+
+    faults = ["outage", "outage", ""]
+    worker, request = start_task(world)
+    worker.finish(request)
+    monkeypatch.setattr(worker.holder, "join", join)
+    monkeypatch.setattr(worker_module, "SHUTDOWN_TIMEOUT_S", -1)
+    monkeypatch.setattr(state, "should_terminate", None)
+    worker_module._flush_on_exit(worker.holder)
+    assert not rows()

@@ -9,7 +9,7 @@ import resource
 from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from celery import Celery, chain, chord, group
@@ -221,6 +221,49 @@ def test_a_worker_sends_a_task_once_the_cluster_is_back(app: Celery, was_written
     ):
         echo(app, "next").delay()
     assert queued() == ["next"]
+
+
+def test_a_worker_sends_a_task_again_if_the_cluster_has_forgotten_the_outcome(app) -> None:
+    with (
+        patch.object(WorkerProcessState, "is_worker", new=True),
+        patch.object(sending, "RETRY_DELAY_S", 0),
+        fails_once(CommitUncertain("unknown", resolver=lambda timeout_s: None)),
+    ):
+        echo(app, "next").delay()
+    assert queued() == ["next"]
+
+
+def test_a_worker_does_not_repeat_a_task_if_a_second_outage_hides_the_outcome(app) -> None:
+    error = CommitUncertain("unknown", resolver=Mock(side_effect=[None, True]))
+    refresh = Mock(side_effect=[None, ClusterUnavailable("away"), None])
+    with (
+        patch.object(WorkerProcessState, "is_worker", new=True),
+        patch.object(sending, "RETRY_DELAY_S", 0),
+        patch.object(type(connections["default"].replication), "refresh", refresh),
+        fails_once(error, after_writing=True),
+    ):
+        echo(app, "next").delay()
+    assert queued() == ["next"]
+
+
+def test_deleting_a_queue_honors_if_empty_and_spares_other_queues(app: Celery) -> None:
+    for name in "ab":
+        echo(app, name, queue=name).delay()
+    with app.connection() as connection:
+        connection.default_channel.queue_delete("a", if_empty=True)
+        assert queued() == ["a", "b"]
+        connection.default_channel.queue_delete("a")
+    assert queued() == ["b"]
+
+
+def test_the_outbox_keeps_the_tasks_that_missed_the_schedulers_deadline(app: Celery) -> None:
+    build_message(echo(app, "due"))[0].save()
+    delivery = Delivery("default", app)
+    delivery.deadline = float("-inf")
+    delivery.publish(delivery.next_batch())
+    assert delivery.record() == 0
+    assert deliver("default") == 1
+    assert queued() == ["due"]
 
 
 def test_no_error_makes_a_worker_reconnect(app: Celery) -> None:

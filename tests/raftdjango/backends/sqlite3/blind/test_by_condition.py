@@ -477,3 +477,10 @@ def test_a_short_statement_that_is_nested_too_deeply_never_reaches_the_nodes(mod
             assert odd.update(other=value) == 1
         except OperationalError as error:
             assert str(error) == "parser stack overflow"
+
+
+@committed
+def test_update_that_sqlite_cannot_compile_is_never_proposed(proposed):
+    with pytest.raises(OperationalError, match="wrong number of arguments"):
+        raw('UPDATE "backend_account" SET "balance" = IFNULL(%s)', [1])
+    assert not proposed

@@ -11,6 +11,7 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 
+from raftdjango.backends.sqlite3.capture import packing, triggers
 from tests.support.backend.helpers import elsewhere, entries, kinds, raw
 
 pytestmark = pytest.mark.extended
@@ -89,6 +90,47 @@ class TestNested(TestCase):
         with transaction.atomic():
             raw("UPDATE own0 SET id = 25 WHERE id = 15")
         assert raw("SELECT * FROM own0") == [(25, 25)]
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("action", ["CASCADE", "SET NULL"])
+@pytest.mark.parametrize("was_changed", [False, True])
+def test_row_can_change_the_unique_column_that_it_refers_to(action, was_changed, request) -> None:
+    request.addfinalizer(drop)
+    setup = [
+        "CREATE TABLE own0 (id INTEGER PRIMARY KEY, u INTEGER UNIQUE, note TEXT,"
+        f" p INTEGER REFERENCES own0 (u) ON UPDATE {action})",
+        "INSERT INTO own0 VALUES (1, 5, '', 5), (2, 6, '', 5)",
+    ]
+    changes = ["UPDATE own0 SET note = 'changed'"] if was_changed else []
+    changes += ["UPDATE own0 SET u = u + 10"] * 2
+    make(*setup)
+    with transaction.atomic():
+        make(*changes)
+    with closing(sqlite3.connect(":memory:")) as stock:
+        stock.executescript(";".join(["PRAGMA foreign_keys = ON", *setup, *changes]))
+        query = "SELECT * FROM own0 ORDER BY id"
+        assert raw(query) == stock.execute(query).fetchall()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_packing_in_the_middle_of_update_or_replace_matches_stock_sqlite(
+    monkeypatch, request
+) -> None:
+    request.addfinalizer(drop)
+    monkeypatch.setattr(packing, "UNPACKED_BYTES_MAX", 0)
+    monkeypatch.setattr(triggers, "GROWTH_CHECK_ROWS", 1)
+    statements = [
+        "CREATE TABLE own0 (id INTEGER PRIMARY KEY, u INTEGER UNIQUE,"
+        " p INTEGER REFERENCES own0 (id) ON DELETE SET NULL)",
+        "INSERT INTO own0 VALUES (1, 1, NULL), (2, 2, 1), (3, 3, NULL), (4, 4, 3)",
+        "UPDATE OR REPLACE own0 SET id = id - 1, u = u + 10 WHERE p IS NOT NULL",
+    ]
+    elsewhere(lambda: make(*statements))
+    with closing(sqlite3.connect(":memory:")) as stock:
+        stock.executescript(";".join(["PRAGMA foreign_keys = ON", *statements]))
+        query = "SELECT * FROM own0 ORDER BY id"
+        assert raw(query) == stock.execute(query).fetchall()
 
 
 def schema(rng: random.Random, count: int) -> Iterator[str]:

@@ -22,7 +22,8 @@ from tests.support.backend.models import Booking, Reading, Tag
 
 pytestmark = [committed, pytest.mark.usefixtures("accounts")]
 
-JOIN = "SELECT name FROM backend_account JOIN backend_booking USING (id)"
+JOIN = "SELECT note FROM backend_booking JOIN backend_reading USING (amount)"
+"""SQLite does not tell the authorizer that this query reads `backend_reading`."""
 
 
 @pytest.fixture
@@ -37,15 +38,15 @@ def _view(transactional_db):
     "query",
     [
         JOIN,
-        "SELECT name FROM backend_account NATURAL JOIN backend_booking",
-        "SELECT name FROM booked",
+        "SELECT note FROM backend_booking NATURAL JOIN backend_reading",
+        "SELECT note FROM booked",
     ],
 )
 def test_change_to_a_table_that_is_joined_by_name_conflicts(accounts, query):
-    ada, _ = accounts
+    booking = Booking.objects.create(account=accounts[0], amount=5)
     with pytest.raises(TransactionConflict), transaction.atomic():
         assert raw(query) == []
-        meanwhile(lambda: Booking.objects.create(pk=ada.pk, account=ada))
+        meanwhile(lambda: Reading.objects.create(pk=booking.pk, amount=5))
         Tag.objects.create(slug="nothing-booked")
     assert not Tag.objects.exists()
 
@@ -59,17 +60,13 @@ def test_change_to_an_internal_table_conflicts():
 
 
 def test_own_random_write_that_is_joined_by_name_conflicts(accounts):
-    keys = iter(account.pk for account in accounts)
-    connection.connection.create_function("next_key", 0, keys.__next__)
+    Booking.objects.create(account=accounts[0], amount=5)
+    connection.connection.create_function("next_amount", 0, iter([5, 6]).__next__)
     with pytest.raises(TransactionConflict), transaction.atomic():
-        raw(
-            "INSERT INTO backend_booking (id, account_id, amount, note)"
-            " VALUES (next_key(), %s, 0, '')",
-            [accounts[0].pk],
-        )
-        assert raw(JOIN) == [("ada",)]
+        raw("INSERT INTO backend_reading (amount) VALUES (next_amount())")
+        assert raw(JOIN)
         give_way()
-    assert not Booking.objects.exists()
+    assert not Reading.objects.exists()
 
 
 @pytest.mark.parametrize("call", ["changes()", '"Changes" ()'])

@@ -123,6 +123,7 @@ def test_packing_in_the_middle_of_update_or_replace_matches_stock_sqlite(
     statements = [
         "CREATE TABLE own0 (id INTEGER PRIMARY KEY, u INTEGER UNIQUE,"
         " p INTEGER REFERENCES own0 (id) ON DELETE SET NULL)",
+        "CREATE TRIGGER own_deleted AFTER DELETE ON own0 BEGIN SELECT 1; END",
         "INSERT INTO own0 VALUES (1, 1, NULL), (2, 2, 1), (3, 3, NULL), (4, 4, 3)",
         "UPDATE OR REPLACE own0 SET id = id - 1, u = u + 10 WHERE p IS NOT NULL",
     ]

@@ -55,12 +55,21 @@ def open_database(
         check_same_thread=False,
         cached_statements=CACHED_STATEMENTS_MAX,
     )
+    try:
+        _configure(connection, for_applier=for_applier, timeout_s=timeout_s)
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _configure(connection: sqlite3.Connection, *, for_applier: bool, timeout_s: float) -> None:
     register_functions(connection)
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("PRAGMA legacy_alter_table = OFF")
     if not for_applier:
         connection.execute("PRAGMA query_only = ON")
-        return connection
+        return
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)
     connection.execute("PRAGMA journal_mode = WAL")
     # Commits need not be synced to disk. After a power failure, any lost transactions are reapplied
@@ -72,7 +81,6 @@ def open_database(
     # Perform an initial read, which prevents other connections from locking the file exclusively.
     connection.execute("PRAGMA schema_version").fetchall()
     connection.execute(f"PRAGMA busy_timeout = {int(timeout_s * 1000)}")
-    return connection
 
 
 def register_functions(connection: sqlite3.Connection) -> None:

@@ -16,6 +16,7 @@ from celery.concurrency.thread import TaskPool
 from celery.exceptions import WorkerLostError
 from celery.worker import state
 from celery.worker.consumer import Consumer
+from django.db import connections
 
 from raftdjango.celery.broker.queues import DEATHS_MAX
 from raftdjango.celery.broker.worker import GateStep, WorkerProcessState
@@ -58,6 +59,8 @@ def work(
         try:
             wait_until(is_done, "an empty queue")
         finally:
+            if isinstance(pool, TaskPool):
+                pool.executor.submit(connections.close_all).result()
             pool.stop()
             holder = consumer.task_consumer.channel.holder
     wait_until(lambda: holder.join(0), "the worker's last write")

@@ -142,15 +142,25 @@ class CorruptionMonitor(Component):
         context = self._context
         started_at = context.now()
         stale_indexes: set[str] = set()
+        has_run = True
         try:
             finding = await offload(partial(check_file, self._path, on_stale=stale_indexes.add))
         except (sqlite3.Error, ValueError, MemoryError) as error:
             logger.warning("Could not check %s for corruption: %s", self._path, error)
             finding = None
+            has_run = False
         duration_s = context.now() - started_at
         self._next_check_at = context.now() + max(CHECK_DELAY_MIN_S, 10 * duration_s)
         if context.corruption or self.detect_lost_files():
             return
+        if has_run:
+            self._handle_result(finding, stale_indexes)
+        else:
+            # Stay in service, because the check may fail on all nodes. The report remains, so the
+            # check will be repeated.
+            self._on_no_corruption()
+
+    def _handle_result(self, finding: str | None, stale_indexes: set[str]) -> None:
         if finding and finding != self.shared_finding:
             self._on_check_failed(finding)
             return
@@ -161,7 +171,7 @@ class CorruptionMonitor(Component):
                 "Corruption was reported in %s, but SQLite's integrity check found none.",
                 self._path,
             )
-        remove_corruption_report(context.directory)
+        remove_corruption_report(self._context.directory)
         self._on_no_corruption()
 
 

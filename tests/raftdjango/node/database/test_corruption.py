@@ -14,6 +14,7 @@ import pytest
 
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.entries import Compare
+from raftdjango.node.database import corruption
 from raftdjango.node.members import healing
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
@@ -68,6 +69,18 @@ def test_node_heals_after_application_reports_corruption(cluster, notes):
         p.read_bytes() for p in kept.parent.glob(f"{kept.name}*")
     )
     assert member(cluster.status(victim), victim)["member"] == was
+    notes.assert_everywhere()
+
+
+def test_an_integrity_check_that_could_not_run_is_repeated(cluster, notes, monkeypatch):
+    victim = cluster.followers()[0]
+    disk_faults.overwrite_root(cluster.database(victim), "rare")
+    with monkeypatch.context() as patch:
+        patch.setattr(corruption, "find_corruption", mock.Mock(side_effect=MemoryError))
+        report_corruption(cluster.settings(victim).group_dir(GROUP))
+        wait_until(lambda: "Could not check" in cluster.log_of(victim), "the failed check")
+        cluster.await_ready(victim)
+    await_healing(cluster, victim)
     notes.assert_everywhere()
 
 

@@ -7,6 +7,7 @@ import threading
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -357,3 +358,41 @@ def test_missing_state_row_is_not_taken_for_an_empty_database(replica):
     node.connection.execute("DELETE FROM raftdjango_state")
     with pytest.raises(EnvironmentFault, match="raftdjango_state is missing"):
         read_state(node.connection)
+
+
+@pytest.mark.parametrize(
+    ("action", "message"),
+    [
+        ("SELECT RAISE(ROLLBACK, 'no')", "rolled back the transaction"),
+        ("INSERT INTO child VALUES (99)", "FOREIGN KEY constraint failed"),
+    ],
+    ids=["rollback", "failed commit"],
+)
+def test_failure_of_a_shared_transaction_is_not_an_apply_result(replica, action, message):
+    """Each node batches entries differently, so storing the error would make nodes diverge."""
+    node = replica(
+        SCHEMA,
+        "CREATE TABLE child (parent REFERENCES t (id) DEFERRABLE INITIALLY DEFERRED)",
+        f"CREATE TRIGGER failing AFTER INSERT ON t WHEN NEW.id = 2 BEGIN {action}; END",
+    )
+    node.submit(None)
+    # The applier has just disabled SQLite's foreign key checks. Enable them so that COMMIT fails.
+    node.connection.execute("PRAGMA foreign_keys = ON")
+    entries = node.entries(node.command(Insert(T, (key, 0))) for key in (1, 2, 3))
+    with pytest.raises(EnvironmentFault, match=message) as caught:
+        node.applier.apply_batch(entries)
+    assert [applied.result.kind for applied in caught.value.applied] == [ApplyResultKind.APPLIED]
+    assert node.select("SELECT id FROM t") == [(1,)]
+    assert read_state(node.connection).applied_index == entries[0].index
+
+
+def test_write_that_finds_a_stale_index_is_retried_and_reported(replica):
+    node = replica(SCHEMA, "CREATE INDEX computed ON t (v) WHERE hex(v) = 'new'")
+    node.apply(Insert(T, (1, "a")), Insert(T, (2, "b")))
+    # Simulate an upgrade that changes a function's result. The index should now contain both rows.
+    node.connection.create_function("hex", 1, lambda value: "new", deterministic=True)
+    node.applier.on_stale_index = mock.Mock()
+    assert node.apply(node.delete(T, 1)).kind is ApplyResultKind.APPLIED
+    assert node.select("SELECT * FROM t") == [(2, "b")]
+    assert node.select("PRAGMA integrity_check") == [("ok",)]
+    node.applier.on_stale_index.assert_called_once_with()

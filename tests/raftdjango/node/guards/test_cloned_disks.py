@@ -10,6 +10,7 @@ from raftdjango.node.errors import StartupError
 from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.link.client import CallFailed
 from tests.raftdjango.node.guards.cloned_disks import MEMBERS, STAGING, copy_of
+from tests.support.harness import disk_faults
 from tests.support.node.members import ask, await_log, await_voters, expect, stored_members
 from tests.support.node.nodes import run_sql
 from tests.support.node.notes import Notes, await_reason, log_directory
@@ -217,3 +218,17 @@ def test_all_machines_get_new_addresses_one_after_the_other(cluster):
     notes.assert_everywhere()
     wait_until(lambda: addresses(cluster) == STAGING, "the new addresses")
     assert not any("A clone of" in cluster.log_of(name) for name in MEMBERS)
+
+
+def test_clone_does_not_start_while_the_original_is_healing(cluster):
+    copy = copy_of(cluster, "n2", cluster.urls | {"n2": "http://staging-n2"})
+    for member in ("n1", "n3"):
+        cluster.network.cut_between("n2", member)
+    cluster.stop("n2")
+    disk_faults.overwrite_page(cluster.database("n2"), 1)
+    await_log(cluster.start("n2"), "n2", "Requesting a snapshot")
+    assert "cannot identify itself while it is healing" in startup_error_of(cluster, copy)
+
+    cluster.network.heal()
+    cluster.await_ready("n2")
+    assert "a clone of n2, which is running at http://n2" in startup_error_of(cluster, copy)

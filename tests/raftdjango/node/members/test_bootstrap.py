@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
-from raftdjango.entries import FORMAT_VERSION
+from raftcore.types import Entry, EntryKind
+from raftdjango.entries import FORMAT_VERSION, Command, FormCluster, encode_command
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.node.members.bootstrap import Bootstrap
 from tests.raftdjango.node.members.node_lists import run_alone, set_nodes
 from tests.support.node.members import (
     await_log,
@@ -18,8 +21,9 @@ from tests.support.node.members import (
     stored_members,
     wipe,
 )
-from tests.support.node.nodes import make_table, run_sql, write
+from tests.support.node.nodes import GROUP, make_table, run_sql, write
 from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reason
+from tests.support.node.states import member_state
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
 
@@ -273,3 +277,21 @@ def test_stray_machines_do_not_disturb_members(cluster):
     write(cluster, cluster.client("n2"), 3)
     assert [row["member"] for row in cluster.status("n1")["members"]] == ["n1", "n2", "n3"]
     assert cluster.status("copy")["members"] == []
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize(("index", "expected_id"), [(1, b""), (2, b""), (3, b"old")])
+def test_cluster_id_is_forgotten_if_a_new_leader_overwrites_its_entry(index, expected_id):
+    def form_entry(index, term, cluster_id):
+        body = FormCluster(cluster_id, GROUP, (("n1", "http://n1"),))
+        return Entry(index, term, EntryKind.COMMAND, 0, encode_command(Command(b"id", 1, body)))
+
+    state = member_state()
+    state.opened.members = ()
+    bootstrap = Bootstrap(state, raft=mock.Mock())
+    bootstrap.on_persist([Entry(1, 1, EntryKind.NOOP, 0, b""), form_entry(2, 1, b"old")])
+    assert state.roster.identity.logged == b"old"
+    bootstrap.on_persist([Entry(index, 2, EntryKind.NOOP, 0, b"")])
+    assert state.roster.identity.logged == expected_id
+    bootstrap.on_persist([form_entry(index + 1, 2, b"new")])
+    assert state.roster.identity.logged == (expected_id or b"new")

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import shutil
+import sqlite3
+from contextlib import contextmanager
+from dataclasses import replace
+from unittest import mock
 
 import pytest
 
+from raftcore.codec import decode_snapshot_meta
 from raftdjango.node.database import snapshots
 from raftdjango.node.errors import StartupError
 from raftdjango.node.limits import SNAPSHOT_IDLE_TIMEOUT_S
 from raftdjango.node.link.calls import GetChunk, GetSnapshot
-from raftdjango.node.link.remote import Caller
+from raftdjango.node.link.remote import Caller, Remote
 from raftdjango.wire.peer_pb2 import CallEnvelope
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import (
@@ -23,7 +28,7 @@ from tests.support.node.notes import (
     log_directory,
 )
 from tests.support.simulated_nodes.clockwork import Event
-from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.cluster import Cluster, running_on
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
@@ -253,3 +258,62 @@ def test_served_snapshot_meets_requested_minimum_index(cluster):
     with pytest.raises(OSError, match=f"not reached index {index + 1000}"):
         await_snapshot(cluster, index + 1000)
     assert await_snapshot(cluster, 1).name == second.name
+
+
+def test_snapshot_is_not_served_if_the_log_was_compacted_past_it(cluster, monkeypatch):
+    may_continue = Event()
+    connections = []
+
+    def open_and_wait(path, open_snapshot=snapshots.open_snapshot):
+        connection = open_snapshot(path)
+        connections.append(connection)
+        may_continue.wait()
+        return connection
+
+    monkeypatch.setattr(snapshots, "open_snapshot", open_and_wait)
+    ask(cluster)
+    wait_until(lambda: connections, "the snapshot's read transaction")
+    index = cluster.status("n1")["applied_index"]
+    Notes(cluster, "n1").write(ENOUGH)
+    await_compaction(cluster, "n1", beyond=index + 1)
+    may_continue.set()
+    with pytest.raises(OSError, match="The log was compacted"):
+        await_snapshot(cluster, 0)
+    with pytest.raises(sqlite3.ProgrammingError, match="closed database"):
+        connections[0].execute("SELECT 1")
+    assert decode_snapshot_meta(await_snapshot(cluster, 0).meta).index > index
+
+
+@contextmanager
+def responses_from_cluster(cluster_id: bytes):
+    """Make the responses to n3's calls appear to come from the cluster with this id."""
+
+    def call_with_other_id(remote, call, call_blocking=Remote.call_blocking):
+        result = call_blocking(remote, call)
+        if running_on() == "n3":
+            remote.identity = replace(remote.identity, cluster=cluster_id)
+        return result
+
+    with mock.patch.object(Remote, "call_blocking", call_with_other_id):
+        yield
+
+
+def test_snapshot_from_another_cluster_is_not_downloaded(cluster, notes):
+    with responses_from_cluster(bytes(16)):
+        await_reason(cluster.start("n3"), "n3", "The node belongs to a different cluster")
+        assert "Downloaded a snapshot" not in cluster.log_of("n3")
+    notes.assert_everywhere()
+
+
+@pytest.mark.parametrize("cluster_id", [bytes(16), b""], ids=["another cluster", "no cluster"])
+def test_rejoining_node_accepts_admission_only_from_its_own_cluster(cluster, cluster_id):
+    notes = Notes(cluster, "n1")
+    notes.write()
+    cluster.settle()
+    cluster.kill("n3")
+    for segment in log_directory(cluster, "n3").glob("*.wal"):
+        segment.unlink()
+    with responses_from_cluster(cluster_id):
+        await_reason(cluster.start("n3"), "n3", "The node belongs to a different cluster")
+        assert "has admitted this machine" not in cluster.log_of("n3")
+    notes.assert_everywhere()

@@ -17,8 +17,10 @@ from raftdjango.entries import FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.errors import StartupError
+from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.node.replica import follower
 from raftdjango.node.replica.applied import LogEntries
+from raftdjango.node.replica.source import SOURCE, Source
 from raftdjango.ops.repair.recover import start_new_cluster
 from tests.support.harness import disk_faults
 from tests.support.node.members import await_log
@@ -303,3 +305,17 @@ def test_replica_leaves_a_source_that_cannot_read_the_next_entry(cluster):
         write(cluster, cluster.client("n1"), 2)
         await_reason(cluster, "no longer has the entries")
     cluster.assert_equal()
+
+
+def test_replica_ignores_source_that_joins_another_cluster_after_the_handshake(cluster, tmp_path):
+    image = tmp_path / "image"
+    image.mkdir()
+    with mock.patch.object(Source, "identity", PeerIdentity(SOURCE, cluster=b"")):
+        swap_disk(cluster, image)
+        other_id = cluster.await_ready("n1")["cluster_id"]
+        wait_until(lambda: cluster.status("r1")["read_only"], "r1 to notice the outage")
+        await_reason(cluster, f"The source belongs to cluster {other_id}")
+        cluster.pass_time(10)
+    assert cluster.rows("r1") == FIRST
+    assert copies(cluster) == [1]
+    swap_disk(cluster, image)

@@ -17,7 +17,7 @@ from raftdjango.node.context import Process
 from raftdjango.node.replica import relay as relay_module
 from raftdjango.node.replica.relay import Relay
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.wire.application_pb2 import ErrorResponse, Request, Response
+from raftdjango.wire.application_pb2 import ErrorResponse, LockState, Request, Response
 from raftdjango.wire.replica_pb2 import Frame, Relayed
 from raftdjango.write_lock.node import LAG_MAX
 from tests.support.waiting import await_until
@@ -160,3 +160,32 @@ async def test_without_a_source_writes_wait_until_it_is_an_outage(replica: Repli
     )
     assert lost.HasField("lock_state")
     assert not lost.lock_state.granted
+
+
+@on_loop
+async def test_stopping_replica_relays_only_the_lock_holders_write(replica: Replica) -> None:
+    replica.ask(lock=LOCK)
+    replica.hear(lock_state={"granted": True})
+    assert replica.answers.pop().lock_state.granted
+    replica.passed_on.clear()
+    replica.state.stopping = True
+
+    replica.ask(propose={"proposal_id": b"other"})
+    assert replica.answers.pop().error.reason == ErrorResponse.STOPPING
+    replica.ask(propose={"proposal_id": b"token"})
+    replica.hear(outcome={})
+    assert replica.answers.pop().HasField("outcome")
+    replica.ask(refresh={})
+    assert replica.answers.pop().error.reason == ErrorResponse.STOPPING
+    assert [request.propose.proposal_id for request in replica.passed_on] == [b"token"]
+
+
+@on_loop
+async def test_row_lock_is_denied_if_the_replica_does_not_catch_up(replica: Replica) -> None:
+    """Otherwise, the transaction would read outdated values of the rows that it has locked."""
+    replica.ask(timeout_ms=1, lock={**LOCK, "rows": b"rows"})
+    replica.hear(lock_state={"granted": True, "index": 7})
+    response = await replica.next_response()
+    assert response.lock_state == LockState(reason=relay_module.NOT_CAUGHT_UP)
+    replica.apply(7)
+    assert not replica.answers

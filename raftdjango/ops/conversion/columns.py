@@ -46,6 +46,7 @@ class Column:
         self._value_field = value_field(field)
         self._storage_field = _storage_field(self._value_field, source)
         self._is_json = self._value_field.get_internal_type() == "JSONField"
+        self.is_temporal = isinstance(self._storage_field, models.DateField | models.TimeField)
         self.read_source = reader(self._storage_field, source)
         self.read_target = reader(self._storage_field, target)
 

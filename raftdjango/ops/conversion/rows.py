@@ -18,6 +18,8 @@ from raftdjango.ops.conversion.report import count_of, describe_error
 from raftdjango.sql.quoting import quote
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
     from raftdjango.ops.conversion.report import Report
     from raftdjango.ops.conversion.source import Source
     from raftdjango.ops.conversion.tables import Table
@@ -66,6 +68,7 @@ class TableCopier:
         )
         self._changed = _Tally()
         self._rejected = _Tally()
+        self._null_dates: Counter[Column] = Counter()
 
     def run(self, report: Report, *, keep_rows: bool) -> None:
         """Copy and compare all rows, and add the findings to the report."""
@@ -78,6 +81,8 @@ class TableCopier:
                     self._verify(dict(filter(None, map(self._insert, rows))))
                     self._sqlite.execute("COMMIT" if keep_rows else "ROLLBACK")
                     report.row_count += len(rows)
+                    self._count_null_dates(rows)
+            report.changes += self._describe_invalid_dates()
         except DatabaseError as error:
             report.errors.append(
                 f"Django cannot read the table {name} ({describe_error(error)}). Fix the cause in "
@@ -90,6 +95,27 @@ class TableCopier:
             "{subject}: {rows} cannot be stored in SQLite and read back. For example, {example}. "
             "Change or delete the affected rows in the source database."
         )
+
+    def _count_null_dates(self, rows: Sequence[Row]) -> None:
+        for index, column in enumerate(self._columns):
+            if column.is_temporal:
+                self._null_dates[column] += sum(row[index] is None for row in rows)
+
+    def _describe_invalid_dates(self) -> Iterator[str]:
+        """Report the dates and times that were read as None, but are not NULL in the source.
+
+        The drivers for MySQL and SQLite return None for a value that they cannot parse.
+        """
+        name = self._table.source_name
+        for column, read_as_null in self._null_dates.items():
+            if not read_as_null:
+                continue
+            nulls = self._source.count(name) - self._source.count(name, column.field.column)
+            if read_as_null > nulls:
+                yield (
+                    f"{column.field}: an invalid date or time, such as 0000-00-00, becomes NULL "
+                    f"in {count_of(read_as_null - nulls, 'row')}."
+                )
 
     def _insert(self, row: Row) -> tuple[int | None, Row] | None:
         """Insert a row. Return its rowid and its original values, or None if it was rejected."""

@@ -31,7 +31,15 @@ BEGIN_SNAPSHOT = {
         # With a value below 1, the server would round floats before sending them.
         "SET LOCAL extra_float_digits = 3",
     ],
-    "mysql": [_READ_ONLY, "START TRANSACTION WITH CONSISTENT SNAPSHOT"],
+    "mysql": [
+        _READ_ONLY,
+        "START TRANSACTION WITH CONSISTENT SNAPSHOT",
+        # With the three-byte character set "utf8", the server would send each emoji as "?".
+        (
+            "SET character_set_results = "
+            "IF(@@character_set_results LIKE 'utf8%', 'utf8mb4', @@character_set_results)"
+        ),
+    ],
     "oracle": ["SET TRANSACTION READ ONLY"],
     "sqlite": [],
 }
@@ -42,11 +50,14 @@ _TRIGGERS = {
     ),
     "sqlite": "SELECT name FROM sqlite_master WHERE type = 'trigger'",
 }
+_MYSQL_TABLES = "SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE()"
+_VERSIONED_TABLES = {"mysql": f"{_MYSQL_TABLES} AND table_type = 'SYSTEM VERSIONED'"}
 _STANDALONE_SEQUENCES = {
     "postgresql": (
         "SELECT relname FROM pg_class c WHERE relkind = 'S' AND NOT EXISTS "
         "(SELECT 1 FROM pg_depend WHERE objid = c.oid AND deptype IN ('a', 'i', 'e'))"
-    )
+    ),
+    "mysql": f"{_MYSQL_TABLES} AND table_type = 'SEQUENCE'",
 }
 _HIDDEN_TABLES = {
     "postgresql": (
@@ -85,6 +96,9 @@ class Source:
         # Partitions have a type of their own. Their rows are read through the parent table.
         self.tables = {relation.name for relation in relations if relation.type == "t"}
         self.views = {relation.name for relation in relations if relation.type == "v"}
+        # Django does not classify MariaDB's system-versioned tables as tables.
+        self.versioned_tables = self._names(_VERSIONED_TABLES)
+        self.tables.update(self.versioned_tables)
 
     @property
     def is_fully_supported(self) -> bool:

@@ -133,6 +133,10 @@ def _report_omitted_tables(names: set[str], source: Source, report: Report) -> N
         )
     if hidden := source.hidden_tables():
         report.changes.append(f"Tables in other schemas are not copied: {abbreviate(hidden)}.")
+    if versioned := source.versioned_tables:
+        report.changes.append(
+            f"The history of these system-versioned tables is not copied: {abbreviate(versioned)}."
+        )
 
 
 def _check_columns(table: Table, source: Source, target: Target, report: Report) -> bool:

@@ -108,3 +108,13 @@ def site(template):
         template.postgresql(f"CREATE DATABASE {directory.name} TEMPLATE postgres")
         yield Site(directory, template.port, directory.name)
         stop_raftnode(directory)
+
+
+@pytest.fixture
+def sqlite_site(tmp_path):
+    """The same project, with plain SQLite as its database."""
+    site = Site(tmp_path, port=None, database="old.sqlite3")
+    for name, text in project.FILES.items():
+        site.append(name, text.replace("backends.postgresql", "backends.sqlite3"))
+    site.python(project.FILL)
+    return site

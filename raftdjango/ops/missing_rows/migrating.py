@@ -14,7 +14,6 @@ from django.db import connections
 from django.db.migrations import Migration
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
-from django.utils.translation import gettext
 
 from raftdjango.conf import is_shard
 from raftdjango.ops.errors import OperationAborted
@@ -24,6 +23,7 @@ from raftdjango.ops.missing_rows.migration_effects import (
     manual_migration_advice,
 )
 from raftdjango.shards.current import using_shard
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

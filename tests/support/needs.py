@@ -27,6 +27,7 @@ DEBIAN_PACKAGES = {
     "haproxy": "haproxy",
     "initdb": "postgresql",
     "ip": "iproute2",
+    "mariadbd": "mariadb-server-core",
     "mkfs.ext4": "e2fsprogs",
     "nginx": "nginx-light",
     "pebble": "pebble",

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 ANNOUNCED_ROWS_MIN = 10_000
 """Smaller tables are copied too quickly to need a progress message."""
+SQLITE_KEY_MAX = 2**63 - 1
 
 
 def inspect_source(alias: str, say: Say = lambda message: None) -> Report:
@@ -117,17 +118,28 @@ def _convert(alias: str, path: Path, say: Say, *, keep_rows: bool) -> Report:
                 for table, count in counts.items():
                     if count >= ANNOUNCED_ROWS_MIN:
                         say(f"Reading {count:,} rows of {table.model._meta.label}...")
-                    _reset(table, source, target)
+                    _reset(table, source, target, report)
                     TableCopier(table, source, target).run(report, keep_rows=keep_rows)
             if keep_rows and not report.errors:
                 report.errors += _final_errors(counts, target)
     return report
 
 
-def _reset(table: Table, source: Source, target: Target) -> None:
+def _reset(table: Table, source: Source, target: Target, report: Report) -> None:
     target.clear(table.target_name)
-    if key := table.model._meta.auto_field:
-        target.set_last_key(table.target_name, source.last_key(table.source_name, str(key.column)))
+    key = table.model._meta.auto_field
+    if key is None:
+        return
+    last_key = source.last_key(table.source_name, str(key.column))
+    if last_key < SQLITE_KEY_MAX:
+        target.set_last_key(table.target_name, last_key)
+    else:
+        quoted = source.connection.ops.quote_name(table.source_name)
+        report.errors.append(
+            f"{key}: the next auto-increment key is {last_key + 1}, but SQLite's largest key is "
+            f"{SQLITE_KEY_MAX}. In the source database, renumber any rows with such large keys, "
+            f"and then lower the counter. On MySQL, run: ALTER TABLE {quoted} AUTO_INCREMENT=1;"
+        )
 
 
 def _final_errors(source_counts: dict[Table, int], target: Target) -> Iterator[str]:

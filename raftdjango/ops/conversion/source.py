@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+import struct
 import sys
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from importlib import import_module
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ BATCH_ROWS_MAX = 500
 BATCH_BYTES = 4 * 1024 * 1024
 """The size that a batch aims for. It is exceeded if rows are larger than the preceding rows."""
 
+_MYSQL_DEADLOCK = 1213
 _READ_ONLY = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"
 BEGIN_SNAPSHOT = {
     "postgresql": [
@@ -52,6 +54,16 @@ _TRIGGERS = {
 }
 _MYSQL_TABLES = "SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE()"
 _VERSIONED_TABLES = {"mysql": f"{_MYSQL_TABLES} AND table_type = 'SYSTEM VERSIONED'"}
+_TABLES_OUTSIDE_SNAPSHOT = {"mysql": f"{_MYSQL_TABLES} AND engine <> 'InnoDB'"}
+_MYSQL_COLUMNS = (
+    "SELECT column_name FROM information_schema.columns "
+    "WHERE table_schema = DATABASE() AND table_name = %s"
+)
+_SIGNED_TIME_COLUMNS = {"mysql": f"{_MYSQL_COLUMNS} AND data_type = 'time'"}
+# MySQL sends only six significant digits of a FLOAT, unless the column has a fixed scale.
+_ROUNDED_FLOAT_COLUMNS = {
+    "mysql": f"{_MYSQL_COLUMNS} AND data_type = 'float' AND numeric_scale IS NULL"
+}
 _STANDALONE_SEQUENCES = {
     "postgresql": (
         "SELECT relname FROM pg_class c WHERE relkind = 'S' AND NOT EXISTS "
@@ -128,6 +140,24 @@ class Source:
         """Return the tables in schemas outside the search path, such as a tenant's tables."""
         return self._names(_HIDDEN_TABLES)
 
+    def tables_outside_snapshot(self) -> list[str]:
+        """Return the tables in which later writes may be visible, such as MyISAM tables."""
+        return self._names(_TABLES_OUTSIDE_SNAPSHOT)
+
+    def invalid_times(self, table: str) -> Iterator[tuple[str, int, str]]:
+        """Yield each TIME column with values that are not times of day, a count and an example.
+
+        Django cannot read such a value: it either drops the sign or raises an exception.
+        """
+        for column in self._names(_SIGNED_TIME_COLUMNS, [table]):
+            name = self._quote(column)
+            [(count, example)] = self._query(
+                f"SELECT COUNT(*), CAST(MIN({name}) AS CHAR) FROM {self._quote(table)} "
+                f"WHERE {name} < TIME '00:00:00' OR {name} >= TIME '24:00:00'"
+            )
+            if count:
+                yield column, count, example
+
     def count(self, table: str, column: str | None = None) -> int:
         """Count a table's rows, or only the rows in which `column` is not NULL."""
         counted = self._quote(column) if column else "*"
@@ -136,9 +166,11 @@ class Source:
     def count_if_readable(self, table: str) -> int | None:
         """Count the rows of a table that may belong to another database user."""
         try:
-            with transaction.atomic(self.connection.alias):
+            with self._contain_errors():
                 return self.count(table)
-        except DatabaseError:
+        except DatabaseError as error:
+            if _MYSQL_DEADLOCK in error.args:
+                raise  # The server has ended the transaction, so the snapshot is lost.
             return None
 
     def last_key(self, table: str, column: str) -> int:
@@ -167,21 +199,34 @@ class Source:
     def batches(
         self, table: str, columns: list[str], order_by: list[str]
     ) -> Generator[Sequence[tuple[Any, ...]]]:
-        """Stream a table's rows as the driver returns them."""
-        selected = ", ".join(map(self._quote, columns))
+        """Stream a table's rows as the driver returns them, but without rounding any floats."""
+        floats = self._names(_ROUNDED_FLOAT_COLUMNS, [table])
+        widened = [self.catalog_name(column) in floats for column in columns]
+        # The addition widens a FLOAT to a DOUBLE, which the server sends with all its digits.
+        selected = ", ".join(
+            f"{self._quote(column)} + 0e0" if is_widened else self._quote(column)
+            for column, is_widened in zip(columns, widened, strict=True)
+        )
         order = ", ".join(map(self._quote, order_by))
         with (
-            # The savepoint keeps the snapshot usable if this table cannot be read.
-            transaction.atomic(self.connection.alias),
+            self._contain_errors(),
             self.connection.wrap_database_errors,
             closing(self._streaming_cursor()) as cursor,
         ):
             cursor.execute(f"SELECT {selected} FROM {self._quote(table)} ORDER BY {order}")
             limit = 1
             while rows := cursor.fetchmany(limit):
-                yield rows
+                yield [_shorten_floats(row, widened) for row in rows] if floats else rows
                 row_bytes = sum(map(_size, chain.from_iterable(rows))) // len(rows)
                 limit = min(2 * limit, BATCH_ROWS_MAX, BATCH_BYTES // row_bytes + 1)
+
+    def _contain_errors(self) -> AbstractContextManager[None]:
+        """Keep the snapshot usable if a table cannot be read."""
+        if self.connection.vendor == "mysql":
+            # MySQL needs no savepoint for this. MariaDB rejects savepoints once the transaction
+            # has read an Aria table.
+            return nullcontext()
+        return transaction.atomic(self.connection.alias)
 
     def _streaming_cursor(self) -> Any:
         if self.connection.vendor == "mysql":
@@ -189,14 +234,35 @@ class Source:
             return self.connection.connection.cursor(import_module("MySQLdb").cursors.SSCursor)
         return self.connection.chunked_cursor()
 
-    def _names(self, sql_by_vendor: dict[str, str]) -> list[str]:
+    def _names(
+        self, sql_by_vendor: dict[str, str], parameters: list[str] | None = None
+    ) -> list[str]:
         sql = sql_by_vendor.get(self.connection.vendor)
-        return sorted(name for (name,) in self._query(sql)) if sql else []
+        return sorted(name for (name,) in self._query(sql, parameters)) if sql else []
 
     def _query(self, sql: str, parameters: list[str] | None = None) -> list[tuple[Any, ...]]:
         with self.connection.cursor() as cursor:
             cursor.execute(sql, parameters)
             return list(cursor.fetchall())
+
+
+def _shorten_floats(row: tuple[Any, ...], widened: list[bool]) -> tuple[Any, ...]:
+    return tuple(
+        _shorten_float(value) if is_widened and value is not None else value
+        for value, is_widened in zip(row, widened, strict=True)
+    )
+
+
+def _shorten_float(value: float) -> float:
+    """Keep only the digits that identify a single-precision float, as PostgreSQL does.
+
+    For example, widening 19.99 gives 19.989999771118164, which this function turns back into 19.99.
+    """
+    for digits in (6, 7, 8):
+        shortened = float(f"{value:.{digits}g}")
+        if struct.pack("f", shortened) == struct.pack("f", value):
+            return shortened
+    return float(f"{value:.9g}")
 
 
 def _size(value: object) -> int:

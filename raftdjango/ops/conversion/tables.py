@@ -108,7 +108,19 @@ def choose_tables(source: Source, target: Target, report: Report) -> list[Table]
             report.errors.append(_describe_mismatch(meta.label))
     disposable = {*cache_tables(), *_skip_search_indexes(source, target, report)}
     _report_omitted_tables(source.tables - tables.keys() - disposable, source, report)
+    report.errors += _snapshot_errors(set(tables), source)
     return [table for table in tables.values() if _check_columns(table, source, target, report)]
+
+
+def _snapshot_errors(names: set[str], source: Source) -> Iterator[str]:
+    for name in sorted(names.intersection(source.tables_outside_snapshot())):
+        quoted = source.connection.ops.quote_name(name)
+        # The statement resets the row format, because InnoDB rejects MyISAM's ROW_FORMAT=FIXED.
+        yield (
+            f"The table {name} does not use InnoDB, so it cannot be read from a consistent "
+            "snapshot. Change its storage engine in the source database: "
+            f"ALTER TABLE {quoted} ENGINE=InnoDB ROW_FORMAT=DYNAMIC;"
+        )
 
 
 def _skip_search_indexes(source: Source, target: Target, report: Report) -> Iterator[str]:
@@ -154,6 +166,13 @@ def _check_columns(table: Table, source: Source, target: Target, report: Report)
         _describe_mismatch(str(field))
         for name, field in fields.items()
         if name not in source_columns or field.column not in target_columns
+    ]
+    # Columns without a field are checked too, because Django's introspection reads a whole row.
+    errors += [
+        f"The column {table.source_name}.{name} has a negative time or a time of 24 hours or more "
+        f"in {count_of(count, 'row')}, for example {example}. Django can read only times of day. "
+        "In the source database, replace these values, or migrate the column to text."
+        for name, count, example in source.invalid_times(table.source_name)
     ]
     report.errors += errors
     return not errors

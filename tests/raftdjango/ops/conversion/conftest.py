@@ -1,4 +1,4 @@
-"""Gives each test its own copy of a project and of the project's PostgreSQL database."""
+"""Gives each test its own copy of a project and of the project's database."""
 
 import os
 import shutil
@@ -16,6 +16,7 @@ from tests import ROOT
 from tests.raftdjango.ops.conversion import project
 from tests.support.harness.forked_python import run_python
 from tests.support.harness.measuring import coverage_variables
+from tests.support.mariadb import running_mariadb
 from tests.support.postgresql import running_postgresql
 from tests.system.init.checkout import stop_raftnode
 
@@ -89,6 +90,24 @@ class Site:
         self.postgresql("INSERT INTO django_migrations VALUES (99, 'shop', '0002_data', now())")
 
 
+class MariaDBSite(Site):
+    def __init__(self, directory, socket):
+        super().__init__(directory, port=None, database="site")
+        self.socket = socket
+
+    def mariadb(self, script):
+        """Run statements that end with semicolons, and return the rows of the last statement."""
+        import pymysql  # The tests of the oldest dependencies run without this driver.
+
+        with pymysql.connect(unix_socket=self.socket, user="site", autocommit=True) as connection:
+            cursor = connection.cursor()
+            cursor.execute("CREATE DATABASE IF NOT EXISTS site CHARACTER SET utf8mb4")
+            cursor.execute("USE site")
+            for statement in filter(str.strip, script.split(";")):
+                cursor.execute(statement)
+            return list(cursor.fetchall())
+
+
 @pytest.fixture(scope="module")
 def template(tmp_path_factory):
     with running_postgresql() as port:
@@ -108,6 +127,35 @@ def site(template):
         template.postgresql(f"CREATE DATABASE {directory.name} TEMPLATE postgres")
         yield Site(directory, template.port, directory.name)
         stop_raftnode(directory)
+
+
+@pytest.fixture(scope="module")
+def mariadb_template(tmp_path_factory):
+    """Yield the project on MariaDB, and a script that restores the project's database."""
+    with running_mariadb() as socket:
+        site = MariaDBSite(tmp_path_factory.mktemp("template"), socket)
+        for name, text in project.FILES.items():
+            site.append(name, text)
+        site.append("mysite/settings.py", project.MARIADB_SETTINGS.format(socket=socket))
+        site.mariadb("CREATE DATABASE original CHARACTER SET utf8mb4")
+        site.python(project.FILL)
+        # Strict mode would reject the values of the generated column instead of ignoring them.
+        script = ["SET foreign_key_checks = 0, sql_mode = ''"]
+        for (table,) in site.mariadb("SHOW TABLES"):
+            site.mariadb(f"CREATE TABLE original.{table} SELECT * FROM {table}")
+            [(_, definition)] = site.mariadb(f"SHOW CREATE TABLE {table}")
+            script += [definition, f"INSERT INTO {table} SELECT * FROM original.{table}"]
+        yield site, ";".join(script)
+
+
+@pytest.fixture
+def mariadb_site(mariadb_template, tmp_path):
+    """The same project, with MariaDB as its database."""
+    template, restore_script = mariadb_template
+    shutil.copytree(template.directory, tmp_path, dirs_exist_ok=True)
+    template.mariadb("DROP DATABASE site")
+    template.mariadb(restore_script)
+    return MariaDBSite(tmp_path, template.socket)
 
 
 @pytest.fixture

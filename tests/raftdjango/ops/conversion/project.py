@@ -31,6 +31,12 @@ CACHES = {
     "table": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cached"},
 }
 """
+MARIADB_SETTINGS = """
+import pymysql
+
+pymysql.install_as_MySQLdb()
+DATABASES["default"].update(ENGINE="django.db.backends.mysql", HOST={socket!r}, USER="site")
+"""
 MODELS = """
 from ipaddress import ip_network
 from django.db import models

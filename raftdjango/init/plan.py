@@ -69,7 +69,7 @@ def make_plan(survey: Survey, options: Namespace, dialog: Dialog) -> Plan:
         edits.append(gitignore)
     plan = Plan(survey, features, database, editor, production_module, requirements, edits)
     _reject_unwritable_files(plan)
-    dialog.notes += editor.notes + _notes_about_other_data(plan)
+    dialog.notes += requirements.notes + editor.notes + _notes_about_other_data(plan)
     return plan
 
 

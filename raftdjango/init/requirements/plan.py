@@ -26,6 +26,8 @@ class RequirementsPlan:
     manual_lines: list[str] = field(default_factory=list)
     """Instructions for the developer, if the requirements cannot be changed safely."""
     actions: list[Action] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    """What the developer needs to know before confirming the plan."""
     reminders: list[str] = field(default_factory=list)
     """What the developer needs to know after the changes."""
 

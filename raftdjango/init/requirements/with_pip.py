@@ -1,5 +1,6 @@
 """Plan the changes for a project that has requirements files, or no list of packages at all."""
 
+from collections.abc import Iterator
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -86,7 +87,27 @@ def _plan_for(needs: Needs, files: list[RequirementsFile]) -> RequirementsPlan:
         needs.relative(files[0].path),
         edits={file.path: file.encode() for file in files if file.is_changed},
         actions=[*needs.vendor_actions(), *needs.install_actions(_constraints(files))],
+        notes=[note for file in files for note in _describe_untested_versions(needs, file)],
     )
+
+
+def _describe_untested_versions(needs: Needs, file: RequirementsFile) -> Iterator[str]:
+    """Report the lines that exclude an installed version. Only the developer knows which is right.
+
+    For example, `wagtail start` requires the newest Django even if this Python cannot run it.
+    """
+    mismatches = []
+    for _, requirement in listed([file]):
+        version = environment.installed_version(requirement.name)
+        applies = not requirement.marker or requirement.marker.evaluate()
+        if version and applies and not requirement.specifier.contains(version, prereleases=True):
+            mismatches.append(f"{requirement.name} {version} instead of {requirement.specifier}")
+    if mismatches:
+        yield (
+            f"Your environment does not match {needs.relative(file.path)}, so a deploy would "
+            f"fail or install untested versions. You have {'; '.join(mismatches)}. "
+            "Before you deploy, either write your versions into that file or install its versions."
+        )
 
 
 def _constraints(files: list[RequirementsFile]) -> list[str]:

@@ -48,6 +48,11 @@ def test_production_requires_only_a_web_server(site, requirements_plan, settings
     assert plan_requirements.call_args.kwargs["packages"] == packages
 
 
+def test_notes_about_the_requirements_are_shown(site, requirements_plan):
+    requirements_plan.notes = ["The versions differ."]
+    assert "* The versions differ." in site.init("--yes", "--dry-run")
+
+
 def test_domain_that_cannot_get_a_certificate_is_rejected(site):
     assert "cannot obtain a certificate" in site.rejection("--yes", *PRODUCTION, "--domain=.a.test")
 

@@ -71,6 +71,17 @@ def test_other_sources_of_raftdjango_are_replaced(project, line):
     assert (project / "requirements.txt").read_text() == expected
 
 
+def test_requirement_that_excludes_the_installed_version_is_reported(project):
+    others = "django\nabsent==1\npillow<1; python_version < '3'\n"
+    write(project, {"requirements.txt": f"pytest>=999\n{others}"})
+    (note,) = edit(project).notes
+    assert "does not match requirements.txt" in note
+    assert f"You have pytest {version('pytest')} instead of >=999. " in note
+
+    write(project, {"requirements.txt": f"pytest=={version('pytest')}\n{others}"})
+    assert not edit(project).notes
+
+
 def test_new_packages_go_into_the_base_file_and_listed_packages_keep_their_pins(project):
     directory = project / "requirements"
     production = "-r base.txt\nGunicorn==23.0\ndjango_storages[google]==1.14.6\n"

@@ -91,7 +91,13 @@ def import_backup(session: Session, request: ImportRequest, dialog: Dialog) -> N
         if _has_started(machines):
             _replace_data(session, machines, request, files)
             return
-    deploy(replace(request.deploy, raftnodes_only=True), dialog)
+    try:
+        deploy(replace(request.deploy, raftnodes_only=True), dialog)
+    except OperationAborted as error:
+        raise OperationAborted(
+            f"{error}\nNothing has been imported, so continue by repeating the import. "
+            "'raftctl deploy' would start the site without your data."
+        ) from None
     with _locked_machines(session, request.deploy) as machines:
         if _has_started(machines):
             raise OperationAborted(

@@ -61,6 +61,19 @@ def test_a_new_site_starts_only_after_a_successful_restore(hosts, backup, capfd)
     assert not hosts[0].transfers()
 
 
+def test_import_is_repeated_if_the_machines_could_not_be_set_up(hosts, backup, monkeypatch, capfd):
+    def fail(request, dialog):
+        raise OperationAborted("Fix the cause, and deploy again.")
+
+    (hosts[0].root / "units/shop-web.service").unlink()
+    with monkeypatch.context() as patch:
+        patch.setattr(importing, "deploy", fail)
+        with pytest.raises(CommandError, match=r"Fix the cause.*\n.*by repeating the import"):
+            run("import", backup, "--skip=n2")
+    run("import", backup, "--skip=n2")
+    assert steps(capfd) == ["raftnodes", "restore default.sqlite3", "deploy"]
+
+
 def test_a_started_site_is_replaced_only_on_request(hosts, backup, capfd):
     with pytest.raises(CommandError, match="add: --replace"):
         run("import", backup, "--yes")

@@ -27,7 +27,8 @@ from raftdjango.ops.backups.comparison import table_changes
 from raftdjango.ops.backups.replay import Replay, ReplayFailed, batches, replay_to
 from raftdjango.ops.history.counting import Counts, RowCounter, TableCount, count_from_growth
 from raftdjango.ops.history.terms import BOOKKEEPING_TABLES
-from raftdjango.sql.schema import fold_case, foreign_keys, names
+from raftdjango.ops.missing_rows.links import cascading_foreign_keys
+from raftdjango.sql.schema import fold_case, names
 from raftdjango.sql.virtual_tables import virtual_tables
 from raftdjango.system_tables.schema import MEMBER
 
@@ -92,7 +93,7 @@ class HistoryReader:
         self.problems: list[str] = []
         """Error messages that explain why entries were skipped."""
         self.parents: dict[str, set[str]] = {}
-        """Maps each table seen so far to the tables that it references. Names are case-folded."""
+        """Maps each table seen so far to the tables whose deletions cascade to it, case-folded."""
         self.virtual_tables: set[str] = set()
         """The virtual tables seen so far, such as full-text indexes."""
 
@@ -190,8 +191,8 @@ class HistoryReader:
         for name in names(connection, "table"):
             self.parents.setdefault(fold_case(name), set())
         self.virtual_tables |= virtual_tables(connection)
-        for key in foreign_keys(connection):
-            self.parents[fold_case(key.child)].add(fold_case(key.parent))
+        for child, parent in cascading_foreign_keys(connection):
+            self.parents[child].add(parent)
 
 
 def _apply_batch(counter: RowCounter, batch: list[DecodedEntry]) -> dict[int, Counts]:

@@ -129,8 +129,8 @@ def tables_to_restore(
 ) -> list[str]:
     """Return the tables to pass to `restore --missing-rows` to undo a change's deletions.
 
-    A table is omitted if one of its parent tables also lost rows, because the deletion may have
-    cascaded from there. If this rule would omit every table, no table is omitted.
+    A table is omitted if the deletion can have cascaded to it from a returned table. Naming it
+    would also restore the rows that other transactions have deleted from it since.
     """
     # `restore` rejects virtual tables. Triggers normally refill them from the restored rows.
     excluded = {*BOOKKEEPING_TABLES, *virtual_tables}
@@ -139,12 +139,19 @@ def tables_to_restore(
         for name, count in sorted(change.tables.items())
         if count.deleted and count.schema != "dropped" and name not in excluded
     }
-    roots = [
-        name
-        for folded_name, name in tables.items()
-        if (parents.get(folded_name, set()) - {folded_name}).isdisjoint(tables)
-    ]
-    return roots or list(tables.values())
+    omitted = _descendants_of_roots(
+        {name: (parents.get(name, set()) - {name}) & tables.keys() for name in tables}
+    )
+    return [name for folded_name, name in tables.items() if folded_name not in omitted]
+
+
+def _descendants_of_roots(parents: Mapping[str, set[str]]) -> set[str]:
+    """Return the tables that descend from a table without parents. A cycle may have no root."""
+    roots = {name for name in parents if not parents[name]}
+    reached = set(roots)
+    while children := {name for name in parents if parents[name] & reached} - reached:
+        reached |= children
+    return reached - roots
 
 
 def _destroyed_row_count(change: Change) -> int:

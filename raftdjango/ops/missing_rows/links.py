@@ -40,6 +40,10 @@ class LinkKind(Enum):
     """Deleting the parent assigns the child to another parent, as `SET_DEFAULT` and `SET()` do."""
 
 
+CASCADING_KINDS = {LinkKind.DEPENDENT, LinkKind.SUBCLASS, LinkKind.MANY_TO_MANY}
+"""The kinds of link whose children are deleted, and therefore restored, with their parent."""
+
+
 class Link(NamedTuple):
     """A reference from columns of a child table to columns of a parent table."""
 
@@ -111,6 +115,17 @@ def find_links(connection: sqlite3.Connection, tables: Mapping[str, TableDefinit
         if _has_columns(tables.get(link.child), link.columns)
         and _has_columns(tables.get(link.parent), link.parent_columns)
     ]
+
+
+def cascading_foreign_keys(connection: sqlite3.Connection) -> Iterator[tuple[str, str]]:
+    """Yield the case-folded child and parent of each constraint that a restore follows."""
+    model_kinds = {(link.child, link.columns, link.parent): link.kind for link in _model_links()}
+    for key in foreign_keys(connection):
+        child = fold_case(key.child)
+        parent = fold_case(key.parent)
+        schema_kind = _KINDS_BY_ACTION.get(key.on_delete, LinkKind.DEPENDENT)
+        if model_kinds.get((child, key.columns, parent), schema_kind) in CASCADING_KINDS:
+            yield child, parent
 
 
 def _column_sql(alias: str, name: str) -> str:

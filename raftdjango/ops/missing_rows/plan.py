@@ -24,7 +24,7 @@ from raftdjango.applier.key_leases import highest_key, next_key
 from raftdjango.applier.schema_cache import SchemaCache
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.missing_rows.links import Link, LinkKind, find_links
+from raftdjango.ops.missing_rows.links import CASCADING_KINDS, Link, LinkKind, find_links
 from raftdjango.ops.missing_rows.scratch_tables import (
     EXCLUDED,
     ROW_NUMBER,
@@ -252,7 +252,7 @@ class RowPlan:
         # MANY_TO_MANY and SET_NULL links are not followed to the parent. For example, a deleted tag
         # or coupon should not be restored just because a restored order used to reference it.
         steps = self._steps(
-            to_children={LinkKind.DEPENDENT, LinkKind.SUBCLASS, LinkKind.MANY_TO_MANY},
+            to_children=CASCADING_KINDS,
             to_parents={LinkKind.DEPENDENT, LinkKind.SUBCLASS, LinkKind.SET_OTHER},
         )
         for table in self._requested_tables:

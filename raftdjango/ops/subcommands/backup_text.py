@@ -243,7 +243,7 @@ def format_undo_commands(change: Change, reader: HistoryReader, **options: objec
             f"    {restore_command(*as_of, '--missing-rows', *tables, **options)}",
         ]
     lines += [
-        "To restore the whole database to its state just before that change, run:",
+        "To roll back the whole database and discard all later writes, run:",
         f"    {restore_command(*as_of, **options)}",
     ]
     return "\n".join(lines)

@@ -1,6 +1,8 @@
-"""`raftctl history` suggests only tables that `restore --missing-rows` accepts."""
+"""`raftctl history` suggests the tables with which `restore --missing-rows` undoes a deletion."""
 
 from __future__ import annotations
+
+import pytest
 
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop
@@ -17,3 +19,30 @@ def test_a_full_text_table_is_listed_but_not_suggested(shop: Shop) -> None:
     output = raftctl("history", "2025-06-02 10:03")
     assert "Search" in output
     assert f"--as-of {deletion - 1} --missing-rows shop_order\n" in output
+
+
+@pytest.mark.parametrize(
+    ("columns_by_table", "expected"),
+    [
+        ({"a": "x", "b": "x REFERENCES a", "c": "x REFERENCES b"}, "a"),
+        ({"a": "x", "b": "x REFERENCES a ON DELETE SET NULL"}, "a b"),
+        ({"a": "x REFERENCES b", "b": "x REFERENCES a", "c": "x"}, "a b c"),
+        (
+            {
+                "django_admin_log": "content_type_id REFERENCES django_content_type",
+                "django_content_type": "x",
+            },
+            "django_admin_log django_content_type",
+        ),
+    ],
+    ids=["cascade", "SET NULL in the schema", "cycle", "SET_NULL in a model"],
+)
+def test_a_table_is_omitted_only_if_the_restore_reaches_it(shop, columns_by_table, expected):
+    shop.order(clock="10:00")
+    for table, column in columns_by_table.items():
+        shop.write(sql(f"CREATE TABLE {table} (id integer PRIMARY KEY, {column})"))
+    shop.write(*(sql(f"INSERT INTO {table} VALUES (1, NULL)") for table in columns_by_table))
+    shop.write(*(sql(f"DELETE FROM {table}") for table in columns_by_table), clock="10:03")
+    shop.flush()
+
+    assert f"--missing-rows {expected}\n" in raftctl("history", "2025-06-02 10:03")

@@ -43,7 +43,7 @@ def test_history_finds_a_deletion_and_suggests_restore_commands(shop: Shop) -> N
         "The change at index 12 deleted or overwrote the most rows.",
         "To restore the deleted rows and keep all later writes, run:",
         "    manage.py raftctl restore --as-of 11 --missing-rows shop_order",
-        "To restore the whole database to its state just before that change, run:",
+        "To roll back the whole database and discard all later writes, run:",
         "    manage.py raftctl restore --as-of 11",
     ]
     assert list(counts(history("--table", "shop_line", "--since", str(bad)))) == [bad]

@@ -33,7 +33,9 @@ def steps(*selected: Step) -> pytest.MarkDecorator:
     The short form of the test uses the selected steps. The slow form uses the first sync, then the
     second sync, and so on, until the operation finishes first.
     """
-    forms = [pytest.param(_at_every_step, id="every", marks=pytest.mark.slow)]
+    # The default timeout is meant for one scenario, but the slow form runs dozens of them.
+    slow = [pytest.mark.slow, pytest.mark.timeout(3600)]
+    forms = [pytest.param(_at_every_step, id="every", marks=slow)]
     if selected:
         forms.append(pytest.param(partial(_at_selected_steps, selected), id="selected"))
     return pytest.mark.parametrize("at_each_step", forms)

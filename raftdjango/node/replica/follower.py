@@ -350,6 +350,9 @@ class Follower(Component):
             )
             return "The source is running a newer release of raftdjango."
         own_id = self._state.cluster_id
+        # The source may have joined a cluster since the handshake.
+        if reason := self._lineage.rejection_reason(own_id, info.cluster_id):
+            return reason
         if own_id and own_id != info.cluster_id and not self._lineage.has_left(own_id):
             return self._handle_other_cluster(info)
         if info.error:
@@ -360,8 +363,6 @@ class Follower(Component):
         """Switch to the source's cluster, or return the reason why switching is unsafe."""
         state = self._state
         own_id = state.cluster_id
-        if reason := self._lineage.rejection_reason(own_id, info.cluster_id):
-            return reason
         if not (info.leader and state.is_read_only):
             return (
                 "The source belongs to a new cluster that was created by raftctl recover, but this "

@@ -319,3 +319,22 @@ def test_replica_ignores_source_that_joins_another_cluster_after_the_handshake(c
     assert cluster.rows("r1") == FIRST
     assert copies(cluster) == [1]
     swap_disk(cluster, image)
+
+
+def test_replica_that_has_left_its_cluster_checks_its_source_after_the_handshake(cluster, tmp_path):
+    image = tmp_path / "image"
+    image.mkdir()
+    cluster.stop("n1")
+    start_new_cluster(cluster.settings("n1"), GROUP, cluster.database("n1"))
+    with mock.patch.object(follower.Follower, "_download", side_effect=OSError("No space.")):
+        cluster.start("n1")
+        await_log(cluster, "r1", "No space.")
+        cluster.kill("r1")
+    with mock.patch.object(Source, "identity", PeerIdentity(SOURCE, cluster=b"")):
+        swap_disk(cluster, image)
+        other_id = cluster.await_ready("n1")["cluster_id"]
+        cluster.start("r1")
+        cluster.pass_time(30)
+    assert cluster.rows("r1") == FIRST
+    assert f"The source belongs to cluster {other_id}" in cluster.log_of("r1")
+    swap_disk(cluster, image)

@@ -138,9 +138,11 @@ class Timeline:
         This is the case if the timeline starts after log index 1 or contains a restore. The
         timeline must not be empty.
         """
-        if self.start.first > 1:
+        # Include the unusable files, so that the result does not depend on earlier reads.
+        all_files = [*self.bases, *self.segments, *self.unusable]
+        if min(all_files).first > 1:
             return True
-        return any(segment.kind == files.RESTORE for segment in self.segments)
+        return any(file.kind == files.RESTORE for file in all_files)
 
     @property
     def start(self) -> ArchiveFile:

@@ -85,6 +85,10 @@ always leads to D1; row D2 is for the commands that skip step 1.
     | D5  | otherwise                            | the other clusters' timelines that ever had   |
     |     |                                      | data, or all timelines if there are none      |
 
+In D1, if `--timeline` names one of the site's timelines of the database, only that timeline is
+read. No timeline can be matched if this database and the main database have both forked, but not
+equally often.
+
 `latest` is the last entry of the newest of these timelines. Except in D3, note (*) applies to them.
 If the archive has no timeline of the database at all, the command fails. `now` chooses the same
 timelines, but fails if the archive lags behind the running cluster.
@@ -179,7 +183,7 @@ class TimelineResolver:
         if site is catalog.local:
             site_has_data = site.is_used or bool(site.seeded_aliases)
             return _choose_for_database(alias, archive, "", site_has_data=site_has_data)
-        return _timelines_of_other_site(catalog, site, alias)  # D1
+        return _timelines_of_other_site(catalog, site, alias, self._timeline_name)  # D1
 
     def check_entries(self, alias: str, timeline: Timeline, index: int) -> None:
         """Check the chosen timeline for foreign entries up to `index` (step 3)."""
@@ -300,10 +304,15 @@ def _check_continues_previous(chosen: ArchivedSite, candidates: list[ArchivedSit
 
 
 def _timelines_of_other_site(
-    catalog: SiteCatalog, site: ArchivedSite, alias: str
+    catalog: SiteCatalog, site: ArchivedSite, alias: str, name: str
 ) -> TimelineSelector:
     """Return the timelines of a database when the chosen site is not the local site (row D1)."""
-    if timelines := site.timelines[alias]:
+    assert site.main is not None
+    timelines = site.timelines[alias]
+    is_ambiguous = len(timelines) > 1 and len(catalog.branch_numbers(site.main)) > 1
+    if timelines and not is_ambiguous:
+        if not site.main.name.startswith(name):
+            timelines = _named_timelines(timelines, name) or timelines
         return TimelineSelector(timelines)
     raise OperationAborted(
         gettext(
@@ -317,6 +326,12 @@ def _timelines_of_other_site(
             "timelines": describe_timelines(catalog.timelines[alias]) or gettext("none"),
         }
     )
+
+
+def _named_timelines(timelines: list[Timeline], name: str) -> list[Timeline]:
+    """Return the timeline called `name`, falling back to a prefix match."""
+    matches = [timeline for timeline in timelines if timeline.name.startswith(name)]
+    return [timeline for timeline in matches if timeline.name == name] or matches
 
 
 def _choose_for_database(

@@ -122,6 +122,22 @@ def _find_position(alias: str, selector: TimelineSelector, target: Target) -> Po
     if target.index is not None:
         return selector.at_index(target.index)
     if target.time_ms is not None:
-        return selector.at_time(target.time_ms, local_clock(alias))
-    newest = selector.newest()
-    return newest.at_index(newest.end.last)
+        position = selector.at_time(target.time_ms, local_clock(alias))
+    else:
+        newest = selector.newest()
+        position = newest.at_index(newest.end.last)
+    _check_no_unusable_tail(position, target.time_ms)
+    return position
+
+
+def _check_no_unusable_tail(position: PointInTime, time_ms: int | None) -> None:
+    """Raise `PointInTimeUnreachable` if the requested entries continue in an unusable file.
+
+    A file is no longer listed once a read has failed, so the timeline may appear to end earlier.
+    """
+    timeline = position.timeline
+    if position.index < timeline.end.last:
+        return
+    for file in timeline.unusable:
+        if file.last > position.index and (time_ms is None or file.earliest_ms <= time_ms):
+            raise timeline.unreachable_error(position.index + 1)

@@ -112,6 +112,11 @@ class SiteCatalog:
             for main in self.timelines[self.main_alias]
         ]
 
+    def branch_numbers(self, main: Timeline) -> list[int]:
+        """Return the sorted numbers of all timelines that have the same cluster id as `main`."""
+        timelines = self.timelines[self.main_alias]
+        return sorted(branch.number for branch in timelines if branch.cluster_id == main.cluster_id)
+
     def _list_timelines(self) -> dict[str, list[Timeline]]:
         return {alias: archive.timelines() for alias, archive in self._archives.items()}
 
@@ -135,11 +140,10 @@ class SiteCatalog:
         """Return the timelines of `alias` that were written on the same machines as `main`."""
         marks = {main.cluster_id, *self._marks(main)}
         matches = [timeline for timeline in self.timelines[alias] if marks & self._marks(timeline)]
-        cluster_ids = [timeline.cluster_id for timeline in self.timelines[self.main_alias]]
-        if cluster_ids.count(main.cluster_id) > 1:
-            # The site has forked, and all branches have the same marks.
-            same_branch = [timeline for timeline in matches if timeline.number == main.number]
-            matches = same_branch or matches
+        # All branches of a forked site have the same marks. Each database numbers its own branches,
+        # so the numbers correspond only if both databases have forked equally often.
+        if sorted(timeline.number for timeline in matches) == self.branch_numbers(main):
+            matches = [timeline for timeline in matches if timeline.number == main.number]
         return _without_blank(matches) or matches
 
     def _match_by_time(self, main: Timeline, alias: str) -> list[Timeline]:

@@ -51,6 +51,17 @@ class Site:
             self._write(self.databases[alias], "INSERT INTO note VALUES (NULL)", at(clock))
         return self
 
+    def fork(self, *aliases):
+        """Continue these databases in new timelines, as after a rollback of the disks."""
+        for alias in aliases:
+            database = self.databases[alias]
+            old = database.timeline
+            database.become(f"{old.cluster_id.hex()}-{old.number + 1}")
+            for mark in old.marks():
+                database.timeline.mark(mark)
+            self.names = self.names | {alias: database.timeline.name}
+        return self
+
     def restore(self, *aliases):
         for database in map(self.databases.get, aliases):
             file = stock_database(self.directory / f"file-{database.archive.group}", NOTE)

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 from django.core.management import CommandError, call_command
 
+from raftdjango.archive import ArchiveError
 from raftdjango.checks.storages import BACKEND
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
@@ -51,6 +52,52 @@ def test_one_timeline_name_selects_the_site_for_all_databases(site, saved):
             assert saved("--as-of", "latest", "--timeline", name[:4]) == archived_site.names
     with pytest.raises(CommandError, match="no timeline ff"):
         saved("--as-of", "latest", "--timeline", "ff")
+
+
+@pytest.mark.parametrize("aliases", [("default",), ("other",), ALIASES])
+def test_either_branch_of_a_forked_site_can_be_restored(site, aliases):
+    forked = site("a", "09:00").use("09:10")
+    old_names = forked.names
+    forked.fork(*aliases).use("10:00")
+    assert restored() == forked.names
+    assert restored(as_of="2025-06-02 09:05") == old_names
+    for alias in aliases:
+        assert restored(old_names[alias]) == old_names
+        assert restored(forked.names[alias]) == forked.names
+
+
+@pytest.mark.parametrize("forks", [(ALIASES, ("other",)), (("other",), ALIASES)])
+def test_branches_are_not_matched_by_number_if_one_database_forked_more_often(
+    site, tmp_path, forks
+):
+    forked = site("a", "09:00").use("09:10")
+    forked.fork(*forks[0]).use("10:00").fork(*forks[1]).use("11:00")
+    with pytest.raises(OperationAborted, match="using --database and --timeline"):
+        restored()
+    file = tmp_path / "backup"
+    timeline = forked.names["other"]
+    raftctl("backup", file, "--as-of=latest", "--database=other", "--timeline", timeline)
+    assert rows(file, "SELECT count(*) FROM note") == [(3,)]
+
+
+def test_corrupt_first_segment_does_not_make_an_empty_cluster_look_restored(site, tmp_path):
+    site("a", "09:00").use("09:10", ["default"])
+    database = site("b", "10:00").databases["default"]
+    database.base()
+    database.timeline.refresh()
+    (tmp_path / "archive" / database.timeline.segments[0].name).write_bytes(b"corrupt")
+    with pytest.raises(OperationAborted, match="started without the data"):
+        restored()
+
+
+@pytest.mark.parametrize("as_of", ["latest", "now"])
+def test_corrupt_last_segment_is_not_taken_for_the_end_of_the_archive(site, tmp_path, as_of):
+    timeline = site("a", "09:00").use("09:10").databases["default"].timeline
+    timeline.refresh()
+    (tmp_path / "archive" / timeline.segments[-1].name).write_bytes(b"corrupt")
+    with pytest.raises(ArchiveError, match="is corrupt"):
+        restored(as_of=as_of)
+    assert restored(as_of="2025-06-02 09:05")["default"] == timeline.name
 
 
 def test_the_other_sites_are_listed_once(site, tmp_path):

@@ -32,6 +32,7 @@ from raftdjango.applier import (
 )
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.local_database import connect_read_only
+from raftdjango.client.lost_database import has_lost_data, is_nearly_empty
 from raftdjango.conf import (
     DEFAULT_URL,
     database_path,
@@ -46,6 +47,7 @@ from raftdjango.data_dir.identity import Identity, open_identity
 from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.progress import no_progress
 from raftdjango.models import LockPlace
+from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.node.link.calls import CompareClusters
@@ -64,8 +66,9 @@ from raftdjango.ops.repair.recover import (
 )
 from raftdjango.ops.repair.set_aside import site_paths
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.sql.integrity import may_be_corruption
 from raftdjango.sql.schema import has_table
-from raftdjango.wire.advice import MANAGE
+from raftdjango.wire.advice import MANAGE, SET_ASIDE_ALL
 from raftdjango.wire.peer_pb2 import ClusterInfo
 
 if TYPE_CHECKING:
@@ -115,6 +118,36 @@ def check_has_data(cloned_databases: Mapping[str, Path | None]) -> None:
                 "node has a cloned disk, run the following on every machine, where ID is the ID of "
                 f"that node: {MANAGE} raftctl clone --first ID"
             )
+
+
+def check_can_connect(alias: str) -> None:
+    """Raise `OperationAborted` if the database that a backup would replace cannot be opened.
+
+    Checking a backup requires a connection, because the project registers its SQL functions there.
+    """
+    database = database_path(alias)
+    is_missing = is_nearly_empty(database) and has_lost_data(get_settings().data_dir, database)
+    if is_missing or (not is_lost(database) and not _has_readable_schema(database)):
+        raise OperationAborted(
+            f"Nothing was changed, because {database} is missing or corrupt. Run "
+            f"'{SET_ASIDE_ALL}' on this machine, and then run this command again."
+        )
+
+
+def _has_readable_schema(database: Path) -> bool:
+    try:
+        with closing(sqlite3.connect(database)) as connection:
+            connection.execute("SELECT count(*) FROM sqlite_master").fetchall()
+    except (sqlite3.Error, UnicodeDecodeError) as error:
+        if not may_be_corruption(error):
+            raise
+        return False
+    return True
+
+
+def is_corrupt_cache(alias: str, database: Path) -> bool:
+    """Return whether a database is reserved for the cache and fails the integrity check."""
+    return is_cache_only(group_of(alias)) and bool(check_file(database))
 
 
 def check_site_is_separate(

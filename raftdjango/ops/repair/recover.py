@@ -32,6 +32,7 @@ from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.data_dir.set_aside_marker import SetAsideMarker
 from raftdjango.entries import member_name
 from raftdjango.fileio import durable, unsynced
+from raftdjango.fileio.permissions import owner_of
 from raftdjango.fileio.progress import ProgressCallback, no_progress
 from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.database.corruption import check_file
@@ -184,6 +185,7 @@ def files_locked(error_message: str | None) -> Iterator[None]:
 
     Raise `OperationAborted` if a raftnode is running. `error_message` replaces the default message.
     """
+    _check_user()
     lock = DataDirLock(get_settings().data_dir)
     try:
         lock.acquire()
@@ -207,6 +209,17 @@ def files_locked(error_message: str | None) -> Iterator[None]:
         yield
     finally:
         lock.release()
+
+
+def _check_user() -> None:
+    """Raise `OperationAborted` if root would create files that the raftnode cannot use."""
+    # The raftnode creates the lock file, whereas DATA_DIR may be a volume with any owner.
+    lock = get_settings().data_dir / layout.LOCK
+    if os.geteuid() == 0 and lock.exists() and lock.stat().st_uid != 0:
+        raise OperationAborted(
+            "Nothing was changed, because this command runs as root and would create files that "
+            f"{owner_of(lock)}, the owner of {lock}, cannot use. Run the command as that user."
+        )
 
 
 def recover(surviving: SurvivingState) -> Path | None:

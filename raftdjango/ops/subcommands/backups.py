@@ -16,6 +16,7 @@ from django.utils.translation import gettext_lazy as _
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of, raftctl
+from raftdjango.exceptions import ReplicationError
 from raftdjango.fileio import durable
 from raftdjango.fileio.locations import SAFE_LOCATION_ADVICE, get_storage, unsafe_backend_reason
 from raftdjango.fileio.output import command_output
@@ -307,7 +308,7 @@ class Backup(FileOperation):
         def record_failure(alias: str) -> Iterator[None]:
             try:
                 yield
-            except (OperationAborted, ArchiveError) as error:
+            except (OperationAborted, ArchiveError, ReplicationError) as error:
                 failures.append(f"Database {alias} was not backed up: {error}")
 
         reader = self._archive_reader(Scope.READ_SITE, self.aliases)

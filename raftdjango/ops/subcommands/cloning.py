@@ -171,6 +171,8 @@ class Clone(FileOperation):
         return self._create_from_cloned_disk(cloned_files, directory)
 
     def _create_from_backup_or_archive(self, directory: Path) -> dict[str, Path]:
+        for alias in self.source.aliases:
+            clone.check_can_connect(alias)
         all_aliases = self.source.aliases if self.options.all else ()
         reader = SourceReader(self.source, Scope.READ_SITE, all_aliases)
         printer = SourcePrinter(self.dialog, self.result)
@@ -197,11 +199,11 @@ class Clone(FileOperation):
         for alias in self.aliases:
             self.result[alias] = {}
             cloned_file = cloned_files[alias]
-            if cloned_file is None:
+            if cloned_file is None or clone.is_corrupt_cache(alias, cloned_file):
                 new_files[alias] = clone.make_empty_database(alias, directory)
                 # This text is part of the released JSON output, so it must not be reworded.
                 self.result[alias]["source"] = "nothing, since it is new"
-                dialog.say(f"Database {alias} is new and will start empty.")
+                dialog.say(f"Database {alias} has no usable file and will start empty.")
                 continue
             source = directory / f"copy of {alias}"
             if error := clone.copy_cloned_database(

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import os
-
 from django.db import connections
 
 from raftcore.quorum import majority
 from raftdjango.conf import get_settings, group_of
-from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import cluster_ids
-from raftdjango.fileio.permissions import owner_of
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_user
 from raftdjango.node.problems import sentence
 from raftdjango.ops.clone import probe_cluster_id
@@ -50,7 +46,6 @@ class SetAside(Operation):
         if self.options.all and self.options.database:
             raise UsageError(INCOMPATIBLE_WITH_ALL)
         selection = Selection(self.aliases if self.options.all else [self.alias], self.options.only)
-        _check_user()
         running_message = (
             "Nothing was changed, because the raftnode or another raftctl command is running on "
             f"this machine. {stop_services_advice()}"
@@ -142,17 +137,6 @@ def _describe_risk(running: list[str], selection: Selection) -> str | None:
             "Without its log, this machine cannot vote or rejoin until a majority is running."
         )
     return None
-
-
-def _check_user() -> None:
-    """Raise `OperationAborted` if root would create files that the raftnode cannot use."""
-    # The raftnode creates the lock file, whereas DATA_DIR may be a volume with any owner.
-    lock = get_settings().data_dir / layout.LOCK
-    if os.geteuid() == 0 and lock.exists() and lock.stat().st_uid != 0:
-        raise OperationAborted(
-            "Nothing was changed, because this command runs as root and would create files that "
-            f"{owner_of(lock)}, the owner of {lock}, cannot use. Run the command as that user."
-        )
 
 
 def _check_not_open(selection: Selection) -> None:

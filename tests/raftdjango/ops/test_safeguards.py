@@ -1,6 +1,9 @@
 """The commands that replace data stop when they should. Each test has a real single-node site."""
 
+import os
+import sqlite3
 import tempfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -31,14 +34,32 @@ class Site(SmallProject):
         assert "Traceback" not in output
         return output
 
-    def write(self, *statements):
+    def write(self, *statements, alias="default"):
         self.shell(
-            "from django.db import connection\n"
-            f"for sql in {statements!r}: connection.cursor().execute(sql)"
+            "from django.db import connections\n"
+            f"for sql in {statements!r}: connections[{alias!r}].cursor().execute(sql)"
         )
 
     def names(self, file="db.sqlite3"):
         return {name for (name,) in rows(self.root / file, "SELECT name FROM shop_item")}
+
+    def break_database(self, pattern, fault):
+        """Stop the raftnode, and then delete or corrupt a database file."""
+        stop_raftnode(self.root)
+        [database] = self.root.glob(pattern)
+        if fault == "corrupt page":
+            with closing(sqlite3.connect(database)) as connection:
+                connection.execute("CREATE TABLE victim (id)")
+                sql = "SELECT rootpage FROM sqlite_master WHERE name = 'victim'"
+                [(page,)] = connection.execute(sql)
+            with database.open("r+b") as file:
+                file.seek((page - 1) * 4096)
+                file.write(b"corrupt")
+            return
+        for suffix in ("", "-wal", "-shm"):
+            Path(f"{database}{suffix}").unlink(missing_ok=True)
+        if fault == "corrupt":
+            database.write_bytes(b"corrupt" * 1000)
 
 
 @pytest.fixture
@@ -99,22 +120,99 @@ def test_missing_rows_with_conflicts_are_skipped_only_on_request(site):
     assert site.files("before-restore-*") == undo_backups
 
 
-@pytest.mark.parametrize(
-    ("command", "fault"), [("recover", "missing"), ("recover", "corrupt"), ("clone", "corrupt")]
-)
+@pytest.mark.parametrize("command", ["recover", "clone"])
+@pytest.mark.parametrize("fault", ["missing", "corrupt", "corrupt page"])
 def test_new_cluster_replaces_an_unusable_cache_and_keeps_the_data(site, command, fault):
     import_cache = "from django.core.cache import cache; "
     site.write("INSERT INTO shop_item (name) VALUES ('nib')")
     site.shell(import_cache + "cache.set('key', 1)")
-    stop_raftnode(site.root)
-    [cache] = site.root.glob("*cache.sqlite3")
-    for path in site.root.glob(f"{cache.name}*"):
-        path.unlink()
-    if fault == "corrupt":
-        cache.write_bytes(b"corrupt" * 1000)
+    site.break_database("*cache.sqlite3", fault)
 
     assert "will start empty" in site.raftctl(f"{command} --yes")
 
     assert site.shell(import_cache + "print(cache.add('key', 2))") == "True"
     site.write("INSERT INTO shop_item (name) VALUES ('pad')")
     assert site.names() == {"pen", "ink", "nib", "pad"}
+
+
+@pytest.mark.parametrize("fault", ["missing", "corrupt"])
+def test_clone_from_a_backup_explains_how_to_replace_an_unusable_database(site, fault):
+    site.write("INSERT INTO shop_item (name) VALUES ('nib')")
+    site.break_database("db.sqlite3", fault)
+    command = "clone db.sqlite3.before --yes"
+    assert "raftctl set-aside --all" in site.raftctl(command, status=1)
+    site.raftctl("set-aside --all --yes")
+    site.raftctl(command)
+    site.write("INSERT INTO shop_item (name) VALUES ('pad')")
+    assert site.names() == {"pen", "ink", "pad"}
+
+
+@pytest.mark.parametrize("command", ["recover", "clone"])
+def test_root_may_not_create_a_cluster_that_the_raftnode_cannot_open(site, command):
+    [lock] = site.root.glob("*/lock")
+    if os.geteuid() == 0:
+        os.chown(lock, 65534, 65534)
+    identities = site.files("identity.json")
+    output = site.raftctl(f"{command} --yes", setup="import os; os.geteuid = lambda: 0", status=1)
+    assert "Run the command as that user" in output
+    assert site.files("identity.json") == identities
+
+
+@pytest.fixture
+def two_databases(site):
+    """The site, with the same data in a second database."""
+    site.add_settings(
+        "DATABASES['other'] = {**DATABASES['default'], 'NAME': BASE_DIR / 'other.sqlite3'}"
+    )
+    stock_database(site.root / "other.sqlite3")
+    site.raftctl("adopt --yes")
+    site.write("INSERT INTO shop_item (name) VALUES ('nib')")
+    return site
+
+
+@pytest.mark.parametrize("fault", ["missing", "corrupt", "corrupt page"])
+def test_backup_of_all_databases_continues_after_a_failure(two_databases, fault):
+    site = two_databases
+    site.break_database("db.sqlite3", fault)
+    output = site.raftctl("backup all --all --timeout 1", status=1)
+    assert "Database default was not backed up" in output
+    assert [path.name for path in (site.root / "all").iterdir()] == ["other.sqlite3"]
+    assert site.names("all/other.sqlite3") == {"pen", "ink"}
+
+
+def test_partial_restore_is_reported_and_can_be_repeated(two_databases):
+    setup = """
+import django
+django.setup()
+from raftdjango.ops.restore.pending import OperationAborted, PendingRestore
+original = PendingRestore.{step}
+def fail(self, *arguments):
+    if self._alias == "other":
+        raise OperationAborted("There is no majority.")
+    return original(self, *arguments)
+PendingRestore.{step} = fail
+"""
+    site = two_databases
+    import_cache = "from django.core.cache import cache; "
+    site.raftctl("backup all --all")
+    for alias in ("default", "other"):
+        site.write("INSERT INTO shop_item (name) VALUES ('pad')", alias=alias)
+    site.shell(import_cache + "cache.set('key', 'pad')")
+    command = "restore all --all --yes"
+
+    for step in ("prepare", "send"):
+        output = site.raftctl(command, setup=setup.format(step=step), status=1)
+        assert "No other database was restored." in output
+        assert "pad" in site.names()
+
+    output = site.raftctl(command, setup=setup.format(step="commit"), status=1)
+    assert "Only the following databases were restored: default." in output
+    assert "pad" not in site.names()
+    assert "pad" in site.names("other.sqlite3")
+    assert site.shell(import_cache + "print(cache.get('key'))") == "None"
+
+    site.raftctl(command)
+    assert "pad" not in site.names() | site.names("other.sqlite3")
+    # The undo backup from the failed attempt is the only copy of the replaced row.
+    undo_backups = site.files("default/before-restore-*")
+    assert any("pad" in site.names(path) for path in undo_backups)

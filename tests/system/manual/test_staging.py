@@ -53,7 +53,9 @@ def await_archive(cluster: Cluster, alias: str) -> None:
 
     def has_all() -> bool:
         timelines = archive.timelines(status["cluster_id"])
-        return any(timeline.bases_for(status["applied_index"]) for timeline in timelines)
+        # The first base backup may be taken at a later index, and then contains these entries.
+        spans = [span for timeline in timelines for span in timeline.spans()]
+        return any(span.last >= status["applied_index"] for span in spans)
 
     wait_until(has_all, f"the archive of {alias}")
 

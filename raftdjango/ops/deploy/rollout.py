@@ -468,12 +468,16 @@ class Rollout:
     def verify(self) -> None:
         """Check that all machines still run the release, and display the cluster's health."""
 
-        def check(machine: Machine) -> None:
+        def find_problem(machine: Machine) -> str | None:
             if machine.call(activation.active_release) != self.release_id:
-                raise OperationAborted(
-                    "The release was started, but it is no longer in service. To find out why, "
-                    f"run \"systemctl status '{self.config.name}-*'\" on this machine."
-                )
+                return "The release was started, but it is no longer in service."
+            return None
+
+        def check(machine: Machine) -> None:
+            # A working machine can fail its health check briefly, for example during an election.
+            command = f"systemctl status '{self.config.name}-*'"
+            advice = f'To find out why, run "{command}" on this machine.'
+            self._wait_until(lambda: find_problem(machine), advice)
 
         on_each(self.machines, check)
         background.verify_celery(self.machines)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.ops.deploy.environment import parse_env_file
+from raftdjango.ops.deploy.rollout import Rollout
 from raftdjango.ops.errors import OperationAborted, UsageError
 from tests.raftdjango.ops.deploy.fleet import CELERY, MEDIA, RAFTNODE, WEB, Interrupted
 
@@ -58,6 +59,29 @@ def test_dry_run_changes_nothing(fleet):
     assert "restart the site behind its proxy" in changes["n1"]
     assert kinds == {"query"}
     assert fleet.migrated == {("default", 1)}
+
+
+def fail_health_check_after_last_switch(fleet, monkeypatch, duration_s):
+    verify = Rollout.verify
+
+    def fail_and_verify(rollout):
+        end = fleet.now + duration_s
+        fleet.hosts["n2"].web_status = lambda: "unavailable" if fleet.now < end else "ok"
+        verify(rollout)
+
+    monkeypatch.setattr(Rollout, "verify", fail_and_verify)
+
+
+def test_brief_outage_after_the_last_switch_does_not_fail_the_deploy(fleet, monkeypatch):
+    fail_health_check_after_last_switch(fleet, monkeypatch, duration_s=3)
+    fleet.deploy(2)
+    fleet.assert_runs(2)
+
+
+def test_lasting_outage_after_the_last_switch_fails_the_deploy(fleet, monkeypatch):
+    fail_health_check_after_last_switch(fleet, monkeypatch, duration_s=600)
+    with pytest.raises(OperationAborted, match=r"n2: .* no longer in service"):
+        fleet.deploy(2)
 
 
 def test_keeps_three_releases(fleet):

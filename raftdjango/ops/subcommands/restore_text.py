@@ -179,9 +179,9 @@ class RestorePrinter(SourcePrinter):
                 f"{sentence(failure)} That node will download a snapshot from another member."
             )
         self._dialog.say(
-            f"The database was restored on all nodes from {preview.source_name} at log index "
-            f"{index:,}. Transactions that were in progress during the restore will raise "
-            "TransactionConflict and can be retried."
+            f"The database was restored on all nodes from {preview.source_name}. The restore has "
+            f"log index {index:,}. Transactions that were in progress during the restore will "
+            "raise TransactionConflict and can be retried."
         )
 
     def database_created(self, alias: str, index: int) -> None:

@@ -25,11 +25,21 @@ def compile_release(root: str, earlier_root: str = "") -> None:
             path = f"{directory}/{name}"
             if os.lstat(path).st_uid == 0:
                 continue  # The file was linked from an earlier release, along with its bytecode.
+            _discard_linked_bytecode(path)
             if earlier_root:
                 with suppress(OSError):
                     _copy_bytecode(Path(earlier_root + path.removeprefix(root)), Path(path))
             # This skips a file with valid bytecode. A file that does not compile may be a template.
             compileall.compile_file(path, quiet=2)
+
+
+def _discard_linked_bytecode(source: str) -> None:
+    # uv can leave the bytecode of a replaced module behind. Python would use it if the two versions
+    # of the source had the same size and were written in the same second.
+    bytecode = Path(cache_from_source(source))
+    with suppress(FileNotFoundError):
+        if bytecode.lstat().st_uid == 0:
+            bytecode.unlink()
 
 
 def _copy_bytecode(earlier: Path, source: Path) -> None:

@@ -120,6 +120,21 @@ def test_only_changed_packages_are_installed(builder):
     assert run_as_site(second / ".venv/bin/tool") == str(second / ".venv")
 
 
+def test_replaced_module_with_the_same_size_and_time_gets_new_bytecode(builder, monkeypatch):
+    install = virtualenvs.Virtualenv.install
+
+    def install_at_a_fixed_time(virtualenv, constraints):
+        versions = install(virtualenv, constraints)
+        os.utime(installed(virtualenv.directory.parent, "lib.py"), (1000, 1000))
+        return versions
+
+    monkeypatch.setattr(virtualenvs.Virtualenv, "install", install_at_a_fixed_time)
+    builder.require("lib==1")
+    first = builder.build()
+    builder.require("lib==2")
+    assert (value_of(builder.build(), "lib"), value_of(first, "lib")) == ("2", "1")
+
+
 def test_packages_that_have_a_file_in_common(builder):
     builder.require("left")
     first = builder.build()

@@ -29,7 +29,7 @@ from tests.system.releases.stored import (
     pack,
 )
 
-LEVELS = {"0.1": 1, "0.2": 7, "0.3": 9, "0.4": 9, "0.5": 9}
+LEVELS = {"0.1": 1, "0.2": 7, "0.3": 9, "0.4": 9, "0.5": 9, "0.6": 9}
 RACES = ("update", "locked read", "query", "deleted row", "row count", "keys", "keys alone")
 FEW_ROWS = {
     "0.1": {},
@@ -37,6 +37,7 @@ FEW_ROWS = {
     "0.3": {"PIECE_BYTES, PIECE_ROWS": "2**21, 10", "ROWS_MIN": "20", "DELETED_ROWS_MIN": "20"},
     "0.4": {"PIECE_BYTES, PIECE_ROWS": "2**21, 10", "ROWS_MIN": "20", "DELETED_ROWS_MIN": "20"},
     "0.5": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
+    "0.6": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
 }
 """Lowered thresholds for the encodings of large writes. Their names differ between releases."""
 EARLY_COMPACTION = {"LOG_COMPACT_BYTES": "4096", "FIRST_SEGMENT_BYTES": "8192"}
@@ -129,6 +130,8 @@ def work(cluster: Cluster, release: str) -> None:
             metadata["messages"] = first.call("send_messages")
             job = cluster.manage("n1", "raftonce", *STORED_JOB, "--", "true")
             assert job.returncode == 0, job.stderr
+        if has(release, "0.6"):
+            metadata["retired_release"] = first.call("retire_a_release")
         second.call("insert", "last")
         cluster.assert_equal("n1", "n2", *cluster.replicas)
         metadata["rows"] = first.call("read_all")

@@ -32,8 +32,13 @@ CONFLICTS = {
     "0.3": set(),
     "0.4": set(),
     "0.5": set(),
+    "0.6": set(),
 }
 """The reasons for which each release rejected entries. Current code triggers few of them."""
+
+
+def releases_since(first):
+    return [release for release in COMMITS if has(release, first)]
 
 
 def read_log(node):
@@ -117,11 +122,14 @@ def test_nodes_start_from_stored_files_and_accept_writes(release, cluster):
     assert migrated.returncode == 0, migrated.stderr
     if has(release, "0.5"):
         assert_cache_entries_channel_messages_and_job_runs_are_used(cluster, metadata)
+    if has(release, "0.6"):
+        retired = metadata["retired_release"]
+        assert retired in cluster.worker("n3", RAFTDJANGO_RELEASE=retired).call("try_to_write")
     cluster.assert_quiet_logs()
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", ["0.3", "0.4", "0.5"])
+@pytest.mark.parametrize("release", releases_since("0.3"))
 def test_subscription_and_archive_continue_after_upgrade(release, cluster):
     metadata = unpack(release, cluster.directory)
     # The stored archive gets older every day.
@@ -147,13 +155,8 @@ def test_subscription_and_archive_continue_after_upgrade(release, cluster):
 @pytest.mark.parametrize(
     ("release", "source"),
     [
-        ("0.2", "backup"),
-        ("0.3", "backup"),
-        ("0.3", "archive"),
-        ("0.4", "backup"),
-        ("0.4", "archive"),
-        ("0.5", "backup"),
-        ("0.5", "archive"),
+        *((release, "backup") for release in releases_since("0.2")),
+        *((release, "archive") for release in releases_since("0.3")),
     ],
 )
 def test_new_cluster_restores_data_of_an_earlier_release(release, source, tmp_path):
@@ -173,7 +176,7 @@ def test_new_cluster_restores_data_of_an_earlier_release(release, source, tmp_pa
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("release", ["0.4", "0.5"])
+@pytest.mark.parametrize("release", releases_since("0.4"))
 def test_stored_tasks_are_delivered(release, cluster):
     metadata = unpack(release, cluster.directory)
     cluster.django_settings = BROKER_SETTINGS

@@ -261,3 +261,21 @@ def receive_messages(count):
         return [repr(await layer.receive("orders")) for _ in range(count)]
 
     return _run_with_channel_layer(receive)
+
+
+def retire_a_release():
+    """Record a release as retired, as a cutover does, and return its id."""
+    from raftdjango.management.cutover import records  # This feature was added in release 0.6.
+
+    release = "0123456789ab"
+    records.retire(["default"], [release], cutover="stored")
+    return release
+
+
+def try_to_write():
+    """Insert a row, and return the error's message if the write is rejected."""
+    try:
+        Reading.objects.create(value=0)
+    except ClusterUnavailable as error:
+        return str(error)
+    return ""

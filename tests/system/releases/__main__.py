@@ -15,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from tests.support.harness import ROOT, Cluster, applied_index, dump, releases
+from tests.support.harness import ROOT, Cluster, Worker, applied_index, dump, releases
 from tests.support.harness.forked import run_module
 from tests.support.waiting import wait_until
 from tests.system.releases.stored import (
@@ -89,6 +89,21 @@ def back_up(cluster: Cluster) -> None:
         assert run_module(command, root, env=cluster.environment("n1"), stdout=file).wait() == 0
 
 
+def fill_service_tables(cluster: Cluster, worker: Worker, release: str) -> dict[str, Any]:
+    """Write to raftdjango's own tables, and return the metadata that describes the rows."""
+    metadata = {}
+    if has(release, "0.4"):
+        metadata["tasks"] = worker.call("send_tasks")
+    if has(release, "0.5"):
+        metadata["cache"] = worker.call("fill_cache")
+        metadata["messages"] = worker.call("send_messages")
+        job = cluster.manage("n1", "raftonce", *STORED_JOB, "--", "true")
+        assert job.returncode == 0, job.stderr
+    if has(release, "0.6"):
+        metadata["retired_release"] = worker.call("retire_a_release")
+    return metadata
+
+
 def work(cluster: Cluster, release: str) -> None:
     """Perform every kind of write, kill the nodes, and store their files."""
     metadata: dict[str, Any] = {}
@@ -123,15 +138,7 @@ def work(cluster: Cluster, release: str) -> None:
         cluster.assert_equal("n1", "n2")
         first.call("change_schema", release != "0.1")
         cluster.assert_equal("n1", "n2")
-        if has(release, "0.4"):
-            metadata["tasks"] = first.call("send_tasks")
-        if has(release, "0.5"):
-            metadata["cache"] = first.call("fill_cache")
-            metadata["messages"] = first.call("send_messages")
-            job = cluster.manage("n1", "raftonce", *STORED_JOB, "--", "true")
-            assert job.returncode == 0, job.stderr
-        if has(release, "0.6"):
-            metadata["retired_release"] = first.call("retire_a_release")
+        metadata |= fill_service_tables(cluster, first, release)
         second.call("insert", "last")
         cluster.assert_equal("n1", "n2", *cluster.replicas)
         metadata["rows"] = first.call("read_all")

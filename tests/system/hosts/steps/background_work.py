@@ -92,6 +92,6 @@ def test_read_only_backup_directory_stops_a_one_line_change(site: ShopSite) -> N
 
     backups.chmod(mode)
     assert result.status == 1, result.output
-    assert "does not accept a file" in result.output
+    assert "cannot write to /mnt/nas/backups" in result.output
 
     site.deploy()

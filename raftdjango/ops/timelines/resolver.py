@@ -87,7 +87,7 @@ always leads to D1; row D2 is for the commands that skip step 1.
 
 In D1, if `--timeline` names one of the site's timelines of the database, only that timeline is
 read. No timeline can be matched if this database and the main database have both forked, but not
-equally often.
+equally often, or if the times of the branches contradict their numbers.
 
 `latest` is the last entry of the newest of these timelines. Except in D3, note (*) applies to them.
 If the archive has no timeline of the database at all, the command fails. `now` chooses the same
@@ -166,6 +166,7 @@ class TimelineResolver:
         `time_ms` is the time given with `--as-of`, or None for the latest entry.
         """
         self._timeline_name = timeline_name
+        self._time_ms = time_ms
         self._catalog: SiteCatalog | None = None
         self._site: ArchivedSite | None = None
         if scope is not Scope.DATABASE:
@@ -183,7 +184,7 @@ class TimelineResolver:
         if site is catalog.local:
             site_has_data = site.is_used or bool(site.seeded_aliases)
             return _choose_for_database(alias, archive, "", site_has_data=site_has_data)
-        return _timelines_of_other_site(catalog, site, alias, self._timeline_name)  # D1
+        return _timelines_of_other_site(catalog, site, alias, self._timeline_name, self._time_ms)
 
     def check_entries(self, alias: str, timeline: Timeline, index: int) -> None:
         """Check the chosen timeline for foreign entries up to `index` (step 3)."""
@@ -304,13 +305,12 @@ def _check_continues_previous(chosen: ArchivedSite, candidates: list[ArchivedSit
 
 
 def _timelines_of_other_site(
-    catalog: SiteCatalog, site: ArchivedSite, alias: str, name: str
+    catalog: SiteCatalog, site: ArchivedSite, alias: str, name: str, time_ms: int | None
 ) -> TimelineSelector:
     """Return the timelines of a database when the chosen site is not the local site (row D1)."""
     assert site.main is not None
     timelines = site.timelines[alias]
-    is_ambiguous = len(timelines) > 1 and len(catalog.branch_numbers(site.main)) > 1
-    if timelines and not is_ambiguous:
+    if timelines and not catalog.is_ambiguous(site, alias, time_ms):
         if not site.main.name.startswith(name):
             timelines = _named_timelines(timelines, name) or timelines
         return TimelineSelector(timelines)

@@ -13,7 +13,14 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import Timeline, open_archive
-from raftdjango.archive.reader import has_data, has_writes, is_blank, main_group
+from raftdjango.archive.reader import (
+    began_before,
+    has_data,
+    has_writes,
+    is_after_start,
+    is_blank,
+    main_group,
+)
 from raftdjango.conf import backed_up_aliases, group_of
 from raftdjango.ops.timelines import local_cluster
 from raftdjango.shards.databases import KEYS_ALIAS
@@ -112,7 +119,21 @@ class SiteCatalog:
             for main in self.timelines[self.main_alias]
         ]
 
-    def branch_numbers(self, main: Timeline) -> list[int]:
+    def is_ambiguous(self, site: ArchivedSite, alias: str, time_ms: int | None) -> bool:
+        """Return whether several branches of a database could belong to `site` at a given time.
+
+        If `time_ms` is None, use the time of the main database's last entry.
+        """
+        assert site.main is not None
+        if alias == self.main_alias or len(self._branch_numbers(site.main)) == 1:
+            return False
+        matched, *further_matches = site.timelines[alias]
+        time_ms = time_ms or site.main.end.latest_ms
+        return bool(further_matches) or any(
+            _competes_with(timeline, matched, time_ms) for timeline in self.timelines[alias]
+        )
+
+    def _branch_numbers(self, main: Timeline) -> list[int]:
         """Return the sorted numbers of all timelines that have the same cluster id as `main`."""
         timelines = self.timelines[self.main_alias]
         return sorted(branch.number for branch in timelines if branch.cluster_id == main.cluster_id)
@@ -142,7 +163,7 @@ class SiteCatalog:
         matches = [timeline for timeline in self.timelines[alias] if marks & self._marks(timeline)]
         # All branches of a forked site have the same marks. Each database numbers its own branches,
         # so the numbers correspond only if both databases have forked equally often.
-        if sorted(timeline.number for timeline in matches) == self.branch_numbers(main):
+        if sorted(timeline.number for timeline in matches) == self._branch_numbers(main):
             matches = [timeline for timeline in matches if timeline.number == main.number]
         return _without_blank(matches) or matches
 
@@ -165,6 +186,19 @@ class SiteCatalog:
         ]
         matches = _without_blank(matches) or matches[:1]
         return matches if len(matches) == 1 else []
+
+
+def _competes_with(other: Timeline, matched: Timeline, time_ms: int) -> bool:
+    """Return whether `other` is a branch that had replaced `matched` or was written alongside it.
+
+    Equal numbers prove nothing in either case. The databases may have forked on separate occasions,
+    or a cloned disk may have kept the old branch of one database and the new branch of another.
+    """
+    if other is matched or other.cluster_id != matched.cluster_id:
+        return False
+    if other.number > matched.number:
+        return began_before(other, time_ms)
+    return is_after_start(other.end, matched)
 
 
 def _without_blank(timelines: list[Timeline]) -> list[Timeline]:

@@ -80,6 +80,35 @@ def test_branches_are_not_matched_by_number_if_one_database_forked_more_often(
     assert rows(file, "SELECT count(*) FROM note") == [(3,)]
 
 
+@pytest.mark.parametrize("written", [ALIASES, ("other",)])
+def test_branches_are_not_matched_by_number_between_separate_forks(site, tmp_path, written):
+    forked = site("a", "09:00").use("09:10")
+    old_names = forked.names
+    forked.fork("other").use("10:00", written).use("11:00").fork("default").use("12:00")
+    assert restored(as_of="2025-06-02 09:05") == old_names
+    assert restored() == forked.names
+    between = "2025-06-02 10:30"
+    for options in ({"as_of": between}, {"timeline": old_names["default"]}):
+        with pytest.raises(OperationAborted, match="using --database and --timeline"):
+            restored(**options)
+    file = tmp_path / "backup"
+    timeline = forked.names["other"]
+    raftctl("backup", file, "--as-of", between, "--database=other", "--timeline", timeline)
+    assert rows(file, "SELECT count(*) FROM note") == [(2,)]
+
+
+def test_branches_are_not_matched_by_number_if_a_cloned_disk_kept_writing(site):
+    forked = site("a", "09:00").use("09:10")
+    old_names = forked.names
+    forked.fork(*ALIASES).use("10:00")
+    for alias, database in forked.databases.items():
+        database.become(old_names[alias])
+    forked.use("11:00")
+    for names in (old_names, forked.names):
+        with pytest.raises(OperationAborted, match="using --database and --timeline"):
+            restored(names["default"])
+
+
 def test_corrupt_first_segment_does_not_make_an_empty_cluster_look_restored(site, tmp_path):
     site("a", "09:00").use("09:10", ["default"])
     database = site("b", "10:00").databases["default"]

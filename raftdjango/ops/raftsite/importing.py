@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE
 from raftdjango.conf import backed_up_aliases, replicated_aliases
+from raftdjango.ops.backups.mixed_marker import check_not_mixed
 from raftdjango.ops.backups.paths import database_backup_path
 from raftdjango.ops.deploy import environment, preflight
 from raftdjango.ops.deploy.console import errors_of, on_each
@@ -122,6 +123,7 @@ def _find_files(request: ImportRequest) -> dict[str, Path]:
             f"{min(invalid)} cannot be excluded, because it is not a separate database for "
             "uploaded files or a cache. Correct or remove --exclude."
         )
+    check_not_mixed(directory)
     aliases = [alias for alias in backed_up_aliases() if alias not in request.excluded_aliases]
     files = {alias: database_backup_path(directory, alias) for alias in aliases}
     for alias, path in files.items():

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of
+from raftdjango.ops.backups.mixed_marker import check_not_mixed
 from raftdjango.ops.backups.nightly_files import newest_file
 from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
 from raftdjango.ops.backups.replay import back_up_as_of, describe_skipped_files
@@ -48,7 +49,9 @@ class SourceReader:
         self._started_ms = restore_points.now_ms()
         self._resolver = self._create_resolver(scope)
         self._files_by_alias: dict[str, str] = {}
-        if source.file:
+        if source.file and all_aliases:
+            if source.storage is None:
+                check_not_mixed(Path(source.file))
             for alias in all_aliases:
                 self._files_by_alias[alias] = str(self._find_file(Path(source.file), alias))
 

@@ -22,6 +22,7 @@ from raftdjango.fileio.locations import SAFE_LOCATION_ADVICE, get_storage, unsaf
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up, backup_order
+from raftdjango.ops.backups.mixed_marker import replacing_backups
 from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
 from raftdjango.ops.backups.staleness import catch_up_for_backup
 from raftdjango.ops.backups.storage import (
@@ -279,11 +280,13 @@ class Backup(FileOperation):
             else:
                 self._back_up_one()
         except KeyboardInterrupt:
-            if storage is None:
+            if storage is not None:
+                outcome = "Any backup that was fully uploaded remains in the storage."
+            elif self.options.all:
+                outcome = "The backup may be incomplete, so run the command again."
+            else:
                 raise
-            raise OperationAborted(
-                "Interrupted. Any backup that was fully uploaded remains in the storage."
-            ) from None
+            raise OperationAborted(f"Interrupted. {outcome}") from None
 
     def _check_storage(self, storage: str) -> None:
         """Check that the storage exists, and warn if its backend is unsafe for backups."""
@@ -298,10 +301,16 @@ class Backup(FileOperation):
             self.dialog.report(self.result)
 
     def _back_up_all(self) -> None:
-        """Back up every database, and then raise a single error for all failures."""
         directory = Path(self.options.file)
-        if self.options.storage is None:
-            _create_backup_directory(directory)
+        if self.options.storage is not None:
+            self._back_up_each(directory)
+            return
+        _create_backup_directory(directory)
+        with replacing_backups(directory, self.aliases):
+            self._back_up_each(directory)
+
+    def _back_up_each(self, directory: Path) -> None:
+        """Back up every database, and then raise a single error for all failures."""
         failures = []
 
         @contextmanager

@@ -153,6 +153,7 @@ def test_running_code_never_gets_another_schema(backup, capfd, change, error):
         ("default.sqlite3", "cannot be read as a SQLite database"),
         ("default.sqlite3-wal", "is still in default.sqlite3-wal"),
         ("photos.sqlite3", "no replicated database called photos"),
+        ("INCOMPLETE", "left over from an earlier backup"),
     ],
 )
 def test_an_unusable_backup_is_rejected_before_any_login(hosts, backup, name, error):

@@ -48,15 +48,20 @@ class Needs:
     def relative(self, path: Path) -> str:
         return Path(os.path.relpath(path, self.root)).as_posix()
 
-    def missing(self) -> list[str]:
+    def missing_packages(self) -> list[Requirement]:
         """Return what must be installed on this computer, which already has raftdjango."""
         extras = self.extras | {"deploy"} if self.production else self.extras
-        paths = {wheel.name: wheel.path for wheel in self.vendored}
         wanted = [*environment.dependencies("raftdjango", extras), *self.packages]
         if wheels.BEAT in self.vendored:
             wanted.append(Requirement(f"{wheels.BEAT.name}=={wheels.BEAT.version}"))
-        missing = [package for package in wanted if not environment.is_installed(package)]
-        return sorted({paths.get(package.name, str(package)) for package in missing})
+        return [package for package in wanted if not environment.is_installed(package)]
+
+    def missing(self) -> list[str]:
+        """Return the missing packages as arguments for an installer."""
+        paths = {wheel.name: wheel.path for wheel in self.vendored}
+        return sorted(
+            {paths.get(package.name, str(package)) for package in self.missing_packages()}
+        )
 
     def vendor_actions(self, *, deploys_lock_file: bool = False) -> list[Action]:
         actions = []

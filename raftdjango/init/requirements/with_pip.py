@@ -96,8 +96,11 @@ def _describe_untested_versions(needs: Needs, file: RequirementsFile) -> Iterato
 
     For example, `wagtail start` requires the newest Django even if this Python cannot run it.
     """
+    to_install = {canonicalize_name(package.name) for package in needs.missing_packages()}
     mismatches = []
     for _, requirement in listed([file]):
+        if canonicalize_name(requirement.name) in to_install:
+            continue  # The plan installs a version that the file allows.
         version = environment.installed_version(requirement.name)
         applies = not requirement.marker or requirement.marker.evaluate()
         if version and applies and not requirement.specifier.contains(version, prereleases=True):

@@ -82,6 +82,20 @@ def test_requirement_that_excludes_the_installed_version_is_reported(project):
     assert not edit(project).notes
 
 
+@pytest.mark.parametrize("line", ["Celery==5.3.6", "celery>=5.5"])
+def test_package_that_the_plan_upgrades_is_not_reported(project, monkeypatch, line):
+    installed_version = environment.installed_version
+    monkeypatch.setattr(
+        environment,
+        "installed_version",
+        lambda name: "5.3.6" if name.lower() == "celery" else installed_version(name),
+    )
+    write(project, {"requirements.txt": f"django\n{line}\n"})
+    plan = edit(project, extras=["celery"])
+    assert plan.steps[-1].startswith("Install celery")
+    assert not plan.notes
+
+
 def test_new_packages_go_into_the_base_file_and_listed_packages_keep_their_pins(project):
     directory = project / "requirements"
     production = "-r base.txt\nGunicorn==23.0\ndjango_storages[google]==1.14.6\n"

@@ -153,15 +153,14 @@ class TimelineSelector:
 
 def is_after_start(file: ArchiveFile, timeline: Timeline) -> bool:
     """Return whether `file`, from another timeline, has entries written after `timeline` began."""
-    return began_before(timeline, file.latest_ms)
+    return file.latest_ms > start_ms(timeline) + CLOCK_SKEW_MAX_MS
 
 
-def began_before(timeline: Timeline, time_ms: int) -> bool:
-    """Return whether `timeline` began before a Unix time, by more than the clocks may differ."""
+def start_ms(timeline: Timeline) -> int:
+    """Return the Unix time at which `timeline` began."""
     # Use the first base backup as the start, because a forked timeline begins with entries that
     # predate the fork.
-    started_ms = (timeline.bases or timeline.segments)[0].earliest_ms
-    return time_ms > started_ms + CLOCK_SKEW_MAX_MS
+    return (timeline.bases or timeline.segments)[0].earliest_ms
 
 
 def main_group(groups: Iterable[str]) -> str:

@@ -317,8 +317,10 @@ def _timelines_of_other_site(
     raise OperationAborted(
         gettext(
             "Cannot determine which timeline of the database %(alias)s belongs to the site "
-            "%(site)s. Available timelines: %(timelines)s. Run the command separately for each "
-            "database, using --database and --timeline instead of --all."
+            "%(site)s. Available timelines: %(timelines)s. Create a directory, and save each "
+            "database in it with 'manage.py raftctl backup DIRECTORY/ALIAS.sqlite3 --as-of TIME', "
+            "using --database and --timeline instead of --all. You can then restore or clone that "
+            "directory."
         )
         % {
             "alias": alias,

@@ -14,19 +14,23 @@ from typing import TYPE_CHECKING
 
 from raftdjango.archive import Timeline, open_archive
 from raftdjango.archive.reader import (
-    began_before,
     has_data,
     has_writes,
     is_after_start,
     is_blank,
     main_group,
+    start_ms,
 )
+from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS
 from raftdjango.conf import backed_up_aliases, group_of
 from raftdjango.ops.timelines import local_cluster
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+FORK_DELAY_MAX_MS = 120_000
+"""How far apart the forks of two databases can be if the same disk rollback caused both."""
 
 
 class ArchivedSite:
@@ -122,16 +126,26 @@ class SiteCatalog:
     def is_ambiguous(self, site: ArchivedSite, alias: str, time_ms: int | None) -> bool:
         """Return whether several branches of a database could belong to `site` at a given time.
 
-        If `time_ms` is None, use the time of the main database's last entry.
+        If `time_ms` is None, check the end of the site's history.
         """
         assert site.main is not None
         if alias == self.main_alias or len(self._branch_numbers(site.main)) == 1:
             return False
         matched, *further_matches = site.timelines[alias]
-        time_ms = time_ms or site.main.end.latest_ms
+        end_ms = self._end_of_branch_ms(site.main)
+        time_ms = min(time_ms or end_ms, end_ms)
         return bool(further_matches) or any(
             _competes_with(timeline, matched, time_ms) for timeline in self.timelines[alias]
         )
+
+    def _end_of_branch_ms(self, main: Timeline) -> int:
+        """Return until when a branch of the main database was in use, even if it was idle."""
+        fork_times = [
+            start_ms(branch) - FORK_DELAY_MAX_MS
+            for branch in self.timelines[self.main_alias]
+            if branch.cluster_id == main.cluster_id and branch.number > main.number
+        ]
+        return max(main.end.latest_ms, min(fork_times, default=0))
 
     def _branch_numbers(self, main: Timeline) -> list[int]:
         """Return the sorted numbers of all timelines that have the same cluster id as `main`."""
@@ -197,7 +211,7 @@ def _competes_with(other: Timeline, matched: Timeline, time_ms: int) -> bool:
     if other is matched or other.cluster_id != matched.cluster_id:
         return False
     if other.number > matched.number:
-        return began_before(other, time_ms)
+        return start_ms(other) + CLOCK_SKEW_MAX_MS < time_ms
     return is_after_start(other.end, matched)
 
 

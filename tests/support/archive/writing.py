@@ -129,7 +129,7 @@ class ArchivedDatabase:
         self._now_ms += int(1000 * seconds)
         self.last = replace(self.last, cluster_ms=self.last.cluster_ms + int(1000 * seconds))
 
-    def become(self, name: str) -> None:
+    def become(self, name: str, time_ms: int | None = None) -> None:
         """Switch to another timeline, as after `raftctl recover` or a disk rollback."""
         self.flush()
         self.timeline = self.archive.timeline(name)
@@ -137,7 +137,7 @@ class ArchivedDatabase:
             "UPDATE raftdjango_state SET cluster_id = ?", (self.timeline.cluster_id,)
         )
         self.applier.prepare()
-        self.apply(Barrier())
+        self.apply(Barrier(), time_ms=time_ms)
         self.base()
         self.flush()
 

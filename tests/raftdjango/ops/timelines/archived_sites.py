@@ -51,12 +51,12 @@ class Site:
             self._write(self.databases[alias], "INSERT INTO note VALUES (NULL)", at(clock))
         return self
 
-    def fork(self, *aliases):
+    def fork(self, *aliases, clock=None):
         """Continue these databases in new timelines, as after a rollback of the disks."""
         for alias in aliases:
             database = self.databases[alias]
             old = database.timeline
-            database.become(f"{old.cluster_id.hex()}-{old.number + 1}")
+            database.become(f"{old.cluster_id.hex()}-{old.number + 1}", clock and at(clock))
             for mark in old.marks():
                 database.timeline.mark(mark)
             self.names = self.names | {alias: database.timeline.name}

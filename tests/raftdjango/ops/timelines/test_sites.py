@@ -63,6 +63,7 @@ def test_either_branch_of_a_forked_site_can_be_restored(site, aliases):
     assert restored(as_of="2025-06-02 09:05") == old_names
     for alias in aliases:
         assert restored(old_names[alias]) == old_names
+        assert restored(old_names[alias], "2025-06-02 09:30")[alias] == old_names[alias]
         assert restored(forked.names[alias]) == forked.names
 
 
@@ -84,7 +85,8 @@ def test_branches_are_not_matched_by_number_if_one_database_forked_more_often(
 def test_branches_are_not_matched_by_number_between_separate_forks(site, tmp_path, written):
     forked = site("a", "09:00").use("09:10")
     old_names = forked.names
-    forked.fork("other").use("10:00", written).use("11:00").fork("default").use("12:00")
+    forked.fork("other").use("10:00", written).use("11:00", written)
+    forked.fork("default", clock="11:30").use("12:00")
     assert restored(as_of="2025-06-02 09:05") == old_names
     assert restored() == forked.names
     between = "2025-06-02 10:30"
@@ -97,7 +99,7 @@ def test_branches_are_not_matched_by_number_between_separate_forks(site, tmp_pat
     assert rows(file, "SELECT count(*) FROM note") == [(2,)]
 
 
-def test_branches_are_not_matched_by_number_if_a_cloned_disk_kept_writing(site):
+def test_branches_are_not_matched_by_number_if_a_cloned_disk_kept_writing(site, tmp_path):
     forked = site("a", "09:00").use("09:10")
     old_names = forked.names
     forked.fork(*ALIASES).use("10:00")
@@ -107,6 +109,10 @@ def test_branches_are_not_matched_by_number_if_a_cloned_disk_kept_writing(site):
     for names in (old_names, forked.names):
         with pytest.raises(OperationAborted, match="using --database and --timeline"):
             restored(names["default"])
+    for alias, name in forked.names.items():
+        file = tmp_path / f"{alias}.sqlite3"
+        raftctl("backup", file, "--as-of=latest", "--database", alias, "--timeline", name)
+        assert rows(file, "SELECT count(*) FROM note") == [(2,)]
 
 
 def test_corrupt_first_segment_does_not_make_an_empty_cluster_look_restored(site, tmp_path):

@@ -81,6 +81,8 @@ def site(tmp_path, settings, monkeypatch):
         "NODE_ID": "n1",
     }
     monkeypatch.setattr(backups, "backup_order", lambda: ALIASES)
+    # These sites have no raftnode to wait for.
+    monkeypatch.setattr(local_cluster, "STATUS_TIMEOUT_S", 0.01)
 
     def live_in(directory):
         monkeypatch.setattr(local_cluster, "database_path", directory.joinpath)

@@ -11,7 +11,14 @@ from tests.support.harness.forked import ROOT
 from tests.support.harness.worker import MAIN
 from tests.support.sources import CACHE, extract
 
-COMMITS = {"0.1": "28e3a28", "0.2": "15bfbbd", "0.3": "df9d892", "0.4": "e896c45", "0.5": "b502c50"}
+COMMITS = {
+    "0.1": "28e3a28",
+    "0.2": "15bfbbd",
+    "0.3": "df9d892",
+    "0.4": "e896c45",
+    "0.5": "b502c50",
+    "0.6": "68ea55cb",
+}
 UNNUMBERED = ("0.1", "0.2", "0.3")
 MOVED_MODULES = {
     "tests.support.project.settings": "tests.cluster.project.settings",

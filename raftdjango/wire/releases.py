@@ -44,8 +44,9 @@ def describe_old_release(subject: str, release: str = "") -> str:
     name = release or UNANNOUNCED
     return (
         f"{subject} runs raftdjango {name}, but raftdjango {__version__} works only with "
-        f"{OLDEST_SUPPORTED} or later. Upgrade the cluster one release at a time, or stop all "
-        "raftnodes and application processes and start them with the same release."
+        f"{OLDEST_SUPPORTED} or later. First upgrade the cluster to {OLDEST_SUPPORTED}, one "
+        "release at a time, or stop all raftnodes and application processes and start them with "
+        "the same release."
     )
 
 

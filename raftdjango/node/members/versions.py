@@ -2,7 +2,7 @@
 
 Each node executes the SQL of a migration itself, using SQLite and the SQL functions that Django
 implements in Python. Different versions of SQLite, Django or Python can therefore produce different
-tables. Consecutive releases of raftdjango can safely run together because they negotiate a common
+tables. Compatible releases of raftdjango can safely run together because they negotiate a common
 format version.
 """
 

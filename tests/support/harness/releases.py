@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftdjango.wire.releases import is_supported
 from tests.support.harness.forked import ROOT
 from tests.support.harness.worker import MAIN
 from tests.support.sources import CACHE, extract
@@ -19,6 +20,8 @@ COMMITS = {
     "0.5": "b502c50",
     "0.6": "68ea55cb",
 }
+SUPPORTED = [release for release in COMMITS if is_supported(release)]
+"""The releases that can run in one cluster with the current code, oldest first."""
 UNNUMBERED = ("0.1", "0.2", "0.3")
 MOVED_MODULES = {
     "tests.support.project.settings": "tests.cluster.project.settings",

@@ -1,6 +1,6 @@
 """Libraries that use the cache work on three nodes, under WSGI and ASGI, with Redis as the control.
 
-The steps share one cluster to save time. The cluster begins on the previous release.
+The steps share one cluster to save time. The cluster begins on release 0.5.
 """
 
 import shutil

@@ -1,4 +1,4 @@
-"""Nodes of this release and the previous one compare a large database with unusual tables."""
+"""Nodes of this release and earlier releases compare a large database with unusual tables."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from raftdjango.node.database.integrity_check import CHILD_DATABASE_BYTES_MIN
-from raftdjango.wire.releases import OLDEST_SUPPORTED
 from tests.support.harness import Cluster, releases
 from tests.support.harness.cluster import STEADY
 from tests.support.waiting import wait_until
@@ -27,13 +26,15 @@ INSERT INTO word VALUES (1, CAST(x'ff' AS TEXT))
 
 
 @pytest.mark.needs("git")
-def test_both_releases_match_equal_databases_and_divergence_is_detected(tmp_path: Path) -> None:
-    (tmp_path / "previous").mkdir()
-    previous = releases.unpack(OLDEST_SUPPORTED, tmp_path / "previous")
+def test_all_releases_match_equal_databases_and_divergence_is_detected(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    oldest = releases.unpack(releases.SUPPORTED[0], tmp_path_factory.mktemp("oldest"))
+    previous = releases.unpack(releases.SUPPORTED[-1], tmp_path_factory.mktemp("previous"))
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=90, **STEADY) as cluster:
         cluster.add_replica("r1", follow="n1", start=False)
         cluster.add_replica("r2", follow="n3", start=False)
-        cluster.roots |= {"n3": previous, "r1": previous}
+        cluster.roots |= {"n3": oldest, "r1": previous}
         cluster.start_and_migrate()
         cluster.start("r1", "r2")
         script = f"for sql in {SCHEMA.split(';')!r}: connection.cursor().execute(sql)"

@@ -1,4 +1,4 @@
-"""A running cluster can be upgraded from the previous release, and rejects older releases."""
+"""A running cluster can be upgraded from each supported release, and rejects older releases."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ OLD_NODE = describe_old_release("This machine's raftnode")
 OLD_PEER = describe_old_release("Node 'n1'")
 
 
-@pytest.fixture(scope="module")
-def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source tree of the previous release, with the current workload scripts."""
-    root = releases.unpack(OLDEST_SUPPORTED, tmp_path_factory.mktemp("previous"))
+@pytest.fixture(scope="module", params=releases.SUPPORTED)
+def previous(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The source tree of a supported release, with the current workload scripts."""
+    root = releases.unpack(request.param, tmp_path_factory.mktemp("previous"))
     shutil.copy(Path(__file__).with_name("upgrading.py"), root / "tests/system/cluster")
     return root
 
@@ -152,7 +152,7 @@ def test_both_releases_send_and_receive_files_of_many_chunks(
     cluster.assert_quiet_logs()
 
 
-def go_through_the_previous_release(cluster: Cluster, previous: Path) -> None:
+def go_through_the_oldest_supported_release(cluster: Cluster, previous: Path) -> None:
     for root in (previous, ROOT):
         for name in cluster.names:
             assert cluster.stop(name) == 0
@@ -197,8 +197,9 @@ def rejection_message(worker: Worker, *script: object) -> str:
 
 
 @pytest.mark.parametrize(
-    ("release", "advice"), [("0.1", stop_all), ("0.4", go_through_the_previous_release)]
+    ("release", "advice"), [("0.1", stop_all), ("0.4", go_through_the_oldest_supported_release)]
 )
+@pytest.mark.parametrize("previous", [OLDEST_SUPPORTED], indirect=True)
 def test_older_releases_are_rejected_and_the_advice_works(
     bare_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, previous: Path, release, advice
 ) -> None:

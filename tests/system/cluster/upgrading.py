@@ -1,4 +1,4 @@
-"""The workload during an upgrade. This file must also run on the previous release."""
+"""The workload during an upgrade. This file must also run on every supported release."""
 
 from __future__ import annotations
 

@@ -17,11 +17,17 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.wire.releases import OLDEST_SUPPORTED
 from tests import LOGS, ROOT
 from tests.support import needs
+from tests.support.harness import releases
 from tests.system.hosts import image, sandbox, scenarios
-from tests.system.hosts.deployment import BalancedSite, DnsSite, EarlierSite, Site
+from tests.system.hosts.deployment import (
+    RELEASE_WITHOUT_PROXY,
+    BalancedSite,
+    DnsSite,
+    EarlierSite,
+    Site,
+)
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.plugin import SitePlugin
 from tests.system.hosts.procedures import ManualSite
@@ -29,7 +35,10 @@ from tests.system.hosts.shop import ShopSite
 
 PROGRAMS = ["chromium", "debootstrap", "git", "haproxy", "ip", "pebble", "python3.14", "ssh"]
 SITES = {"dns": DnsSite, "balancer": BalancedSite, "migrations": ShopSite, "procedures": ManualSite}
-ALL_SCENARIOS = [*(f"--scenario={name}" for name in SITES), f"--upgrade={OLDEST_SUPPORTED}"]
+ALL_SCENARIOS = [
+    *(f"--scenario={name}" for name in SITES),
+    *(f"--upgrade={release}" for release in releases.SUPPORTED),
+]
 
 
 def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
@@ -42,7 +51,9 @@ def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--brief", action="store_true", help="run only the tests that CI runs")
     mode.add_argument("--scenario", choices=list(SITES), help="run only this scenario")
-    mode.add_argument("--upgrade", metavar="RELEASE", help="start with an earlier release's site")
+    mode.add_argument(
+        "--upgrade", choices=releases.SUPPORTED, help="start with an earlier release's site"
+    )
     mode.add_argument("--shell", action="store_true", help="open a shell instead of running tests")
     mode.add_argument("--up", action="store_true", help="only boot the hosts, and wait for Ctrl-C")
     parser.add_argument("--keep", action="store_true", help="wait for Ctrl-C after the tests")
@@ -80,7 +91,8 @@ def choose_scenario(lab: Lab, options: argparse.Namespace) -> tuple[Site, list[s
     if options.brief:
         return DnsSite(lab), [*scenarios.files("dns"), "-k", scenarios.BRIEF]
     if options.upgrade:
-        return EarlierSite(lab, options.upgrade), scenarios.files("upgrade")
+        scenario = "takeover" if options.upgrade == RELEASE_WITHOUT_PROXY else "upgrade"
+        return EarlierSite(lab, options.upgrade), scenarios.files(scenario)
     return SITES[options.scenario](lab), scenarios.files(options.scenario)
 
 
@@ -91,8 +103,8 @@ def run_in_sandbox(options: argparse.Namespace, pytest_options: list[str]) -> in
     LOGS.mkdir(parents=True, exist_ok=True)
     logs = Path(tempfile.mkdtemp(prefix=f"hosts-{datetime.now():%H%M%S}-", dir=LOGS))
     logs.chmod(0o755)
-    # The load balancer of an earlier release's site knows only the ordinary health URL.
-    lab = Lab(logs, "/raft/health") if options.upgrade else Lab(logs)
+    # The load balancer of a site without a proxy knows only the ordinary health URL.
+    lab = Lab(logs, "/raft/health") if options.upgrade == RELEASE_WITHOUT_PROXY else Lab(logs)
     with closing(lab):
         print(lab.describe())
         if options.shell:

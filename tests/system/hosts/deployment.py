@@ -35,7 +35,8 @@ DNS_SETTINGS = f"""
 ASGI_APPLICATION = "mysite.asgi.application"
 RAFTDJANGO["DEPLOY"]["ACME_URL"] = "https://{network.AUTHORITY_NAME}:14000/dir"
 """
-EARLIER_SETTINGS = """
+RELEASE_WITHOUT_PROXY = "0.5"
+SETTINGS_WITHOUT_PROXY = """
 MEDIA_ROOT = "/srv/mysite/data/media"
 
 # The deployment guide of 0.5 recommends these settings for HTTPS.
@@ -259,9 +260,10 @@ class EarlierSite(BalancedSite):
             f"cp {wheel} vendor; cp {sources}/tests/system/hosts/project/mysite/"
             "{settings,production}.py mysite"
         )
-        checkout.append("mysite/production.py", EARLIER_SETTINGS)
         checkout.replace("requirements.txt", self.lab.wheel.name, wheel.name)
-        checkout.append("requirements.txt", "whitenoise")
+        if self._release == RELEASE_WITHOUT_PROXY:
+            checkout.append("mysite/production.py", SETTINGS_WITHOUT_PROXY)
+            checkout.append("requirements.txt", "whitenoise")
         checkout.commit(f"Use raftdjango {self._release}")
         checkout.raftdjango = sources
         super().install()
@@ -298,6 +300,26 @@ def nothing_restarts(site: Site) -> Iterator[None]:
     before = [(current_release(host), invocations(host)) for host in site.hosts]
     yield
     assert [(current_release(host), invocations(host)) for host in site.hosts] == before
+
+
+@contextmanager
+def proxies_are_undisturbed(site: Site) -> Iterator[None]:
+    """Check that no proxy restarts, orders a certificate, or is dropped by the load balancer.
+
+    If no machine is ever dropped, it does not matter how long a balancer takes to readmit it.
+    """
+
+    def observe() -> dict:
+        script = f"systemctl show --property=InvocationID {PROXY}"
+        return {
+            "invocations": [host.run(script) for host in site.hosts],
+            "orders": site.lab.authority.orders(),
+            "removals": site.lab.load_balancer.removals(),
+        }
+
+    before = observe()
+    yield
+    assert observe() == before
 
 
 def environment(host: Host) -> dict[str, str]:

@@ -18,8 +18,10 @@ SCENARIOS = {
         "data_paths",
         "databases",
     ],
-    # The same project behind HAProxy, installed by an earlier release.
-    "upgrade": ["data_paths", "takeover", "databases"],
+    # The same project behind HAProxy, installed by release 0.5, which had no proxy.
+    "takeover": ["data_paths", "takeover", "databases"],
+    # The same project behind HAProxy, installed by release 0.6 or later.
+    "upgrade": ["data_paths", "upgrade", "databases"],
     # A project in the layout of cookiecutter-django, with a uv.lock and a newer Python.
     "migrations": [
         "cutovers",

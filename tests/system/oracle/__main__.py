@@ -14,7 +14,7 @@ from contextlib import closing
 from itertools import cycle
 from pathlib import Path
 
-from tests.support.harness import Worker
+from tests.support.harness import Worker, releases
 from tests.system.oracle.mistakes import MISTAKES
 from tests.system.oracle.runner import KINDS, Run
 
@@ -27,7 +27,9 @@ def main() -> int:
     parser.add_argument("--clients", type=int, default=6, help="of all nodes together")
     parser.add_argument("--replicas", action="store_true", help="put the clients on replicas")
     parser.add_argument(
-        "--previous-release", action="store_true", help="run it on one node and half of the clients"
+        "--previous-release",
+        choices=releases.SUPPORTED,
+        help="run it on one node and half of the clients",
     )
     parser.add_argument(
         "--modes", nargs="+", choices=["IMMEDIATE", "unset", "KEEP_LOCK", "DEFERRED", "mixed"]
@@ -53,7 +55,7 @@ def main() -> int:
             options.seed,
             options.clients,
             on_replicas=options.replicas,
-            with_previous_release=options.previous_release,
+            previous_release=options.previous_release,
         )
     ) as run:
         run.start()

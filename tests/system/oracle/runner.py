@@ -55,7 +55,7 @@ class Run:
         clients: int = 6,
         *,
         on_replicas: bool = False,
-        with_previous_release: bool = False,
+        previous_release: str | None = None,
     ) -> None:
         self._on_replicas = on_replicas
         self.directory = directory
@@ -68,7 +68,9 @@ class Run:
             ELECTION_TIMEOUT_MS=600,
             HEARTBEAT_MS=100,
         )
-        self._previous = unpack_previous_release(directory) if with_previous_release else None
+        self._previous = (
+            unpack_previous_release(previous_release, directory) if previous_release else None
+        )
         self.cluster.roots["n3"] = self._previous or ROOT
         self._nodes = [
             f"{'r' if on_replicas else 'n'}{number % 3 + 1}" for number in range(clients)

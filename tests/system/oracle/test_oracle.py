@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness import WorkerError
+from tests.support.harness import WorkerError, releases
 from tests.system.oracle.runner import KINDS, Run
 
 pytestmark = pytest.mark.cluster
@@ -61,9 +61,16 @@ def test_replicas_behave_like_a_single_sqlite_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("git")
-def test_mixed_releases_behave_like_a_single_sqlite_file(tmp_path: Path) -> None:
-    """The leader runs the previous release in round one, and the current release in round two."""
-    with closing(Run(tmp_path, random.randrange(1_000_000), with_previous_release=True)) as run:
+@pytest.mark.parametrize(
+    "release",
+    [
+        releases.SUPPORTED[0],
+        *(pytest.param(release, marks=pytest.mark.slow) for release in releases.SUPPORTED[1:]),
+    ],
+)
+def test_mixed_releases_behave_like_a_single_sqlite_file(tmp_path: Path, release: str) -> None:
+    """The leader runs the earlier release in round one, and the current release in round two."""
+    with closing(Run(tmp_path, random.randrange(1_000_000), previous_release=release)) as run:
         run.start()
         play(run, [("mixed", "yields"), ("KEEP_LOCK", "yields")], YIELDS)
         run.elect("n3")

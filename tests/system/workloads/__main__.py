@@ -13,6 +13,8 @@ from pathlib import Path
 
 import django
 
+from tests.support.harness import releases
+
 
 def main(arguments: list[str] | None = None) -> int:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
@@ -32,7 +34,9 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--clients", type=int, default=2, help="of each workload, on each node")
     parser.add_argument("--replicas", action="store_true", help="add three, with clients")
-    parser.add_argument("--previous-release", action="store_true", help="run it on two nodes")
+    parser.add_argument(
+        "--previous-release", choices=releases.SUPPORTED, help="run it on two nodes"
+    )
     parser.add_argument("--seed", type=int)
     parser.add_argument("--judge", type=Path, help="only recheck an earlier run's directory")
     options = parser.parse_args(arguments)

@@ -38,15 +38,16 @@ class Plan:
     """The number of clients per workload on each node."""
     replicas: bool = False
     """Whether there are three replicas with clients, too."""
-    previous_release: bool = False
-    """Whether two of the nodes and their clients run the previous release."""
+    previous_release: str | None = None
+    """An earlier release that two of the nodes and their clients run."""
 
     def line(self) -> str:
         """Return the command line that repeats this run."""
+        release = f"--previous-release {self.previous_release} " if self.previous_release else ""
         return (
             f'make workloads ARGS="--seed {self.seed} --seconds {self.seconds:g} '
             f"{'--replicas ' * self.replicas}"
-            f"{'--previous-release ' * self.previous_release}"
+            f"{release}"
             f"--clients {self.clients} --workloads {' '.join(self.workloads)} "
             f'--faults {" ".join(self.faults) or "none"}"'
         )
@@ -92,7 +93,8 @@ def run(plan: Plan, directory: Path) -> Report:
     """Run a plan on a new cluster. An exception indicates a problem in the cluster or its data."""
     cluster = WorkloadCluster(directory, with_replicas=plan.replicas)
     if plan.previous_release:
-        cluster.roots |= dict.fromkeys(["n1", "n2"], unpack_previous_release(directory))
+        root = unpack_previous_release(plan.previous_release, directory)
+        cluster.roots |= dict.fromkeys(["n1", "n2"], root)
     nemesis = Nemesis(cluster, plan.faults, plan.seed)
     try:
         cluster.begin(plan.workloads, plan.clients, plan.seed, plan.seconds)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.harness import releases
 from tests.system.workloads.kinds import WORKLOADS
 from tests.system.workloads.runner import HISTORY, Plan, Report, narrate, run
 
@@ -44,9 +45,10 @@ def test_every_requested_fault_was_injected(report: Report) -> None:
 
 @pytest.mark.slow
 @pytest.mark.needs("git")
-def test_workloads_with_replicas_and_the_previous_release(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", releases.SUPPORTED)
+def test_workloads_with_replicas_and_an_earlier_release(tmp_path: Path, release: str) -> None:
     faults = ("kill-leader", "pause-leader", "isolate-leader", "kill-source")
     seed = random.randrange(1_000_000)
-    plan = Plan(tuple(WORKLOADS), faults, seed, seconds=30, replicas=True, previous_release=True)
+    plan = Plan(tuple(WORKLOADS), faults, seed, seconds=30, replicas=True, previous_release=release)
     mixed = run(plan, tmp_path)
     assert not mixed.wrong, f"{narrate(mixed)}\nRun it again: {plan.line()}"

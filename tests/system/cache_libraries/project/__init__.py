@@ -1,1 +1,1 @@
-"""A site that uses the cache through popular libraries. It also runs on the previous release."""
+"""A site that uses the cache through popular libraries. It also runs on release 0.5."""

@@ -2,39 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 from tests.system.hosts.checkout import Checkout
 from tests.system.hosts.deployment import (
     CUTOVER_PLAN,
-    PROXY,
     Site,
     current_release,
     invocations,
     nothing_restarts,
+    proxies_are_undisturbed,
     secrets,
 )
-
-
-@contextmanager
-def proxies_are_undisturbed(site: Site) -> Iterator[None]:
-    """Check that no proxy restarts, orders a certificate, or is dropped by the load balancer.
-
-    If no machine is ever dropped, it does not matter how long a balancer takes to readmit it.
-    """
-
-    def observe() -> dict:
-        script = f"systemctl show --property=InvocationID {PROXY}"
-        return {
-            "invocations": [host.run(script) for host in site.hosts],
-            "orders": site.lab.authority.orders(),
-            "removals": site.lab.load_balancer.removals(),
-        }
-
-    before = observe()
-    yield
-    assert observe() == before
 
 
 def test_repeated_deploy_restarts_nothing(site: Site) -> None:

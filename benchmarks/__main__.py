@@ -26,6 +26,7 @@ SUBJECTS = {
         Benchmark("pages", "pages.benchmark", "How fast is a site, compared with PostgreSQL?"),
         Benchmark("waiting", "pages.waiting", "What does waiting inside a transaction cost?"),
         Benchmark("web", "web.benchmark", "What do the proxy, slow visitors and threads cost?"),
+        Benchmark("rush", "rush.benchmark", "What happens when too many visitors arrive?"),
     ],
     "Writes": [
         Benchmark("rows", "writes.rows", "How many rows can the ORM write per second?"),

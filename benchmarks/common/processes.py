@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 TICKS = os.sysconf("SC_CLK_TCK")
 
 
-def cpu_s(root: int) -> float:
-    """Return the CPU seconds of a process, its running descendants and its reaped children."""
+def _family(*roots: int) -> dict[int, list[str]]:
+    """Return the `stat` fields after the name, for these processes and their descendants."""
     children: dict[int, list[int]] = {}
-    used: dict[int, float] = {}
+    stats: dict[int, list[str]] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
             fields = stat.read_text().rpartition(")")[2].split()
@@ -19,14 +20,34 @@ def cpu_s(root: int) -> float:
             continue
         pid = int(stat.parent.name)
         children.setdefault(int(fields[1]), []).append(pid)
-        used[pid] = sum(map(int, fields[11:15])) / TICKS
-    total = 0.0
-    pending = [root]
+        stats[pid] = fields
+    family = {}
+    pending = [root for root in roots if root in stats]
     while pending:
         pid = pending.pop()
-        total += used.get(pid, 0.0)
+        family[pid] = stats[pid]
         pending += children.get(pid, [])
-    return total
+    return family
+
+
+def cpu_s(*roots: int) -> float:
+    """Return the CPU seconds of processes, their running descendants and their reaped children."""
+    return sum(sum(map(int, fields[11:15])) for fields in _family(*roots).values()) / TICKS
+
+
+def memory_and_threads(*roots: int) -> tuple[float, int]:
+    """Return the memory in MiB and the number of threads of processes and their descendants.
+
+    The memory is the proportional set size (PSS), which counts shared pages only once.
+    """
+    kibibytes = 0
+    threads = 0
+    for pid, fields in _family(*roots).items():
+        with suppress(OSError, IndexError):  # The process has exited.
+            rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
+            kibibytes += int(rollup.partition("Pss:")[2].split()[0])
+            threads += int(fields[17])
+    return kibibytes / 1024, threads
 
 
 def reset_peak_memory(pid: int) -> float:

@@ -35,9 +35,9 @@ class Network:
             self._near = socket.create_connection((HOST, self.route(server.getsockname()[1])))
             self._far, _ = server.accept()
 
-    def route(self, port: int) -> int:
-        """Return the port through which another machine reaches `port`."""
-        return int(self._send_command(f"route {port}"))
+    def route(self, port: int, host: str = HOST) -> int:
+        """Return the port of `host` through which another machine reaches `port`."""
+        return int(self._send_command(f"route {port} {host}"))
 
     def set_round_trip(self, milliseconds: float) -> float:
         """Set the round-trip time, including relay overhead. Return the measured time in ms."""
@@ -103,11 +103,11 @@ class Relay:
             while self._in_transit and self._in_transit[0][0] <= time.monotonic():
                 self._send(*self._in_transit.popleft()[1:])
 
-    def _execute(self, command: str, argument: str) -> object:
+    def _execute(self, command: str, argument: str, host: str = HOST) -> object:
         if command == "delay":
             self._delay_s = float(argument)
             return "done"
-        listener = socket.create_server((HOST, 0))
+        listener = socket.create_server((host, 0))
         self._targets[listener] = int(argument)
         return listener.getsockname()[1]
 

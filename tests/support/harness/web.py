@@ -36,7 +36,7 @@ class WebServer:
         self.listener.bind(str(path))
         self.listener.listen(4096)
 
-    def start(self, command: Sequence[str]) -> None:
+    def start(self, command: Sequence[str], *, own_session: bool = False) -> None:
         """Start a server without waiting for it. Requests wait in the socket until it is ready."""
         self.kill()
         with self.log.open("ab") as log:
@@ -47,7 +47,8 @@ class WebServer:
                 stdin=self.listener,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                process_group=0,
+                process_group=None if own_session else 0,
+                start_new_session=own_session,
             )
 
     def stop(self) -> int:

@@ -1,0 +1,83 @@
+"""The conditions of a rush, and the rushes from which the manual's table and plot are made."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+CURRENT = "current"
+BASELINE = "0.6"
+POSTGRESQL = "postgresql"
+SERVERS = ("wsgi", "asgi")
+PAGES = {
+    "checkout": "default",
+    "pay": "default",
+    "create": "default",
+    "delay": "default",
+    "cache": "cache",
+    "upload": "files",
+}
+"""The alias of the database to which each page writes."""
+FAULTS = ("stall", "power-cut")
+FAULT_LOAD = 0.7
+STALL_S = 6
+
+
+@dataclass(frozen=True)
+class Rush:
+    system: str
+    server: str
+    round_trip_ms: float
+    seconds: float
+    load: float | None = None
+    """The offered rate as a multiple of the capacity, or None if `rate` is given."""
+    rate: float | None = None
+    page: str = "checkout"
+    fault: str | None = None
+
+    @property
+    def is_supported(self) -> bool:
+        if self.system == POSTGRESQL:
+            has_page = self.page in ("checkout", "pay", "create")
+            return has_page and self.server == "wsgi" and not self.fault
+        return self.fault != "stall" or PAGES[self.page] == "default"
+
+    @property
+    def fault_at_s(self) -> float:
+        return self.seconds / 6
+
+    def __str__(self) -> str:
+        load = f"{self.load:g} x capacity" if self.load else f"{self.rate:g}/s"
+        fault = f", {self.fault}" if self.fault else ""
+        return (
+            f"{self.system}, {self.server}, {self.round_trip_ms:g} ms, "
+            f"{self.page} at {load} for {self.seconds:g} s{fault}"
+        )
+
+
+def default_plan(seconds: float) -> list[Rush]:
+    """Return the default rushes. Only the headline figures get the full duration."""
+
+    def curve(system: str, server: str, round_trip_ms: float, highest_load: float) -> list[Rush]:
+        durations = {0.5: seconds / 10, 1: seconds / 6, highest_load: seconds}
+        return [Rush(system, server, round_trip_ms, s, load) for load, s in durations.items()]
+
+    def faults(system: str, duration_s: float) -> list[Rush]:
+        return [Rush(system, "wsgi", 20, duration_s, FAULT_LOAD, fault=fault) for fault in FAULTS]
+
+    return [
+        *curve(CURRENT, "asgi", 0, 2),
+        *curve(CURRENT, "asgi", 20, 5),
+        *curve(CURRENT, "wsgi", 0, 2),
+        *curve(CURRENT, "wsgi", 20, 5),
+        *faults(CURRENT, seconds),
+        *(Rush(CURRENT, "wsgi", 20, seconds / 5, 2, page=page) for page in list(PAGES)[1:]),
+        Rush(BASELINE, "asgi", 0, seconds, 2),
+        *curve(BASELINE, "wsgi", 0, 2),
+        *curve(BASELINE, "wsgi", 20, 5),
+        *faults(BASELINE, seconds * 2 / 3),
+        *(
+            Rush(POSTGRESQL, "wsgi", round_trip_ms, seconds / 6, load)
+            for round_trip_ms in (0, 20)
+            for load in (0.25, 1, 2)
+        ),
+    ]

@@ -1,0 +1,1 @@
+"""The shop of the `pages` benchmark, with the settings that `init` writes."""

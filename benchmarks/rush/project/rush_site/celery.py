@@ -1,0 +1,11 @@
+"""The Celery app. No worker runs, so every task stays in the queue and can be counted."""
+
+from celery import Celery
+
+app = Celery("rush_site")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+
+
+@app.task
+def send_receipt(number: int) -> None:
+    pass

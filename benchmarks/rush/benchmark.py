@@ -80,7 +80,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--calm-seconds",
         type=positive_seconds,
         default=4,
-        help="the duration of each round that measures the calm latency or the capacity",
+        help="the duration of each capacity round; calm reads and writes get half each",
     )
     add("--capacity", type=positive, help="assume this capacity instead of measuring it")
     add("--workers", type=int, default=4, help="the web server's processes on each machine")

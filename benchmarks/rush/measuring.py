@@ -41,7 +41,7 @@ SAMPLE_INTERVAL_S = 5
 
 
 class Measurer:
-    """Runs rushes on one site. `round_s` is the duration of each measurement of the calm site."""
+    """Runs rushes on one site. `round_s` is the duration of each measurement of the capacity."""
 
     def __init__(self, site: Site, round_s: float, capacity: float | None) -> None:
         self._site = site
@@ -98,7 +98,7 @@ class Measurer:
                 raise RuntimeError(f"The warm-up failed with {summary.outcomes}.\n{log}")
 
     async def _measure_calm(self, write: Action) -> Calm:
-        reads = await open_loop(self._visitors.read, READS_PER_S, self._round_s)
+        reads = await open_loop(self._visitors.read, READS_PER_S, self._round_s / 2)
         writes = await closed_loop(write, 1, self._round_s / 2)
         capacity, users = await self._find_capacity(write)
         return Calm(Summary.of(reads).median_ms, Summary.of(writes).median_ms, capacity, users)

@@ -74,7 +74,7 @@ def default_plan(seconds: float) -> list[Rush]:
         Rush(BASELINE, "asgi", 0, seconds, 2),
         *curve(BASELINE, "wsgi", 0, 2),
         *curve(BASELINE, "wsgi", 20, 5),
-        *faults(BASELINE, seconds * 2 / 3),
+        *faults(BASELINE, seconds / 2),
         *(
             Rush(POSTGRESQL, "wsgi", round_trip_ms, seconds / 6, load)
             for round_trip_ms in (0, 20)

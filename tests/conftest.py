@@ -16,6 +16,7 @@ import hypothesis
 import pytest
 from django.apps import apps
 
+from raftdjango.backends.sqlite3.capture import written_tables
 from tests.support.flushing import quick_flush
 from tests.support.needs import find
 
@@ -47,6 +48,12 @@ hypothesis.settings.load_profile("raftdjango")
 SKIP_NOTHING = bool(os.environ.get("RAFTDJANGO_SKIP_NOTHING"))
 GC_THRESHOLD = 10_000
 """Allocations between garbage collections. The default of 700 costs about 4% of the run."""
+
+
+@pytest.fixture(autouse=True)
+def _forget_written_tables() -> None:
+    """Keep earlier tests from determining which capture triggers a new connection has."""
+    written_tables._tables.cache_clear()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -34,7 +34,7 @@ class Request(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., lock: _Optional[_Union[LockRequest, _Mapping]] = ..., unlock: _Optional[_Union[Unlock, _Mapping]] = ..., keep_lock: _Optional[_Union[KeepLock, _Mapping]] = ..., wait_for_changes: _Optional[_Union[WaitForChanges, _Mapping]] = ..., lock_events: _Optional[_Iterable[_Union[LockEvent, _Mapping]]] = ...) -> None: ...
 
 class LockEvent(_message.Message):
-    __slots__ = ("caller", "event", "idle_ms", "idle_line", "idle_line_ms")
+    __slots__ = ("caller", "event", "idle_ms", "idle_line", "idle_line_ms", "rejected_requests")
     class Event(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         NONE: _ClassVar[LockEvent.Event]
@@ -68,12 +68,14 @@ class LockEvent(_message.Message):
     IDLE_MS_FIELD_NUMBER: _ClassVar[int]
     IDLE_LINE_FIELD_NUMBER: _ClassVar[int]
     IDLE_LINE_MS_FIELD_NUMBER: _ClassVar[int]
+    REJECTED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     caller: str
     event: LockEvent.Event
     idle_ms: int
     idle_line: str
     idle_line_ms: int
-    def __init__(self, caller: _Optional[str] = ..., event: _Optional[_Union[LockEvent.Event, str]] = ..., idle_ms: _Optional[int] = ..., idle_line: _Optional[str] = ..., idle_line_ms: _Optional[int] = ...) -> None: ...
+    rejected_requests: int
+    def __init__(self, caller: _Optional[str] = ..., event: _Optional[_Union[LockEvent.Event, str]] = ..., idle_ms: _Optional[int] = ..., idle_line: _Optional[str] = ..., idle_line_ms: _Optional[int] = ..., rejected_requests: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("version", "group", "database", "cluster_id", "release")
@@ -108,15 +110,17 @@ class Refresh(_message.Message):
     def __init__(self, by_entry: bool = ...) -> None: ...
 
 class GetStatus(_message.Message):
-    __slots__ = ("activity", "of_member")
+    __slots__ = ("activity", "of_member", "readiness")
     ACTIVITY_FIELD_NUMBER: _ClassVar[int]
     OF_MEMBER_FIELD_NUMBER: _ClassVar[int]
+    READINESS_FIELD_NUMBER: _ClassVar[int]
     activity: bool
     of_member: bool
-    def __init__(self, activity: bool = ..., of_member: bool = ...) -> None: ...
+    readiness: bool
+    def __init__(self, activity: bool = ..., of_member: bool = ..., readiness: bool = ...) -> None: ...
 
 class LockRequest(_message.Message):
-    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock", "yields_promptly", "holds_yielded_rows")
+    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock", "yields_promptly", "holds_yielded_rows", "queued_ms", "sleeper_count")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -130,6 +134,8 @@ class LockRequest(_message.Message):
     HOLDS_OTHER_WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
     YIELDS_PROMPTLY_FIELD_NUMBER: _ClassVar[int]
     HOLDS_YIELDED_ROWS_FIELD_NUMBER: _ClassVar[int]
+    QUEUED_MS_FIELD_NUMBER: _ClassVar[int]
+    SLEEPER_COUNT_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     hold_limit_ms: int
     rows: bytes
@@ -143,7 +149,9 @@ class LockRequest(_message.Message):
     holds_other_write_lock: bool
     yields_promptly: bool
     holds_yielded_rows: bool
-    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., holds_yielded_rows: bool = ...) -> None: ...
+    queued_ms: int
+    sleeper_count: int
+    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., holds_yielded_rows: bool = ..., queued_ms: _Optional[int] = ..., sleeper_count: _Optional[int] = ...) -> None: ...
 
 class Unlock(_message.Message):
     __slots__ = ("proposal_id", "keep_rows")
@@ -240,7 +248,7 @@ class Status(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class LockState(_message.Message):
-    __slots__ = ("granted", "index", "unavailable_positions", "waiting", "should_yield", "reason", "stopping", "locked_tables", "waiter_holds_other_write_lock", "waiter_holds_yielded_rows")
+    __slots__ = ("granted", "index", "unavailable_positions", "waiting", "should_yield", "reason", "stopping", "locked_tables", "waiter_holds_other_write_lock", "waiter_holds_yielded_rows", "applied_index", "expected_wait_s")
     GRANTED_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     UNAVAILABLE_POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -251,6 +259,8 @@ class LockState(_message.Message):
     LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
     WAITER_HOLDS_OTHER_WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
     WAITER_HOLDS_YIELDED_ROWS_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_WAIT_S_FIELD_NUMBER: _ClassVar[int]
     granted: bool
     index: int
     unavailable_positions: _containers.RepeatedScalarFieldContainer[int]
@@ -261,7 +271,9 @@ class LockState(_message.Message):
     locked_tables: _containers.RepeatedScalarFieldContainer[str]
     waiter_holds_other_write_lock: bool
     waiter_holds_yielded_rows: bool
-    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., waiting: bool = ..., should_yield: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_other_write_lock: bool = ..., waiter_holds_yielded_rows: bool = ...) -> None: ...
+    applied_index: int
+    expected_wait_s: float
+    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., waiting: bool = ..., should_yield: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_other_write_lock: bool = ..., waiter_holds_yielded_rows: bool = ..., applied_index: _Optional[int] = ..., expected_wait_s: _Optional[float] = ...) -> None: ...
 
 class ErrorResponse(_message.Message):
     __slots__ = ("reason", "message")

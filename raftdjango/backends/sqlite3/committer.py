@@ -64,6 +64,7 @@ class Committer:
         # A WHERE clause may match millions of rows, which a transaction would send individually.
         # To avoid that, wait for the write lock and then propose the same blind write again.
         lock = self.lock
+        self.state.start_preparing()
         try:
             lock.acquire(Mode())
             # If the table has locked rows, fall back to a transaction. Only a transaction can

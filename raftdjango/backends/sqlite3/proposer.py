@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
-from raftdjango.client import proposal_ids, retirement
+from raftdjango.client import proposal_ids, retirement, waits
 from raftdjango.client.own_writes import proposing, record_commit, record_write
 from raftdjango.conf import get_settings
 from raftdjango.entries import ApplyResultKind, Command, WriteSet, encode_command
@@ -82,7 +82,7 @@ class Proposer:
         proposal_id = proposal_id or proposal_ids.next()
         command = self.encode(body, proposal_id)
         requested_at = time.monotonic()
-        with proposing(proposal_id):
+        with waits.waiting(self._django.alias), proposing(proposal_id):
             self.is_proposing = True
             try:
                 outcome = self.client.propose(
@@ -116,9 +116,10 @@ class Proposer:
             lease_id: encode_command(Command(lease_id, expires_at_ms, lease))
             for lease_id, lease in lease_by_id.items()
         }
-        results = client.propose_leases(
-            commands, timeout_s=timeout_s, releasing=token if is_yielding else b""
-        )
+        with waits.waiting(self._django.alias):
+            results = client.propose_leases(
+                commands, timeout_s=timeout_s, releasing=token if is_yielding else b""
+            )
         return {
             lease_by_id[lease_id].table: result.first_key
             for lease_id, result in results.items()

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, TypeVar
 from django.db import OperationalError
 
 from raftdjango.backends.sqlite3 import conflicts, modes, size_checks, unsupported
+from raftdjango.backends.sqlite3.capture.written_tables import tables_of_current_caller
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.transaction_state import AutocommitWrite, Phase, exclusive
 from raftdjango.backends.sqlite3.voluntary_yields import VoluntaryYields
@@ -88,14 +89,25 @@ class Transaction:
         mode = self.django.next_mode(mode_name)
         try:
             state.begin(mode)
+            state.start_preparing()
+            self._prepare_triggers()
             if mode.name == modes.IMMEDIATE and not self.lock.acquire(mode, optional=True):
                 state.record_outage()
                 state.stop_locking_for_queries()
             self.local.begin_read()
             state.resume(snapshot=None)
+            state.finish_preparing()
         except BaseException:
             self.roll_back()
             raise
+
+    def _prepare_triggers(self) -> None:
+        """Create the triggers that the transaction is likely to need, before it takes the lock."""
+        if not self.local.connection.in_transaction:
+            # Every schema change drops the triggers, so a migration would gain nothing.
+            is_migrating = self.local.is_migrating
+            tables = [] if is_migrating else tables_of_current_caller(self.django.alias)
+            self.local.capture.prepare_triggers(tables)
 
     def _ensure_begun(self) -> None:
         """Begin a transaction implicitly, as `sqlite3` does when autocommit is disabled."""
@@ -171,6 +183,8 @@ class Transaction:
         size_checks.check_value_sizes(statement, self.local, bytes_max)
         if self.router.try_autocommit_write(statement):
             return
+        self.state.start_preparing()
+        self._prepare_triggers()
         write = AutocommitWrite(statement)
         self.state.begin(self.django.next_mode(None), write)
         self.commit()

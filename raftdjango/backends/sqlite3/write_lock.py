@@ -9,14 +9,15 @@ import os
 import threading
 import time
 import weakref
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 from django.conf import settings as django_settings
 
-from raftdjango.backends.sqlite3 import watchdog
+from raftdjango.backends.sqlite3 import lock_queue, watchdog
 from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase, LockHold
 from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, READER_HOLD_LIMIT_S
-from raftdjango.client import callers, proposal_ids
+from raftdjango.client import callers, proposal_ids, waits
 from raftdjango.conf import get_settings
 from raftdjango.entries import WaitPolicy
 from raftdjango.entries.locked_rows import encode_locked_rows
@@ -45,6 +46,8 @@ _unreachable_aliases: set[str] = set()
 
 Optional lock requests for these databases do not wait.
 """
+_thread_id_by_row_requester: dict[bytes, int] = {}
+"""The thread of each transaction that has requested row locks, keyed by token."""
 _thread_id_by_row_holder: dict[bytes, int] = {}
 """The thread of each transaction that has kept row locks through `yield_lock()`, keyed by token."""
 
@@ -78,6 +81,7 @@ class WriteLock:
         """The rows that the transaction has tried to lock. It may not hold all of those locks."""
         self._waited_s = 0.0
         """Time spent on unsuccessful requests for the write lock since it was last granted."""
+        self._has_held_lock = False
 
     def acquire(self, mode: Mode, *, optional: bool = False) -> bool:
         """Acquire the write lock, and wait until this machine has applied all earlier writes.
@@ -90,27 +94,41 @@ class WriteLock:
         limits = self._limits_for(mode, phase, yield_timeout_s=settings.lock_yield_ms / 1000)
         timeout_s = settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
         self._drop_hold()
-        request = self._build_request(limits, timeout_s, optional=optional)
+        request = self._build_request(limits, optional=optional)
         requested_at = time.monotonic() - self._waited_s
         deadline = requested_at + max(ACQUIRE_TIMEOUT_S, self.timeout_s)
-        if optional and self._alias in _unreachable_aliases:
-            timeout_s = 0
         is_query = optional and phase is not HoldPhase.FIRM
+        wait = self._wait if self._may_block_others() else self._wait_in_turn
+        observer = waits.current_observer.get()
+        request.queued_ms = _milliseconds(observer.take_queued_s())
         try:
-            state = self._wait(request, timeout_s, deadline, is_query=is_query)
+            with observer.waiting(self._alias):
+                state = wait(request, timeout_s, deadline, is_query=is_query)
         except ClusterUnavailable:
-            _unreachable_aliases.add(self._alias)
             if optional:
                 return False
             raise
-        _unreachable_aliases.discard(self._alias)
         if state.granted:
             self._waited_s = 0.0
             self._start_hold(request, state, phase, limits)
+            observer.on_granted()
             return True
         self._waited_s = time.monotonic() - requested_at
         self._give_up(state, deadline, optional=optional)
         return False
+
+    def _may_block_others(self) -> bool:
+        """Return whether this thread holds any lock, or its transaction has held the write lock.
+
+        The leader must see such a request at once. It could not detect a deadlock otherwise, and
+        the threads in this process's queue may be waiting for this thread's rows.
+        """
+        thread_id = threading.get_ident()
+        return (
+            self._has_held_lock
+            or bool(watchdog.holds_for_thread(thread_id))
+            or thread_id in _thread_id_by_row_requester.copy().values()
+        )
 
     def _limits_for(self, mode: Mode, phase: HoldPhase, *, yield_timeout_s: float) -> HoldLimits:
         if mode.idle_s is not None:
@@ -121,9 +139,7 @@ class WriteLock:
             idle_s = self.timeout_s
         return HoldLimits(idle_s=idle_s, total_s=mode.limit_s, reader_idle_s=yield_timeout_s)
 
-    def _build_request(
-        self, limits: HoldLimits, timeout_s: float, *, optional: bool
-    ) -> LockRequest:
+    def _build_request(self, limits: HoldLimits, *, optional: bool) -> LockRequest:
         self.token = self.token or proposal_ids.next()
         return LockRequest(
             proposal_id=self.token,
@@ -131,7 +147,6 @@ class WriteLock:
             keep_alive_timeout_ms=_milliseconds(
                 min(limits.idle_s, HOLD_LIMIT_S) + REVOCATION_GRACE_PERIOD_S
             ),
-            stall_timeout_ms=_milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN)),
             optional=optional,
             yields_promptly=limits.idle_s < PROMPT_YIELD_S,
             holder=f"process {os.getpid()} ({callers.program()})",
@@ -143,6 +158,7 @@ class WriteLock:
     ) -> None:
         """Record that the write lock was granted, and register the `LockHold` with the watchdog."""
         now = time.monotonic()
+        self._has_held_lock = True
         self.hold = LockHold(
             token=self.token,
             alias=self._alias,
@@ -167,8 +183,35 @@ class WriteLock:
         self.release_write_lock()
         if optional and not state.waiting:
             return
-        reason = sentence(state.reason or "The leader did not grant the write lock.")
-        raise ClusterUnavailable(f"Nothing was written: {reason}")
+        raise ClusterUnavailable(_describe_failure(state))
+
+    def _wait_in_turn(
+        self, request: LockRequest, timeout_s: float, deadline: float, *, is_query: bool
+    ) -> LockState:
+        """Wait in this process's queue, and then in the leader's queue.
+
+        The time that a thread has slept through an outage counts toward `timeout_s`. Otherwise,
+        the threads would time out one after another.
+        """
+        queue = lock_queue.queue_for(self._alias, optional=request.optional)
+        joined_at = time.monotonic()
+        with queue.turn(deadline):
+            slept_s = time.monotonic() - joined_at
+            request.queued_ms = _milliseconds(request.queued_ms / 1000 + slept_s)
+            if outage := queue.outage_since(joined_at):
+                timeout_s -= slept_s
+                if timeout_s <= 0:
+                    raise ClusterUnavailable(outage)
+            try:
+                state = self._wait(request, timeout_s, deadline, is_query=is_query)
+            except ClusterUnavailable as error:
+                queue.record_outage(str(error))
+                raise
+            if state.granted:
+                queue.clear_outage()
+            elif not state.waiting:
+                queue.record_outage(_describe_failure(state))
+            return state
 
     def _wait(
         self, request: LockRequest, timeout_s: float, deadline: float, *, is_query: bool
@@ -185,6 +228,7 @@ class WriteLock:
 
         The request is sent at least once, even after the deadline, because the lock may be free.
         """
+        request.stall_timeout_ms = _milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN))
         own_holds = watchdog.holds_for_thread(threading.get_ident())
         later_holds = self._holds_on_later_databases(own_holds)
         holds_to_yield = [hold for hold in later_holds if hold.phase is not HoldPhase.FIRM]
@@ -233,8 +277,9 @@ class WriteLock:
         If the first request is not granted, yield `holds_to_yield`. Stop early if another
         transaction is waiting for a firm lock in `holds_to_monitor`.
         """
+        state = LockState()
         while True:
-            state = self._client().lock(request, timeout_s=timeout_s)
+            state = self._ask(request, timeout_s, previous=state)
             blocks_others = any(
                 hold.phase is HoldPhase.FIRM and hold.has_waiters for hold in holds_to_monitor
             )
@@ -245,6 +290,21 @@ class WriteLock:
                 request.wait_policy = WaitPolicy.WAIT.value
             elif not state.waiting or blocks_others or time.monotonic() >= deadline:
                 return state
+
+    def _ask(self, request: LockRequest, timeout_s: float, *, previous: LockState) -> LockState:
+        """Send a request for the write lock once, and record what it reveals about the cluster."""
+        if request.optional and self._alias in _unreachable_aliases:
+            timeout_s = 0
+        request.sleeper_count = lock_queue.sleeper_count(self._alias)
+        try:
+            state = self._client().lock(request, timeout_s=timeout_s)
+        except ClusterUnavailable:
+            _unreachable_aliases.add(self._alias)
+            raise
+        _unreachable_aliases.discard(self._alias)
+        if 0 < previous.applied_index < state.applied_index:
+            waits.current_observer.get().on_progress(state.expected_wait_s)
+        return state
 
     def begin_writing(self) -> bool:
         """Lift the time limits for read-only lock holders before the transaction's first write.
@@ -286,6 +346,7 @@ class WriteLock:
         if not new_rows:
             return 0, []
         self.token = self.token or proposal_ids.next()
+        _thread_id_by_row_requester[self.token] = threading.get_ident()
         request = LockRequest(
             proposal_id=self.token,
             rows=encode_locked_rows(new_rows),
@@ -310,7 +371,8 @@ class WriteLock:
         try:
             for hold in own_holds:
                 hold.start_waiting_for_rows()
-            return self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
+            with waits.waiting(self._alias) if self.hold is None else nullcontext():
+                return self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
         finally:
             for hold in own_holds:
                 hold.stop_waiting_for_rows()
@@ -342,10 +404,12 @@ class WriteLock:
         if self.token:
             self._client().unlock(self.token)
         self.forget()
+        self._has_held_lock = False
 
     def forget(self) -> None:
         """Clear the local lock state after a proposal or a disconnection has released the locks."""
         self._drop_hold()
+        _thread_id_by_row_requester.pop(self.token, None)
         _thread_id_by_row_holder.pop(self.token, None)
         self.token = b""
         self._waited_s = 0.0
@@ -355,6 +419,11 @@ class WriteLock:
         hold = self.hold
         self.hold = None
         watchdog.unwatch(hold)
+
+
+def _describe_failure(state: LockState) -> str:
+    reason = sentence(state.reason or "The leader did not grant the write lock.")
+    return f"Nothing was written: {reason}"
 
 
 def _initial_phase(mode: Mode) -> HoldPhase:

@@ -40,7 +40,7 @@ from raftdjango.sql.raw_text import read_any_text
 from raftdjango.sql.values import INTEGER_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Mapping, Sequence
+    from collections.abc import Callable, Hashable, Mapping, MutableSequence, Sequence
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
     from raftdjango.entries import Pins, Row, Table, Value
@@ -194,7 +194,7 @@ class Capture:
         """The packed rows. After a rollback to a savepoint, only a prefix may still be valid."""
         self._used_bytes = 0
         self._project: ProjectTriggers | None = None
-        self._recently_written: dict[str, None] = {}
+        self._written_tables: MutableSequence[str] = []
         self._width = WIDTH_MIN
         self._schema_cookie: list[Any] = []
         self._changed_in_transaction = False
@@ -300,23 +300,46 @@ class Capture:
             self._reset_schema_state()
 
     def prepare_journal(self) -> None:
-        """Create the journal and the capture triggers for recently written tables.
-
-        Call this outside a transaction, so that the journal and triggers survive the next rollback.
-        """
-        if self._has_journal and not self._recently_written:
-            return
-        self.sync_schema()
+        """Create the journal. Call this outside a transaction, so that it survives the rollback."""
         if not self._has_journal:
+            self.sync_schema()
             self._create_journal()
-        missing_tables = [
-            name for name in self._recently_written if name not in self.captured_tables
-        ]
-        self._recently_written.clear()
-        for name in missing_tables[: max(0, KEPT_TABLES_MAX - len(self.captured_tables))]:
-            with suppress(NotReplicable):  # The CREATE TABLE may have been rolled back.
-                self._create_triggers(self.spec(name))
-        self._changed_in_transaction = False
+
+    def prepare_triggers(self, written_tables: MutableSequence[str]) -> None:
+        """Create the capture triggers for the tables that the next transaction will probably write.
+
+        Call this outside a transaction, so that the triggers survive the next rollback. Any other
+        table that the transaction writes is added to `written_tables`.
+        """
+        self._written_tables = written_tables
+        is_full = len(self.captured_tables) >= KEPT_TABLES_MAX
+        if is_full or self.captured_tables.keys() >= set(written_tables):
+            return
+        # Without the write lock, the schema may change at any time. A lasting error is reported by
+        # the transaction's own statements.
+        with suppress(sqlite3.OperationalError):
+            self.prepare_journal()
+            self.sync_schema()
+            self._create_missing_triggers(written_tables)
+
+    def _create_missing_triggers(self, tables: MutableSequence[str]) -> None:
+        # If this method is interrupted, a table may have only some of its triggers. The invalid
+        # cookie then makes the next write drop them all.
+        schema_cookie = self._schema_cookie
+        self._schema_cookie = []
+        missing_tables = sorted(set(tables).difference(self.captured_tables))
+        for name in missing_tables[: KEPT_TABLES_MAX - len(self.captured_tables)]:
+            try:
+                spec = self.spec(name)
+            except NotReplicable:
+                spec = None
+            if spec is not None and spec.name == name:
+                self._create_triggers(spec)
+            else:
+                # The table has been dropped or renamed. Another thread may have noticed it first.
+                with suppress(ValueError):
+                    tables.remove(name)
+        self._schema_cookie = schema_cookie
 
     def _reset_schema_state(self) -> None:
         """Drop all triggers and specs, for example after another connection changed the schema.
@@ -341,7 +364,6 @@ class Capture:
         self.captured_tables.clear()
         self.specs.clear()
         self._clear_spec_cache()
-        self._recently_written.clear()
         self._schema_cookie = self.connection.rows(_SCHEMA_COOKIE_SQL)
 
     def set_temp_store(self, storage: str) -> None:
@@ -393,7 +415,8 @@ class Capture:
             return
         self._changed_in_transaction = True
         self._create_triggers(spec)
-        self._recently_written[name] = None
+        if spec.name not in self._written_tables:
+            self._written_tables.append(spec.name)
 
     def _create_triggers(self, spec: TableSpec) -> None:
         """Create the capture triggers for a table, adding columns to the journal if necessary."""

@@ -51,7 +51,7 @@ class TestCommitIsRejected(TransactionTestCase):
             transaction.set_rollback(True)
         driver = connection.connection
         capture = connection.replication.capture
-        capture.prepare_journal()  # Make the capture triggers persist.
+        capture.prepare_triggers(["backend_account"])  # Make the capture triggers persist.
         try:
             with capture.guard.disabled():
                 driver.execute("SAVEPOINT outermost")

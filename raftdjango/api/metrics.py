@@ -19,7 +19,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from raftdjango.ops.health.queues import Queue
-    from raftdjango.wire.status import CountsStatus, HealthStatus, Histogram, MemberStatus, Status
+    from raftdjango.wire.status import (
+        CountsStatus,
+        HealthStatus,
+        Histogram,
+        LoadStatus,
+        MemberStatus,
+        Status,
+    )
 
 T = TypeVar("T")
 Sample = tuple[str, dict[str, str], float | None]
@@ -78,6 +85,7 @@ _archive = _section(lambda status: status.get("archive"))
 _replicas = _section(lambda status: status.get("replicas"))
 _replica = _section(lambda status: status.get("replica"))
 _counts = _section(lambda status: status.get("counts"))
+_load = _section(lambda status: status.get("load"))
 _locks = _section(lambda status: status.get("turns"))
 _member = _Section(
     lambda status: [({"member": row["id"]}, row) for row in status.get("members", [])]
@@ -107,6 +115,10 @@ def _samples_by_cause(counts: CountsStatus, prefix: str) -> list[Sample]:
         for event, count in counts["events"].items()
         if event.startswith(prefix)
     ]
+
+
+def _holder_samples(load: LoadStatus) -> list[Sample]:
+    return [("", {"caller": name}, seconds) for name, seconds in load["lock_held_s"].items()]
 
 
 def _histogram_samples(histogram: Histogram) -> Iterator[Sample]:
@@ -195,6 +207,16 @@ METRICS = (
         _counts(lambda counts: counts["elections"]),
         "Number of completed leader elections observed by this node.",
         kind="counter",
+    ),
+    Metric(
+        "overloaded",
+        _load(lambda load: load["overloaded"]),
+        "1 if requests were rejected or writes waited long in the last 30 seconds.",
+    ),
+    Metric(
+        "recent_lock_held_seconds",
+        _load.samples(_holder_samples),
+        "Time for which the busiest views and tasks held the write lock in the last 30 seconds.",
     ),
     # Metrics for each member.
     Metric(
@@ -314,6 +336,12 @@ METRICS = (
         "differs",
         _node(lambda status: bool(status["differs"])),
         "1 if this node is out of service because its database has diverged from the other nodes.",
+    ),
+    Metric(
+        "rejected_requests_total",
+        _counts(lambda counts: counts["rejected_requests"]),
+        "Number of requests that this machine has rejected because of overload.",
+        kind="counter",
     ),
     Metric("term", _node(lambda status: status["term"]), "Current Raft term."),
     Metric(

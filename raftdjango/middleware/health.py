@@ -55,8 +55,10 @@ from raftdjango.data_dir.boot_marker import must_reapply_log
 from raftdjango.data_dir.corruption_report import is_corruption_reported
 from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.data_dir.known_addresses import clone_reason
+from raftdjango.fileio.forks import PerProcess
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.maintenance_page import MAINTENANCE_HEADERS, MAINTENANCE_PAGE
+from raftdjango.middleware.shared_result import SharedResult
 from raftdjango.wire.status import established_groups
 
 if TYPE_CHECKING:
@@ -96,6 +98,7 @@ class HealthCheckMiddleware(Middleware):
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         super().__init__(get_response)
         self._peers = PeerProbes()
+        self._statuses = PerProcess(lambda: SharedResult(lambda: _local_statuses(_aliases())))
         self._has_logged_urlconf_error = False
         self._release = retirement.current_release()
         self._next_retirement_check_at = 0.0
@@ -154,15 +157,13 @@ class HealthCheckMiddleware(Middleware):
         return True
 
     def _database_status(self, *, needs_writes: bool) -> MachineStatus:
-        # Test databases have no raftnode.
-        aliases = [alias for alias in replicated_aliases() if alias not in component_overrides]
-        statuses = _local_statuses(aliases)
+        statuses = self._statuses.get().get()
         if _can_write(statuses):
             return MachineStatus.OK
         if needs_writes:
             return MachineStatus.NOT_READY
         if statuses is None:
-            return self._status_without_raftnode(aliases)
+            return self._status_without_raftnode(_aliases())
         if not all(status.get("may_serve_reads") for status in statuses):
             return MachineStatus.NOT_READY
         if self._peers.any_peer_passes("ready", get_settings()):
@@ -194,6 +195,11 @@ def _log_quietly(request: HttpRequest, response: HttpResponse, status: MachineSt
         logger=logger,
         level="debug",
     )
+
+
+def _aliases() -> list[str]:
+    # Test databases have no raftnode.
+    return [alias for alias in replicated_aliases() if alias not in component_overrides]
 
 
 def _can_write(statuses: list[Status] | None) -> bool:

@@ -6,8 +6,10 @@
 * `gunicorn_worker`: accepts connections for a WSGI project, and replaces a process that hangs.
 * `threads`: gives each of those connections a thread.
 * `wsgi`: receives a request completely before it calls the project's WSGI application.
-* `gate`: limits how many views compete for Python's global interpreter lock (GIL).
 * `asgi_server`: starts and supervises the processes of an ASGI project.
 * `uvicorn_worker`: accepts connections in one of those processes.
 * `asgi`: applies `visitors` and `downloads` to the project's ASGI application.
+* `asgi_gate`: makes Django's ASGI handler wait for admission.
+
+Both servers leave it to the package `admission` to decide when a view starts.
 """

@@ -7,6 +7,7 @@ fails, the server exits with an error. A worker that exits later is replaced.
 from __future__ import annotations
 
 import argparse
+import gc
 import logging
 import multiprocessing
 import signal
@@ -18,8 +19,9 @@ from typing import TYPE_CHECKING
 import uvicorn
 from django.utils.module_loading import import_string
 
+from raftdjango.admission.slots import SWITCH_INTERVAL_S
 from raftdjango.web.asgi import ProxiedApplication
-from raftdjango.web.gate import SWITCH_INTERVAL_S
+from raftdjango.web.asgi_gate import install_gate
 from raftdjango.web.uvicorn_worker import Worker
 
 if TYPE_CHECKING:
@@ -69,7 +71,10 @@ class Supervisor:
         self._processes.append(process)
 
     def _serve(self) -> None:
+        # Collecting the preloaded project's objects would copy their pages, and pause all views.
+        gc.freeze()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
+        install_gate()
         worker = Worker(self._config, self._listener, self._timeout_s)
 
         def stop(*_: object) -> None:

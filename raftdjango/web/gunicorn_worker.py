@@ -24,7 +24,8 @@ from typing import TYPE_CHECKING, Any
 
 from gunicorn.workers.sync import SyncWorker
 
-from raftdjango.web.gate import SWITCH_INTERVAL_S, RequestGate
+from raftdjango.admission.gate import RequestGate
+from raftdjango.admission.slots import SWITCH_INTERVAL_S
 from raftdjango.web.threads import ThreadPool
 from raftdjango.web.visitors import has_left
 from raftdjango.web.wsgi import ProxiedApplication
@@ -37,6 +38,10 @@ SILENCE_S = 300.0
 """Time after which a transfer without progress is ended. The proxy relays slow ones in bursts."""
 BUSY_DELAY_S = 0.01
 """How long a busy worker leaves a connection to the others. It may be a health check."""
+WRITING_DELAY_S = 0.001
+"""The same for a worker whose views are waiting for the cluster, and will soon need the GIL."""
+ARRIVAL_S = 0.001
+"""The time in which a new connection reaches the gate, unless it is a slow upload."""
 LONG_REQUEST_S = 1.0
 MAX_RESTART_DELAY_S = 600.0
 FORCED_RESTART_GRACE_S = 5.0
@@ -57,7 +62,9 @@ class Worker(SyncWorker):  # type: ignore[misc]
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         # gunicorn would reject a request whose `X-Forwarded-Ssl` contradicts the proxy's header.
         self.cfg.set("secure_scheme_headers", {})
-        self._gate = RequestGate(self.cfg.threads)
+        self._gate = RequestGate(self.cfg.threads, self.cfg.worker_connections)
+        self._accepted_at = 0.0
+        self._is_catching_up = False
         self._pool = ThreadPool()
         self._hung_threads: set[int] = set()
         self._restart_deadline = math.inf
@@ -94,7 +101,10 @@ class Worker(SyncWorker):  # type: ignore[misc]
                 self._find_hung_views()
                 if self._should_restart():
                     return
-                for key, _ in selector.select(HEARTBEAT_S):
+                events = selector.select(0 if self._is_catching_up else HEARTBEAT_S)
+                if not events:
+                    self._is_catching_up = False
+                for key, _ in events:
                     if key.fd == signal_pipe:
                         os.read(signal_pipe, 4096)
                     else:
@@ -104,17 +114,20 @@ class Worker(SyncWorker):  # type: ignore[misc]
         if self._is_full():
             time.sleep(BUSY_DELAY_S)
             return
-        self._gate.wait_until_free(BUSY_DELAY_S)
+        was_busy = self._is_catching_up or not self._defer_to_idle_workers()
         try:
             connection, address = listener.accept()
         except (BlockingIOError, ConnectionAbortedError):
             return
+        # No other worker has taken the connection, so all are busy. Further delays would let a
+        # flood fill the socket's queue, where health checks and reads cannot overtake it.
+        self._is_catching_up = was_busy and self._pool.is_crowded
         # Thousands of abandoned health checks collect in the socket while no server is running.
         if has_left(connection):
             connection.close()
             return
         connection.settimeout(SILENCE_S)
-        self._gate.expect_request()
+        self._accepted_at = time.monotonic()
         try:
             self._pool.submit(partial(self.handle, listener, connection, address))
         except RuntimeError:
@@ -123,6 +136,14 @@ class Worker(SyncWorker):  # type: ignore[misc]
                 "A request was dropped because no thread could be started for it. Check the "
                 "machine's free memory and the service's TasksMax limit."
             )
+
+    def _defer_to_idle_workers(self) -> bool:
+        """Give other workers time to accept a connection. Return whether this worker is free."""
+        if self._gate.backlog:
+            time.sleep(WRITING_DELAY_S)
+        elif self._pool.job_count and time.monotonic() - self._accepted_at < ARRIVAL_S:
+            time.sleep(ARRIVAL_S)
+        return self._gate.wait_until_free(BUSY_DELAY_S)
 
     def _is_full(self) -> bool:
         return bool(self._pool.job_count >= self.cfg.worker_connections)

@@ -15,6 +15,8 @@ from queue import Empty, SimpleQueue
 from django.db import connections
 
 IDLE_THREAD_S = 60.0
+CROWD_SIZE = 8
+"""With more jobs than this, a thread shares its database connections, despite `CONN_MAX_AGE`."""
 
 Job = Callable[[], None]
 Inbox = SimpleQueue[Job | None]
@@ -32,6 +34,11 @@ class ThreadPool:
     def job_count(self) -> int:
         """The number of unfinished jobs."""
         return len(self._started_at)
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether there are far more jobs than a calm site causes."""
+        return self.job_count > CROWD_SIZE
 
     def count_older_than(self, age_s: float) -> int:
         """Return the number of unfinished jobs that started more than `age_s` ago."""
@@ -61,6 +68,8 @@ class ThreadPool:
         try:
             while job := self._next_job(inbox):
                 job()
+                if self.is_crowded:
+                    _share_connections()
                 with self._lock:
                     self._idle.append(inbox)
                     del self._started_at[inbox]
@@ -78,3 +87,14 @@ class ThreadPool:
                     self._idle.remove(inbox)
                     return None
             return inbox.get()  # `submit()` chose this thread just as it timed out.
+
+
+def _share_connections() -> None:
+    """Return this thread's replicated connections to their pool.
+
+    In a rush, hundreds of threads take turns, and each would keep a connection with its caches.
+    """
+    for connection in connections.all(initialized_only=True):
+        if hasattr(connection, "between_requests"):
+            with connection.between_requests():
+                connection.close()

@@ -7,20 +7,20 @@ inside a transaction would hold the write lock for as long as the upload takes.
 
 from __future__ import annotations
 
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from typing import IO, TYPE_CHECKING
 
-from raftdjango.web.downloads import CHUNK_BYTES, WSGIDownload, temporary_file
+from raftdjango.admission.entering import admit
+from raftdjango.admission.gate import Overloaded
+from raftdjango.admission.rejections import rejection
+from raftdjango.web.downloads import CHUNK_BYTES, MEMORY_BYTES, WSGIDownload, temporary_file
 from raftdjango.web.visitors import Balancers, has_left, is_https, server_address
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-    from raftdjango.web.gate import RequestGate
-
-HEALTH_PATHS = ("/raft/health", "/raft/health/writable")
-"""The paths of `HealthCheckMiddleware`. gunicorn imports this module before Django is set up."""
+    from raftdjango.admission.gate import RequestGate
 
 
 class IncompleteRequest(Exception):
@@ -49,6 +49,10 @@ class ProxiedApplication:
             except IncompleteRequest:
                 start_response("400 Bad Request", [("Content-Type", "text/plain")])
                 return [b"The request was not received completely. Send it again.\n"]
+            except Overloaded:
+                headers, body = rejection(environ.get("HTTP_ACCEPT", ""))
+                start_response("503 Service Unavailable", list(headers.items()))
+                return [body]
             if hasattr(response, "close"):
                 cleanup.callback(response.close)
             # gunicorn uses sendfile() only if it recognizes its own file wrapper.
@@ -70,8 +74,9 @@ class ProxiedApplication:
     def _call_application(
         self, environ: WSGIEnvironment, start_response: StartResponse
     ) -> Iterable[bytes]:
-        is_health_check = environ["PATH_INFO"] in HEALTH_PATHS
-        with nullcontext() if is_health_check else self._gate.admit():
+        length = int(environ.get("CONTENT_LENGTH", 0))
+        buffered_bytes = length if length <= MEMORY_BYTES else 0
+        with admit(self._gate, environ["REQUEST_METHOD"], environ["PATH_INFO"], buffered_bytes):
             if has_left(environ["gunicorn.socket"]):
                 raise IncompleteRequest
             return self._application(environ, start_response)

@@ -46,7 +46,7 @@ class Batch(_message.Message):
     def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardResponse, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., bootstrap_nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., member_info: _Optional[_Union[MemberInfo, _Mapping]] = ..., payload_lengths: _Optional[_Iterable[int]] = ..., newer_raft: _Optional[_Iterable[bytes]] = ..., locks: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., call: _Optional[_Union[CallEnvelope, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., stuck: _Optional[_Iterable[_Union[StuckEntry, _Mapping]]] = ..., cluster: _Optional[_Union[ClusterInfo, _Mapping]] = ..., report: _Optional[_Union[MemberReport, _Mapping]] = ..., activity: _Optional[_Iterable[_Union[Activity, _Mapping]]] = ...) -> None: ...
 
 class Activity(_message.Message):
-    __slots__ = ("commits", "lock_waits", "callers", "locking", "unnamed_waiters", "past_threshold_s", "past")
+    __slots__ = ("commits", "lock_waits", "callers", "locking", "unnamed_waiters", "past_threshold_s", "past", "rejected_requests")
     class Durations(_message.Message):
         __slots__ = ("count", "total_s", "longest_s")
         COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +137,7 @@ class Activity(_message.Message):
     UNNAMED_WAITERS_FIELD_NUMBER: _ClassVar[int]
     PAST_THRESHOLD_S_FIELD_NUMBER: _ClassVar[int]
     PAST_FIELD_NUMBER: _ClassVar[int]
+    REJECTED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     commits: Activity.Durations
     lock_waits: Activity.Durations
     callers: _containers.RepeatedCompositeFieldContainer[Activity.Caller]
@@ -144,7 +145,8 @@ class Activity(_message.Message):
     unnamed_waiters: int
     past_threshold_s: float
     past: Activity.Past
-    def __init__(self, commits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., lock_waits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., callers: _Optional[_Iterable[_Union[Activity.Caller, _Mapping]]] = ..., locking: _Optional[_Iterable[_Union[Activity.Locking, _Mapping]]] = ..., unnamed_waiters: _Optional[int] = ..., past_threshold_s: _Optional[float] = ..., past: _Optional[_Union[Activity.Past, _Mapping]] = ...) -> None: ...
+    rejected_requests: int
+    def __init__(self, commits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., lock_waits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., callers: _Optional[_Iterable[_Union[Activity.Caller, _Mapping]]] = ..., locking: _Optional[_Iterable[_Union[Activity.Locking, _Mapping]]] = ..., unnamed_waiters: _Optional[int] = ..., past_threshold_s: _Optional[float] = ..., past: _Optional[_Union[Activity.Past, _Mapping]] = ..., rejected_requests: _Optional[int] = ...) -> None: ...
 
 class ClusterInfo(_message.Message):
     __slots__ = ("id", "url", "names", "applied_index", "has_tables", "wants_to_join", "has_leader", "yields_to", "rows")

@@ -190,6 +190,18 @@ class CountsStatus(TypedDict):
     lock_wait_s: Histogram
     events: dict[str, int]
     elections: int
+    rejected_requests: int
+
+
+class LoadStatus(TypedDict):
+    """The writes of all machines during the last 30 seconds."""
+
+    overloaded: bool
+    rejected_requests: int
+    lock_wait_s: float
+    """The mean wait for the write lock."""
+    lock_held_s: dict[str, float]
+    """The total hold time of the callers that held the write lock the longest."""
 
 
 class Status(TypedDict, total=False):
@@ -253,6 +265,7 @@ class Status(TypedDict, total=False):
     queues: dict[str, int]
     turns: LocksStatus
     counts: CountsStatus
+    load: LoadStatus
 
 
 def established_groups(groups: dict[str, Status]) -> dict[str, Status]:

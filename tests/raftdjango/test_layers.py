@@ -23,6 +23,7 @@ LAYERS = [
     "migration_analysis patches",
     "shards",
     "middleware",
+    "admission",
     "cache events locks routers storage testing",
     "consistency models transaction",
     "backends node",

@@ -309,6 +309,9 @@ class AppSession:
     def _send_lock_state(self, sequence: int, lock: application_pb2.LockState) -> None:
         response = self._new_response(sequence)
         response.lock_state.CopyFrom(lock)
+        if lock.waiting:
+            response.lock_state.applied_index = self._state.applied_index
+            response.lock_state.expected_wait_s = self._group.activity.expected_wait_s
         self._send(response)
 
     def _get_status(self, parsed: ParsedRequest, deadline: float) -> None:

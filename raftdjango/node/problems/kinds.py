@@ -291,6 +291,7 @@ class ProblemKind(Enum):
     LOG = Row(Severity.NOTE, text=_DETAIL_ONLY)
     LONG_ENTRY = Row(Severity.NOTE, text=_DETAIL_ONLY)
     HEALED = Row(Severity.NOTE, text=_DETAIL_ONLY)
+    OVERLOADED = Row(Severity.NOTE, text=_DETAIL_ONLY)
 
     # -- Problems of the site's other services, which `ops/health/services.py` detects. They do
     # not affect the health that a raftnode reports, but `raftctl status` counts them as problems.

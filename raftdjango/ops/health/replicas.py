@@ -21,6 +21,7 @@ CLUSTER_KEYS = (
     "last_backup",
     "last_comparison",
     "archive",
+    "load",
 )
 """The keys of a member's status that describe the whole cluster."""
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.client.interface import NodeClient
-    from raftdjango.wire.status import Status
+    from raftdjango.wire.status import LoadStatus, Status
 
 POLL_INTERVAL_S = 0.1
 MEMBER_TIMEOUT_S = 2.0
@@ -174,6 +174,7 @@ def collect_notes(status: Status, alias: str) -> list[Problem]:
     details = {
         ProblemKind.REPLICA: replica_problem(status),
         ProblemKind.RELEASES: mixed_releases_warning(status.get("members") or ()),
+        ProblemKind.OVERLOADED: _describe_overload(status.get("load")),
     }
     if lagging_members := status.get("log_held_up_by"):
         text = gettext(
@@ -193,6 +194,27 @@ def collect_notes(status: Status, alias: str) -> list[Problem]:
     return [
         Problem.create(kind, detail, database=alias) for kind, detail in details.items() if detail
     ]
+
+
+def _describe_overload(load: LoadStatus | None) -> str | None:
+    if not load or not load["overloaded"]:
+        return None
+    text = ngettext(
+        "The site is overloaded. In the last 30 seconds, %(rejected_requests)d request was "
+        "rejected with status 503.",
+        "The site is overloaded. In the last 30 seconds, %(rejected_requests)d requests were "
+        "rejected with status 503.",
+        load["rejected_requests"],
+    )
+    sentences = [text % load]
+    if load["lock_held_s"]:
+        holders = [f"{name} ({seconds:.1f} s)" for name, seconds in load["lock_held_s"].items()]
+        text = gettext(
+            "Transactions waited %(wait_s).1f s on average for the write lock, which was held "
+            "longest by: %(holders)s."
+        )
+        sentences.append(text % {"wait_s": load["lock_wait_s"], "holders": ", ".join(holders)})
+    return " ".join(sentences)
 
 
 def format_time_ago(milliseconds: int | None) -> str:

@@ -208,11 +208,11 @@ NEVER_FORKED = (
 """Code that only runs in raftnodes and operators' commands, which don't fork without `exec`."""
 EXPLAINED = {
     "Each web worker creates these after it is forked, and views cannot reach them.": {
-        "web/gate.py": 2,
         "web/threads.py": 2,
     },
     "The object belongs to one call or command, which a child does not continue.": {
         "admin/log.py": 2,
+        "admission/entering.py": 1,
         "celery/event_loops.py": 1,
         "channels/calling_thread.py": 1,
         "events/watching.py": 1,
@@ -228,13 +228,17 @@ EXPLAINED = {
         "client/socket.py": 1,
     },
     "The object's owner is replaced in a child, by `PerProcess` or by a fork hook.": {
+        "admission/gate.py": 1,
+        "admission/rejections.py": 2,
         "applier/regexp.py": 1,
         "backends/sqlite3/idle/warning.py": 1,
+        "backends/sqlite3/lock_queue.py": 1,
         "channels/batching.py": 3,
         "channels/endpoint.py": 4,
         "channels/inboxes.py": 1,
         "client/peer_probes.py": 2,
         "events/wakeups.py": 2,
+        "middleware/shared_result.py": 1,
         "testing/children.py": 2,
         "testing/leader.py": 1,
     },

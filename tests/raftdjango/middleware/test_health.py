@@ -19,7 +19,7 @@ from raftdjango.client.socket import SocketClient
 from raftdjango.data_dir import boot_marker
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, write_marker
-from raftdjango.middleware import HealthCheckMiddleware, health
+from raftdjango.middleware import HealthCheckMiddleware, health, shared_result
 from tests import ROOT
 from tests.support.node.nodes import GROUP
 from tests.support.node.one_node import OneNode
@@ -81,6 +81,14 @@ def check(middleware=None, path="/raft/health"):
     body = json.loads(response.content)
     assert list(body) == ["status"]
     return response.status_code, body["status"]
+
+
+def test_both_checks_share_one_recent_status(monkeypatch):
+    monkeypatch.setattr(shared_result, "LIFETIME_S", 900)
+    middleware = HealthCheckMiddleware(lambda request: None)
+    with mock.patch.object(health, "_local_statuses", return_value=[READY]) as local_statuses:
+        assert check(middleware) == check(middleware, WRITABLE) == OK
+    local_statuses.assert_called_once()
 
 
 def test_response_has_a_content_length(test_mode):

@@ -48,8 +48,11 @@ class Site(WebServer):
             self.start([*server_command(port=port, workers=workers, timeout_s=900), *options])
 
     def configure_gunicorn(self, *lines):
-        imports = "from raftdjango.web import gate, gunicorn_worker"
-        (self.directory / "gunicorn.conf.py").write_text("\n".join([imports, *lines]))
+        imports = [
+            "from raftdjango.admission import gate, slots",
+            "from raftdjango.web import gunicorn_worker",
+        ]
+        (self.directory / "gunicorn.conf.py").write_text("\n".join([*imports, *lines]))
 
     def send(self, data):
         connection = self._cleanup.enter_context(self.connect().sock)
@@ -198,7 +201,7 @@ def test_silent_visitors_are_disconnected(site):
 
 
 def test_health_checks_are_answered_while_other_requests_wait(site):
-    site.configure_gunicorn("gate.CHECK_INTERVAL_S = 900")
+    site.configure_gunicorn("slots.CHECK_INTERVAL_S = slots.SLOT_S_MAX = 900")
     site.serve("wsgi")
     site.hang()
     waiting = site.send_get("/record")

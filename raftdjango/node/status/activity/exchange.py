@@ -15,6 +15,7 @@ from raftdjango.node.context import Component
 from raftdjango.node.link.calls import GetActivity
 from raftdjango.node.status.activity.last_hour import ActivityWindow
 from raftdjango.node.status.activity.meter import Meter
+from raftdjango.node.status.activity.overload import RecentLoad
 from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import Activity
 
@@ -49,6 +50,9 @@ class ActivityExchange(Component):
         self._state = state
         self._locks = locks
         self.meter = Meter(state.now)
+        self._load = RecentLoad(state.now)
+        self.expected_wait_s = 0.0
+        """How long a new transaction would wait for the write lock, as of the last report."""
         self._last_hour: ActivityWindow = (
             previous._last_hour if previous else ActivityWindow(state.now)
         )
@@ -68,7 +72,7 @@ class ActivityExchange(Component):
         await run_periodically(TICK_INTERVAL_S, self.tick)
 
     def status(self) -> Status:
-        return {"counts": self.meter.totals.to_json()}
+        return {"counts": self.meter.totals.to_json(), "load": self._load.to_json()}
 
     def on_leader(self) -> None:
         """Record the loss of the leader, or count an election if a new term has a leader."""
@@ -112,7 +116,10 @@ class ActivityExchange(Component):
         if activity.ByteSize() or self._last_report_had_locks:
             self._last_report_had_locks = bool(activity.locking)
             self._last_hour.add(activity)
+            self._load.add(activity)
             self._state.send_to_all(activity)
+        reports = self._state.peers.recent(Activity, REPORT_AGE_S_MAX).values()
+        self.expected_wait_s = self._load.expected_wait_s([activity, *reports])
 
     def receive(self, sender: str, activity: Activity) -> None:
         """Handle another member's report, or its response to a request for earlier statistics."""
@@ -120,6 +127,7 @@ class ActivityExchange(Component):
             self._last_hour.backfill(activity.past)
             return
         self._last_hour.add(activity)
+        self._load.add(activity)
         if 0 < activity.past_threshold_s < self._last_hour.covered_s:
             self._state.transport.send(sender, Activity(past=self._last_hour.to_message()))
 

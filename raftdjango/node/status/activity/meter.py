@@ -99,6 +99,7 @@ class Totals:
     lock_waits: Durations = field(default_factory=Durations)
     events: Counter[str] = field(default_factory=Counter)
     elections: int = 0
+    rejected_requests: int = 0
 
     def to_json(self) -> CountsStatus:
         """Return the `counts` section of the status."""
@@ -107,6 +108,7 @@ class Totals:
             "lock_wait_s": self.lock_waits.to_json(),
             "events": {name: self.events[name] for name in LOCK_EVENT_NAMES.values()},
             "elections": self.elections,
+            "rejected_requests": self.rejected_requests,
         }
 
 
@@ -181,6 +183,8 @@ class _LockUse:
     process: str
     state: Activity.Locking.State
     since: float
+    sleeper_count: int = 0
+    """The number of further waiters in the same process, which have not sent a request yet."""
 
 
 class Meter:
@@ -190,6 +194,7 @@ class Meter:
         self._now = now
         self.totals = Totals()
         self._tallies = Tallies()
+        self._unreported_rejections = 0
         self._lock_use_by_token: dict[bytes, _LockUse] = {}
         """The transactions that are holding or waiting for a lock, keyed by token."""
 
@@ -201,12 +206,16 @@ class Meter:
         token = request.proposal_id
         existing = self._lock_use_by_token.get(token)
         if existing is not None:
+            existing.sleeper_count = request.sleeper_count
             if existing.state == WAITS or request.rows:
                 return
             self.on_end(token)
         state = WAITS_FOR_ROWS if request.rows else WAITS
         caller = request.caller[:NAME_LENGTH_MAX]
-        self._lock_use_by_token[token] = _LockUse(caller, request.holder, state, self._now())
+        since = self._now() - request.queued_ms / 1000
+        self._lock_use_by_token[token] = _LockUse(
+            caller, request.holder, state, since, request.sleeper_count
+        )
 
     def on_lock_response(self, token: bytes, response: LockState) -> None:
         """Stop timing a lock wait, and start timing the hold if the write lock was granted."""
@@ -247,6 +256,10 @@ class Meter:
     def on_lock_events(self, events: Iterable[LockEvent]) -> None:
         """Record the lock events and idle times that an application process has reported."""
         for event in events:
+            if event.rejected_requests:
+                self.totals.rejected_requests += event.rejected_requests
+                self._unreported_rejections += event.rejected_requests
+                continue
             tally = self._tallies[event.caller[:NAME_LENGTH_MAX]]
             tally.idle_s += event.idle_ms / 1000
             if event.idle_line:
@@ -273,7 +286,9 @@ class Meter:
         uses = sorted(
             self._lock_use_by_token.values(), key=lambda use: (use.state != HOLDS, use.since)
         )
-        activity = Activity(unnamed_waiters=max(0, len(uses) - LISTED_TRANSACTIONS_MAX))
+        sleepers_by_process = {use.process: use.sleeper_count for use in uses if use.state == WAITS}
+        unlisted_count = max(0, len(uses) - LISTED_TRANSACTIONS_MAX)
+        activity = Activity(unnamed_waiters=unlisted_count + sum(sleepers_by_process.values()))
         for use in uses[:LISTED_TRANSACTIONS_MAX]:
             activity.locking.add(
                 caller=use.caller,
@@ -289,6 +304,8 @@ class Meter:
         commits = self.totals.commits.take_summary()
         lock_waits = self.totals.lock_waits.take_summary()
         activity.MergeFrom(Activity(commits=commits, lock_waits=lock_waits))
+        activity.rejected_requests = self._unreported_rejections
+        self._unreported_rejections = 0
         tallies = self._tallies
         self._tallies = Tallies()
         activity.callers.extend(tally.to_message(name) for name, tally in tallies.items())

@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 
+from raftdjango.api.metrics import METRICS
 from raftdjango.node.status.activity import last_hour, meter
 from raftdjango.node.status.activity.exchange import REPORT_AGE_S_MAX, ActivityExchange
 from raftdjango.ops.health.activity import Activity, parse_activity
+from raftdjango.ops.health.status import collect_notes
 from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
@@ -238,3 +240,40 @@ def test_idle_lines_are_compatible_with_release_0_5(machines: Machines) -> None:
     assert set(response["callers"]["a"]) == released_fields
     del response["idle_lines"]
     assert parse_activity(response).callers["a"].idle_lines == {}
+
+
+def test_rejected_requests_show_overload_on_every_machine_for_a_while(machines: Machines) -> None:
+    machines.hold("view POST /pay", 2)
+    machines.meter.on_lock_events([LockEvent(rejected_requests=7)])
+    machines.run(1)
+    status = machines.nodes["n2"].status()
+    (note,) = collect_notes(status, "default")
+    assert "7 requests were rejected" in note.text
+    assert "view POST /pay (2.0 s)" in note.text
+    readers = {metric.name: metric.read for metric in METRICS}
+    assert list(readers["overloaded"](status)) == [("", {}, True)]
+    assert list(readers["recent_lock_held_seconds"](status)) == [
+        ("", {"caller": "view POST /pay"}, 2)
+    ]
+    assert list(readers["rejected_requests_total"](machines.nodes["n1"].status())) == [("", {}, 7)]
+    machines.run(31)
+    assert not collect_notes(machines.nodes["n2"].status(), "default")
+
+
+@pytest.mark.parametrize(("seconds", "is_overloaded"), [(4, False), (15, True)])
+def test_only_lasting_waits_count_as_overload(machines: Machines, seconds, is_overloaded) -> None:
+    for _ in range(seconds):
+        machines.ask("task", queued_ms=6000)
+        machines.answer("task", granted=True)
+        machines.run(1)
+    load = machines.nodes["n2"].status()["load"]
+    assert (load["overloaded"], load["lock_wait_s"]) == (is_overloaded, 6)
+
+
+def test_the_expected_wait_counts_sleepers_but_ignores_a_stall(machines: Machines) -> None:
+    for caller, seconds in [("pay", 1), ("pay", 6), ("pay", 1), ("import", 4), ("import", 4)]:
+        machines.hold(caller, seconds)
+    machines.ask("pay", sleeper_count=9)
+    machines.run(1)
+    assert machines.seen().unnamed_waiters == 9
+    assert machines.nodes["n2"].expected_wait_s == pytest.approx(10)

@@ -1,0 +1,142 @@
+"""Makes a thread or a coroutine wait until the gate admits its request."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from django.conf import settings
+from django.core.signals import request_started
+
+from raftdjango.admission.gate import Lane, Overloaded, Ticket
+from raftdjango.admission.rejections import rejection_response, report_rejection
+from raftdjango.client.waits import NO_OBSERVER, current_observer
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from django.http import HttpRequest
+    from django.http.response import HttpResponseBase
+
+    from raftdjango.admission.gate import RequestGate
+
+HEALTH_PATHS = ("/raft/health", "/raft/health/writable")
+"""The paths of `HealthCheckMiddleware`."""
+CLUSTER_PAGE_PATH = "/raftdjango/cluster/"
+SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
+THREAD_KEY = "raftdjango.thread"
+HANDOVER_ITERATIONS = 4
+"""Number of iterations in which the event loop passes a request's next step to its thread."""
+
+
+@contextmanager
+def admit(gate: RequestGate, method: str, path: str, body_bytes: int) -> Iterator[None]:
+    """Run the block when the gate admits the request, or raise `Overloaded`."""
+    if _is_exempt(method, path):
+        yield
+        return
+    woken = threading.Event()
+    ticket = Ticket(
+        gate=gate,
+        lane=_lane_for(method, path),
+        path=path,
+        body_bytes=body_bytes,
+        thread=threading.current_thread(),
+        wake=woken.set,
+    )
+    with _entered(ticket):
+        while (delay_s := gate.poll(ticket)) is not None:
+            woken.wait(delay_s)
+            woken.clear()
+        yield
+
+
+async def respond_when_admitted(
+    gate: RequestGate,
+    request: HttpRequest,
+    get_response: Callable[[HttpRequest], Awaitable[HttpResponseBase]],
+) -> HttpResponseBase:
+    """Return the response to an ASGI request, or a rejection.
+
+    If the visitor leaves in the meantime, Django cancels this coroutine.
+    """
+    method = request.method or ""
+    if _is_exempt(method, request.path_info):
+        return await get_response(request)
+    woken = asyncio.Event()
+    ticket = Ticket(
+        gate=gate,
+        lane=_lane_for(method, request.path_info),
+        path=request.path_info,
+        body_bytes=_buffered_bytes(request),
+        thread=getattr(request, "scope", {}).pop(THREAD_KEY, threading.current_thread()),
+        wake=partial(asyncio.get_running_loop().call_soon_threadsafe, woken.set),
+    )
+    try:
+        with _entered(ticket):
+            while (delay_s := gate.poll(ticket)) is not None:
+                await _sleep(woken, delay_s)
+            return await get_response(request)
+    except Overloaded:
+        return rejection_response(request)
+
+
+async def _sleep(woken: asyncio.Event, delay_s: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(delay_s):
+            await woken.wait()
+    if not woken.is_set():
+        # A view whose thread is only waiting for a busy event loop must not appear to be asleep.
+        for _ in range(HANDOVER_ITERATIONS):
+            await asyncio.sleep(0)
+    woken.clear()
+
+
+@contextmanager
+def _entered(ticket: Ticket) -> Iterator[None]:
+    gate = ticket.gate
+    try:
+        gate.enter(ticket)
+        try:
+            current_observer.set(ticket)
+            yield
+        finally:
+            current_observer.set(NO_OBSERVER)
+            gate.leave(ticket)
+    except Overloaded:
+        report_rejection(gate.awaited_alias)
+        raise
+
+
+def _is_exempt(method: str, path: str) -> bool:
+    """Return whether a request is a health check, or is part of an admitted request."""
+    is_health_check = path in HEALTH_PATHS and method in SAFE_METHODS
+    return is_health_check or current_observer.get() is not NO_OBSERVER
+
+
+def _lane_for(method: str, path: str) -> Lane:
+    if CLUSTER_PAGE_PATH in path:
+        return Lane.OPERATOR
+    return Lane.READ if method in SAFE_METHODS else Lane.WRITE
+
+
+def _buffered_bytes(request: HttpRequest) -> int:
+    """Return how much memory the body of an ASGI request may use. A larger body is in a file."""
+    limit = settings.FILE_UPLOAD_MAX_MEMORY_SIZE
+    length = request.META.get("CONTENT_LENGTH", "")
+    if length.isdecimal():
+        return int(length) if int(length) <= limit else 0
+    return limit if "HTTP_TRANSFER_ENCODING" in request.META else 0
+
+
+def record_threads() -> None:
+    """Record in each ASGI request's scope which thread will run its synchronous code."""
+    request_started.connect(_record_thread)
+
+
+def _record_thread(scope: dict[str, Any] | None = None, **kwargs: Any) -> None:
+    if scope is not None:
+        scope[THREAD_KEY] = threading.current_thread()

@@ -1,0 +1,161 @@
+"""Tests of the gate's rules, one request at a time."""
+
+import pytest
+
+from raftdjango.admission import gate as limits
+from raftdjango.admission import slots
+from raftdjango.admission.gate import WAITING_WRITES_MAX, Lane, Overloaded, RequestGate
+from tests.raftdjango.admission.tickets import arrive, has_started, start_waiting
+
+
+@pytest.fixture
+def gate(clock):
+    return RequestGate(1)
+
+
+def fill(gate, lane=Lane.WRITE, **options):
+    return [start_waiting(gate, lane, **options) for _ in range(WAITING_WRITES_MAX)]
+
+
+def commit_elsewhere(clock, waiter, seconds):
+    for _ in range(4 * seconds):
+        clock.now += 0.25
+        waiter.on_progress(0)
+
+
+@pytest.mark.parametrize("slot_count", [1, 2])
+def test_a_view_gives_up_its_slot_as_soon_as_it_waits(clock, slot_count):
+    gate = RequestGate(slot_count)
+    writes = [arrive(gate) for _ in range(slot_count)]
+    read = arrive(gate, Lane.READ)
+    assert not has_started(read)
+    read.wake.reset_mock()
+    with writes[0].waiting("default"):
+        assert read.wake.called
+        assert has_started(read)
+
+
+def test_no_view_starts_while_the_lock_holder_runs(clock):
+    gate = RequestGate(2)
+    holder = start_waiting(gate)
+    gate.end_wait(holder)
+    holder.on_granted()
+    read = arrive(gate, Lane.READ)
+    assert not has_started(read)
+    with holder.waiting("default"):
+        assert has_started(read)
+
+
+def test_a_lock_holder_that_sleeps_does_not_block_reads(gate, clock):
+    arrive(gate).on_granted()
+    read = arrive(gate, Lane.READ)
+    for _ in range(3):
+        clock.now += gate.poll(read) or 0
+    assert has_started(read)
+
+
+def test_reads_overtake_the_writes_that_stay_in_their_lane(gate):
+    waiters = fill(gate)
+    first, second = arrive(gate), arrive(gate)
+    read = arrive(gate, Lane.READ)
+    assert [has_started(ticket) for ticket in (first, second, read)] == [False, False, True]
+    gate.leave(read)
+    gate.end_wait(waiters[0])
+    gate.leave(waiters[0])
+    assert [has_started(ticket) for ticket in (first, second)] == [True, False]
+
+
+def test_only_the_first_request_of_a_lane_polls(gate):
+    arrive(gate)
+    first, second = arrive(gate), arrive(gate)
+    assert gate.poll(first) == slots.CHECK_INTERVAL_S
+    assert gate.poll(second) == limits.TIMEOUT_S[Lane.WRITE]
+    assert not second.wake.called
+    gate.leave(first)
+    assert second.wake.called
+    assert gate.poll(second) == slots.CHECK_INTERVAL_S
+
+
+def test_a_flood_of_reads_does_not_starve_the_other_lanes(gate):
+    queued = [arrive(gate, lane) for lane in [Lane.READ] * 20 + [Lane.WRITE, Lane.OPERATOR]]
+    for _ in limits.TURNS:
+        (running,) = filter(has_started, queued)
+        queued.remove(running)
+        gate.leave(running)
+    assert {ticket.lane for ticket in queued} == {Lane.READ}
+
+
+def test_a_stalled_database_does_not_hold_up_other_writes(gate, clock):
+    fill(gate)
+    other = arrive(gate)
+    while clock.now < 2 and (delay_s := gate.poll(other)):
+        clock.now += delay_s
+    assert clock.now < 2
+
+
+def test_commits_in_another_database_do_not_turn_a_stall_into_overload(gate, clock):
+    *_, in_other_database = fill(gate)
+    commit_elsewhere(clock, in_other_database, 20)
+    assert has_started(arrive(gate))
+
+
+def test_overload_rejects_only_writes(gate, clock):
+    commit_elsewhere(clock, fill(gate)[0], 5)
+    with pytest.raises(Overloaded):
+        arrive(gate)
+    for lane in (Lane.READ, Lane.OPERATOR):
+        start_waiting(gate, lane)
+
+
+def test_a_page_that_writes_despite_a_safe_method_is_rejected_too(gate, clock):
+    commit_elsewhere(clock, fill(gate, Lane.READ, path="/counter")[0], 5)
+    with pytest.raises(Overloaded):
+        arrive(gate, Lane.READ, path="/counter")
+    assert has_started(arrive(gate, Lane.READ))
+
+
+def test_writes_leave_room_for_reads_and_reads_for_the_operator(clock):
+    gate = RequestGate(1, requests_max=20)
+    for lane, count in {Lane.WRITE: 10, Lane.READ: 9, Lane.OPERATOR: 1}.items():
+        for _ in range(count):
+            arrive(gate, lane)
+        with pytest.raises(Overloaded):
+            arrive(gate, lane)
+
+
+def test_the_memory_of_queued_bodies_is_bounded(gate):
+    arrive(gate)
+    upload = arrive(gate, body_bytes=limits.QUEUED_BYTES_MAX)
+    with pytest.raises(Overloaded):
+        arrive(gate, body_bytes=1_000_000)
+    gate.leave(upload)
+    arrive(gate, body_bytes=1_000_000)
+
+
+def test_a_request_times_out_only_before_its_view_starts(gate, clock):
+    waiter = fill(gate)[0]
+    queued = arrive(gate)
+    commit_elsewhere(clock, waiter, 36)
+    with pytest.raises(Overloaded):
+        gate.poll(queued)
+    assert has_started(waiter)
+
+
+def test_a_thread_that_outlives_its_request_leaves_nothing_behind(gate):
+    for ticket in fill(gate):
+        gate.leave(ticket)
+        gate.end_wait(ticket)
+        ticket.on_granted()
+        gate.begin_wait(ticket, "default")
+    assert gate.backlog == 0
+    assert has_started(arrive(gate))
+
+
+def test_a_view_is_overdue_from_its_timeout_until_it_ends(gate, clock):
+    ticket = arrive(gate)
+    clock.now = 59
+    assert not gate.running_longer_than(60)
+    clock.now = 61
+    assert gate.running_longer_than(60) == {ticket.thread.ident}
+    gate.leave(ticket)
+    assert not gate.running_longer_than(60)

@@ -1,0 +1,46 @@
+"""A site that has room for two waiting views and two queued writes."""
+
+from pathlib import Path
+
+from django.apps import apps
+from django.contrib import admin
+from django.core.asgi import get_asgi_application
+from django.core.wsgi import get_wsgi_application
+from django.db import transaction
+from django.http import HttpResponse
+from django.urls import path
+
+from raftdjango.admission import gate
+from raftdjango.client.waits import current_observer
+from tests.support.waiting import wait_until
+
+gate.WAITING_WRITES_MAX = 2
+gate.STALLED_WRITES_MAX = 2
+gate.WRITE_SHARE = 4 / gate.REQUESTS_MAX
+gate.TIMEOUT_S[gate.Lane.WRITE] = 900
+gate.ESTIMATED_WAIT_S_MAX = 900
+
+wsgi = get_wsgi_application()
+asgi = get_asgi_application()
+Item = apps.get_model("project", "Item")
+
+
+@transaction.atomic
+def buy(request, name):
+    Path(f"{name}.started").touch()
+    Item.objects.create(name=f"{Path.cwd().name} {name}")
+    Path(f"{name}.locked").touch()
+    wait_until(Path("resume").exists, "the test", timeout_s=900)
+    return HttpResponse()
+
+
+def count(request):
+    return HttpResponse(Item.objects.filter(name__startswith=Path.cwd().name).count())
+
+
+urlpatterns = [
+    path("admin/", admin.site.urls),
+    path("buy/<name>", buy),
+    path("count", count),
+    path("backlog", lambda request: HttpResponse(current_observer.get().gate.backlog)),
+]

@@ -22,6 +22,8 @@ BURST_S = 2.0
 
 The requests that the proxy releases all at once after a cutover are therefore never rejected.
 """
+NEARLY_SERVED = 2
+"""The requests that are advancing in the leader's queue. Without them, an early rate would be 0."""
 SAMPLE_INTERVAL_S = 0.5
 SAMPLE_COUNT = 20
 
@@ -68,7 +70,6 @@ class WaitEstimate:
         if self._working_s < BURST_S:
             return 0.0
         oldest = self._samples[0]
-        # Assume that one more request is about to finish, so that the rate is never zero.
-        served = max(self.served - oldest.served, 0) + 1
+        served = max(self.served - oldest.served, 0) + NEARLY_SERVED
         wait_s = backlog * (self._working_s - oldest.working_s) / served
         return wait_s - min(self._last_pause_s, STALL_ALLOWANCE_S_MAX)

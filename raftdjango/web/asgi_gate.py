@@ -31,5 +31,5 @@ def install_gate() -> None:
     async def get_response_async(self: ASGIHandler, request: HttpRequest) -> HttpResponseBase:
         return await respond_when_admitted(gate, request, partial(get_response, self))
 
-    ASGIHandler.get_response_async = get_response_async  # type: ignore[method-assign]
+    ASGIHandler.get_response_async = get_response_async  # type: ignore[method-assign,assignment]
     record_threads()

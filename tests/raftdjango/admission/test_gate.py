@@ -100,7 +100,7 @@ def test_commits_in_another_database_do_not_turn_a_stall_into_overload(gate, clo
 
 
 def test_overload_rejects_only_writes(gate, clock):
-    commit_elsewhere(clock, fill(gate)[0], 5)
+    commit_elsewhere(clock, fill(gate)[0], 6)
     with pytest.raises(Overloaded):
         arrive(gate)
     for lane in (Lane.READ, Lane.OPERATOR):
@@ -108,7 +108,7 @@ def test_overload_rejects_only_writes(gate, clock):
 
 
 def test_a_page_that_writes_despite_a_safe_method_is_rejected_too(gate, clock):
-    commit_elsewhere(clock, fill(gate, Lane.READ, path="/counter")[0], 5)
+    commit_elsewhere(clock, fill(gate, Lane.READ, path="/counter")[0], 6)
     with pytest.raises(Overloaded):
         arrive(gate, Lane.READ, path="/counter")
     assert has_started(arrive(gate, Lane.READ))

@@ -1,8 +1,11 @@
 """The leader's side of locking: grants the write lock and row locks.
 
-The write lock is granted in order of request. A transaction is identified by its *token*, which is
-the id of the proposal that will commit it. When the leader appends that proposal, it releases all
-of the transaction's locks.
+A transaction is identified by its *token*, which is the id of the proposal that will commit it.
+When the leader appends that proposal, it releases all of the transaction's locks.
+
+The write lock is granted in order of request, with one exception: every second grant may go to a
+transaction that holds row locks. Otherwise, each buyer of a popular product would keep the product
+locked while waiting in the queue. The exception at most doubles another transaction's wait.
 
 A transaction that yields the write lock must first lease its primary keys. It can ask the leader to
 release the lock as soon as those leases are appended, which saves the next holder a round trip.
@@ -19,6 +22,7 @@ hold, and the new leader defers lock requests until it has those reports.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.entries import MalformedCommand, WaitPolicy, member_name
@@ -135,6 +139,10 @@ class LockManager:
         self._requester_by_token: dict[bytes, _Requester] = {}
         self._queue: dict[bytes, None] = {}
         """The tokens that are waiting for the write lock, as an ordered set."""
+        self._queued_row_holders: dict[bytes, None] = {}
+        """The subset of `_queue` that held row locks when it requested the write lock."""
+        self._may_overtake = True
+        """Whether the next grant may skip the first transaction in the queue."""
         self._held_back_at_by_id: dict[bytes, float] = {}
         """Maps the id of each held-back proposal to the time when it was first held back."""
         self._granted_at = 0.0
@@ -197,7 +205,8 @@ class LockManager:
             elif message.kind == LockMessage.END:
                 self._end(message.token)
             elif requester is not None:
-                self._on_confirmation(message, requester)
+                if not self._on_confirmation(message, requester):
+                    return
             elif not self._unreported_nodes:
                 self._send(sender, LockMessage(token=message.token, kind=LockMessage.LOST))
         except MalformedCommand:
@@ -227,20 +236,26 @@ class LockManager:
         elif message.token == self.holder:
             self._holder_may_have_unreported_rows = False
 
-    def _on_confirmation(self, message: LockMessage, requester: _Requester) -> None:
-        """Handle a HOLD or GIVE_UP message for a known transaction."""
+    def _on_confirmation(self, message: LockMessage, requester: _Requester) -> bool:
+        """Handle a HOLD or GIVE_UP message, and return whether it may have unblocked a request."""
+        previous_holder = self.holder
         if message.released_up_to and message.released_up_to >= requester.write_lock_request_number:
             self._unlock(message.token)
         if message.release_after and message.token == self.holder:
             requester.release_after = frozenset(message.release_after)
             self._release_if_leased(requester)
-        if (
-            message.request_number == requester.request_number
-            and message.kind == LockMessage.GIVE_UP
-        ):
-            self._queue.pop(message.token, None)
-            self.rows.withdraw_request(message.token)
-        elif message.request_number == requester.request_number and message.request_number:
+        if message.request_number == requester.request_number:
+            if message.kind == LockMessage.GIVE_UP:
+                self._dequeue(message.token)
+                self.rows.withdraw_request(message.token)
+                return True
+            self._answer_hold(message, requester)
+        return self.holder != previous_holder
+
+    def _answer_hold(self, message: LockMessage, requester: _Requester) -> None:
+        # A request for rows has a fixed deadline, so it needs no periodic reports of progress.
+        is_waiting_for_rows = requester.response is None and message.token not in self._queue
+        if message.request_number and not is_waiting_for_rows:
             self._repeat_response(message.token, requester)
 
     def _on_acquire(self, sender: str, message: LockMessage, requester: _Requester | None) -> None:
@@ -310,11 +325,12 @@ class LockManager:
             self._respond(token, LockMessage.DENIED)
         else:
             self._queue[token] = None
+            if self.rows.holds_rows(token):
+                self._queued_row_holders[token] = None
             self._advance()
 
     def _request_rows(self, token: bytes, rows: list[PackedRowId], wait_policy: WaitPolicy) -> None:
-        self._queue.pop(token, None)
-        self.rows.withdraw_request(token)
+        self._dequeue(token)
         result, unavailable_positions = self.rows.request(token, rows, wait_policy)
         if result is RowsResult.GRANTED:
             self._grant_rows(token, unavailable_positions)
@@ -480,8 +496,12 @@ class LockManager:
         self._requester_by_token.pop(token, None)
         self._deferred_by_token.pop(token, None)
 
-    def _unlock(self, token: bytes) -> None:
+    def _dequeue(self, token: bytes) -> None:
         self._queue.pop(token, None)
+        self._queued_row_holders.pop(token, None)
+
+    def _unlock(self, token: bytes) -> None:
+        self._dequeue(token)
         if self.holder == token:
             self.holder = None
 
@@ -520,10 +540,17 @@ class LockManager:
             return
         self._grant_unblocked_rows()
         if self.holder is None and self._host.now() >= self._paused_until:
-            for token in self._queue:
-                if not self.rows.is_waiting(token):
-                    self._grant_write_lock(token)
-                    break
+            self._grant_to_next_waiter()
+
+    def _grant_to_next_waiter(self) -> None:
+        first = next(filterfalse(self.rows.is_waiting, self._queue), None)
+        if first is None:
+            return
+        token = first
+        if self._may_overtake:
+            token = next(filterfalse(self.rows.is_waiting, self._queued_row_holders), first)
+        self._may_overtake = token == first
+        self._grant_write_lock(token)
 
     def _retry_deferred(self) -> None:
         for token, (sender, message) in list(self._deferred_by_token.items()):
@@ -551,7 +578,7 @@ class LockManager:
             )
 
     def _grant_write_lock(self, token: bytes) -> None:
-        del self._queue[token]
+        self._dequeue(token)
         now = self._host.now()
         self.holder = token
         self._granted_at = now

@@ -155,6 +155,8 @@ class _Transaction:
     waiter_holds_other_write_lock: bool = False
     waiter_holds_yielded_rows: bool = False
     confirmed_at: float = float("-inf")
+    asleep_until: float = float("-inf")
+    """Sweeps skip the transaction until this time, because it is queued for row locks."""
 
     @property
     def holds_locks(self) -> bool:
@@ -181,6 +183,8 @@ class Locks:
         self._transaction_by_token: dict[bytes, _Transaction] = {}
         self._awaiting_apply: set[bytes] = set()
         """The tokens of the requests that may advance when more entries are applied."""
+        self._granted_tokens: set[bytes] = set()
+        """The transactions that may hold the write lock. This spares a search of the waiters."""
         self._last_request_number = 0
         self._has_leader = False
         self._last_leader: str | None = None
@@ -208,10 +212,7 @@ class Locks:
     @property
     def is_held_here(self) -> bool:
         """Whether an application process on this machine holds the write lock."""
-        return any(
-            transaction.write_lock_report is not None
-            for transaction in self._transaction_by_token.values()
-        )
+        return self.is_held_by(self._granted_tokens)
 
     def is_held_by(self, tokens: Iterable[bytes]) -> bool:
         """Return whether any of the given transactions holds the write lock."""
@@ -316,11 +317,13 @@ class Locks:
             state = LockState(reason="The transaction has stopped waiting for the write lock.")
             self._finish(token, transaction, state)
         self._drop_write_lock(transaction)
+        self._granted_tokens.discard(token)
         self._confirm(token, transaction)
 
     def end(self, token: bytes) -> None:
         """Release all locks of a transaction that has finished or whose client has disconnected."""
         self._awaiting_apply.discard(token)
+        self._granted_tokens.discard(token)
         if self._transaction_by_token.pop(token, None) is not None:
             self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
 
@@ -515,6 +518,7 @@ class Locks:
         else:
             now = self._host.now()
             transaction.write_lock_report = report
+            self._granted_tokens.add(token)
             transaction.keep_alive_at = now
             transaction.caught_up_at = now
             self.fairness.on_grant_settled(grant.index, now - request.granted_at, now)
@@ -568,18 +572,30 @@ class Locks:
         now = self._host.now()
         if not self._is_report_acknowledged and now - self._ready_sent_at >= RESEND_INTERVAL_S:
             self._send_ready()
-        self._advance_all(list(self._transaction_by_token))
-        for token, transaction in list(self._transaction_by_token.items()):
-            is_silent = (
-                transaction.write_lock_report is not None
-                and 0 < transaction.keep_alive_timeout_s < now - transaction.keep_alive_at
-            )
-            if is_silent and self._should_yield(transaction):
-                self.unlock(token)
-            elif now - transaction.confirmed_at >= RESEND_INTERVAL_S:
-                self._confirm(token, transaction)
+        awake_tokens = [
+            token
+            for token, transaction in self._transaction_by_token.items()
+            if now >= transaction.asleep_until
+        ]
+        self._advance_all(awake_tokens)
+        for token in awake_tokens:
+            if transaction := self._transaction_by_token.get(token):
+                self._sweep_transaction(token, transaction, now)
         if len(self.manager):
             self.manager.sweep()
+
+    def _sweep_transaction(self, token: bytes, transaction: _Transaction, now: float) -> None:
+        is_silent = (
+            transaction.write_lock_report is not None
+            and 0 < transaction.keep_alive_timeout_s < now - transaction.keep_alive_at
+        )
+        if is_silent and self._should_yield(transaction):
+            self.unlock(token)
+        elif now - transaction.confirmed_at >= RESEND_INTERVAL_S:
+            self._confirm(token, transaction)
+            request = transaction.request
+            if request is not None and request.params.rows and request.waiting_message is not None:
+                transaction.asleep_until = min(now + RESEND_INTERVAL_S, request.reply_deadline)
 
     def on_leader(self, members: Iterable[str]) -> None:
         """Report this node's locks to the leader after a change of leader or term."""

@@ -3,13 +3,17 @@
 A request waits for all transactions that hold, or are already waiting for, any of the same rows.
 A request that would cause a deadlock is rejected, so at least one transaction can always proceed.
 `leader.py` releases the locks that exceed the time limit in `wire/lock_limits.py`.
+
+Each contended row has its own queue, so joining a queue, leaving it and granting the row take the
+same time however many transactions wait. Only the search for a deadlock visits other waiters. That
+search is needed only if a transaction that already holds rows requests a contended row.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from dataclasses import dataclass, field
+from collections import Counter, OrderedDict, defaultdict
 from enum import Enum
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import WaitPolicy
@@ -27,32 +31,24 @@ class RowsResult(Enum):
     REJECTED = "rejected"
 
 
-@dataclass(slots=True, eq=False)
-class _WaitingRequest:
-    rows: Sequence[PackedRowId]
-    blocked_by: set[bytes] = field(default_factory=set)
-    """The tokens of the transactions that must finish before this request can be granted."""
-
-
 class RowLocks:
     """The row locks of one group. Each transaction is identified by its token."""
 
     def __init__(self) -> None:
         self._holder_by_row: dict[PackedRowId, bytes] = {}
-        self._rows_by_token: dict[bytes, set[PackedRowId]] = {}
-        self._request_by_token: dict[bytes, _WaitingRequest] = {}
-        """The waiting request of each transaction, in order of arrival."""
-        self._waiters_by_row: dict[PackedRowId, set[bytes]] = {}
+        self._rows_by_token: dict[bytes, list[PackedRowId]] = {}
+        self._request_by_token: dict[bytes, Sequence[PackedRowId]] = {}
+        """The rows that each waiting transaction has requested and does not hold."""
+        self._queue_by_row: dict[PackedRowId, OrderedDict[bytes, None]] = {}
+        self._maybe_unblocked: dict[bytes, None] = {}
+        """The waiters that `grant_next` must check, as an ordered set."""
+        self.requested_row_count = 0
+        """The total number of rows in all waiting requests."""
         self._row_count_by_table: Counter[str] = Counter()
         """The number of locked rows per table. Tables without locked rows are omitted."""
 
     def __len__(self) -> int:
         return len(self._holder_by_row)
-
-    @property
-    def requested_row_count(self) -> int:
-        """The total number of rows in all waiting requests."""
-        return sum(len(request.rows) for request in self._request_by_token.values())
 
     def is_waiting(self, token: bytes) -> bool:
         """Return whether the transaction has a request in the queue."""
@@ -86,124 +82,127 @@ class RowLocks:
     def request(
         self, token: bytes, rows: Sequence[PackedRowId], wait_policy: WaitPolicy = WaitPolicy.WAIT
     ) -> tuple[RowsResult, tuple[int, ...]]:
-        """Request additional row locks. The transaction must have no other request in the queue.
+        """Request additional row locks. This replaces any waiting request of the transaction.
 
         Return the result and the positions in `rows` of any unavailable rows, that is, rows that
         other transactions hold or are waiting for. Positions are only returned for NOWAIT and SKIP.
         """
-        dependents = self._dependents(token)
-        unavailable_positions: tuple[int, ...] = ()
-        if wait_policy is not WaitPolicy.WAIT:
-            unavailable_positions = self._unavailable_positions(token, rows, dependents)
-            if unavailable_positions and wait_policy is WaitPolicy.NOWAIT:
-                return RowsResult.REJECTED, unavailable_positions
-            skipped = set(unavailable_positions)
-            rows = [row for position, row in enumerate(rows) if position not in skipped]
-        holders, waiters = self._holders_and_waiters(token, rows)
-        if holders & dependents:
-            return RowsResult.REJECTED, ()
-        for other in waiters & dependents:
-            # The other transaction is already waiting for the requester, so queuing behind it
-            # would deadlock. Let the requester go first.
-            self._request_by_token[other].blocked_by.add(token)
-        if blocked_by := holders | (waiters - dependents):
-            self._enqueue(token, rows, blocked_by)
-            return RowsResult.WAITING, ()
-        self._lock(token, rows)
-        return RowsResult.GRANTED, unavailable_positions
+        self.withdraw_request(token)
+        new_rows = [row for row in dict.fromkeys(rows) if self._holder_by_row.get(row) != token]
+        dependents = self._dependents(token) if any(map(self._is_contended, new_rows)) else set()
+        unavailable_rows = {row for row in new_rows if not self._is_available(row, dependents)}
+        if not unavailable_rows:
+            self._lock(token, new_rows)
+            return RowsResult.GRANTED, ()
+        if wait_policy is WaitPolicy.WAIT:
+            return self._enqueue(token, new_rows, dependents), ()
+        return self._settle_without_waiting(token, rows, unavailable_rows, wait_policy)
 
     def reclaim(self, token: bytes, rows: Sequence[PackedRowId]) -> None:
         """Lock all free rows in `rows` for the transaction, ahead of any waiting requests."""
-        free_rows = [row for row in rows if row not in self._holder_by_row]
         if token not in self._request_by_token:
-            _, waiters = self._holders_and_waiters(token, free_rows)
-            for other in waiters:
-                self._request_by_token[other].blocked_by.add(token)
-            self._lock(token, free_rows)
+            self._lock(token, rows)
 
     def withdraw_request(self, token: bytes) -> None:
         """Withdraw the transaction's request but keep its locks. Call `grant_next` afterward."""
-        if token in self._request_by_token:
-            self._dequeue(token)
-            held_rows = self._rows_by_token.get(token, set())
-            for other in self._request_by_token.values():
-                if held_rows.isdisjoint(other.rows):
-                    other.blocked_by.discard(token)
+        self._maybe_unblocked.pop(token, None)
+        for row in self._request_by_token.pop(token, ()):
+            self.requested_row_count -= 1
+            del self._queue_by_row[row][token]
+            if not self._queue_by_row[row]:
+                del self._queue_by_row[row]
+            self._wake_first_waiter(row)
 
     def end(self, token: bytes) -> None:
         """Withdraw the transaction's request and unlock its rows. Call `grant_next` afterward."""
-        if token in self._request_by_token:
-            self._dequeue(token)
+        self.withdraw_request(token)
         for row in self._rows_by_token.pop(token, ()):
             del self._holder_by_row[row]
             table = row[0]
             self._row_count_by_table[table] -= 1
             if not self._row_count_by_table[table]:
                 del self._row_count_by_table[table]
-        for other in self._request_by_token.values():
-            other.blocked_by.discard(token)
+            self._wake_first_waiter(row)
 
     def grant_next(self) -> list[bytes]:
         """Grant the requests that are no longer blocked, and return their tokens."""
-        unblocked = [
-            token for token, request in self._request_by_token.items() if not request.blocked_by
-        ]
+        unblocked = list(filter(self._is_unblocked, self._maybe_unblocked))
+        self._maybe_unblocked.clear()
         for token in unblocked:
-            self._lock(token, self._dequeue(token))
+            self._lock(token, self._request_by_token[token])
+            self.withdraw_request(token)
         return unblocked
 
-    def _unavailable_positions(
-        self, token: bytes, rows: Sequence[PackedRowId], dependents: set[bytes]
-    ) -> tuple[int, ...]:
-        """Return the positions of the rows that the transaction cannot lock without waiting."""
-        return tuple(
-            position
-            for position, row in enumerate(rows)
-            if not self._is_available(token, row, dependents)
-        )
+    def _is_unblocked(self, token: bytes) -> bool:
+        return all(self._is_available(row, {token}) for row in self._request_by_token[token])
 
-    def _is_available(self, token: bytes, row: PackedRowId, dependents: set[bytes]) -> bool:
-        """Return whether the transaction can lock a row without waiting."""
+    def _wake_first_waiter(self, row: PackedRowId) -> None:
+        if row in self._queue_by_row and row not in self._holder_by_row:
+            self._maybe_unblocked[next(iter(self._queue_by_row[row]))] = None
+
+    def _is_contended(self, row: PackedRowId) -> bool:
+        return row in self._holder_by_row or row in self._queue_by_row
+
+    def _is_available(self, row: PackedRowId, ignored_waiters: set[bytes]) -> bool:
+        """Return whether a row is free, and its first waiter, if any, is in `ignored_waiters`."""
         if row in self._holder_by_row:
-            return self._holder_by_row[row] == token
-        # A transaction may skip ahead of the waiters that it is already blocking.
-        return row not in self._waiters_by_row or self._waiters_by_row[row] <= dependents
-
-    def _holders_and_waiters(
-        self, token: bytes, rows: Sequence[PackedRowId]
-    ) -> tuple[set[bytes], set[bytes]]:
-        """Return the other transactions that hold the given rows, and those waiting for them."""
-        holders = {self._holder_by_row[row] for row in rows if row in self._holder_by_row}
-        waiters = {other for row in rows for other in self._waiters_by_row.get(row, ())}
-        return holders - {token}, waiters - {token}
+            return False
+        queue = self._queue_by_row.get(row)
+        return queue is None or next(iter(queue)) in ignored_waiters
 
     def _dependents(self, token: bytes) -> set[bytes]:
         """Return the transactions that directly or indirectly wait for the given transaction."""
-        reached = {token}
-        previous_count = 0
-        while self.holds_rows(token) and len(reached) > previous_count:
-            previous_count = len(reached)
-            for other, request in self._request_by_token.items():
-                if not request.blocked_by.isdisjoint(reached):
-                    reached.add(other)
-        return reached - {token}
+        dependents: set[bytes] = set()
+        if not any(row in self._queue_by_row for row in self._rows_by_token.get(token, ())):
+            return dependents
+        # Each waiter depends on its predecessor in a queue, and the first waiter on the holder.
+        successors_by_token: defaultdict[bytes | None, set[bytes]] = defaultdict(set)
+        for row, queue in self._queue_by_row.items():
+            predecessor = self._holder_by_row.get(row)
+            for waiter in queue:
+                successors_by_token[predecessor].add(waiter)
+                predecessor = waiter
+        unvisited = [token]
+        while unvisited:
+            successors = successors_by_token[unvisited.pop()] - dependents
+            dependents |= successors
+            unvisited.extend(successors)
+        return dependents
+
+    def _settle_without_waiting(
+        self,
+        token: bytes,
+        rows: Sequence[PackedRowId],
+        unavailable_rows: set[PackedRowId],
+        wait_policy: WaitPolicy,
+    ) -> tuple[RowsResult, tuple[int, ...]]:
+        positions = tuple(position for position, row in enumerate(rows) if row in unavailable_rows)
+        if wait_policy is WaitPolicy.NOWAIT:
+            return RowsResult.REJECTED, positions
+        self._lock(token, [row for row in rows if row not in unavailable_rows])
+        return RowsResult.GRANTED, positions
 
     def _lock(self, token: bytes, rows: Sequence[PackedRowId]) -> None:
         for row in rows:
             if row not in self._holder_by_row:
                 self._holder_by_row[row] = token
-                self._rows_by_token.setdefault(token, set()).add(row)
+                self._rows_by_token.setdefault(token, []).append(row)
                 self._row_count_by_table[row[0]] += 1
 
-    def _enqueue(self, token: bytes, rows: Sequence[PackedRowId], blocked_by: set[bytes]) -> None:
-        self._request_by_token[token] = _WaitingRequest(rows, blocked_by)
+    def _enqueue(
+        self, token: bytes, rows: Sequence[PackedRowId], dependents: set[bytes]
+    ) -> RowsResult:
+        """Add a request to the queue of each row, unless waiting would cause a deadlock."""
+        if not dependents.isdisjoint(map(self._holder_by_row.get, rows)):
+            return RowsResult.REJECTED
+        self._request_by_token[token] = rows
+        self.requested_row_count += len(rows)
         for row in rows:
-            self._waiters_by_row.setdefault(row, set()).add(token)
-
-    def _dequeue(self, token: bytes) -> Sequence[PackedRowId]:
-        rows = self._request_by_token.pop(token).rows
-        for row in set(rows):
-            self._waiters_by_row[row].discard(token)
-            if not self._waiters_by_row[row]:
-                del self._waiters_by_row[row]
-        return rows
+            queue = self._queue_by_row.setdefault(row, OrderedDict())
+            # Queuing behind transactions that already wait for the requester would deadlock, so the
+            # requester overtakes them. They are always at the end of the queue.
+            overtaken = list(takewhile(dependents.__contains__, reversed(queue)))
+            queue[token] = None
+            for waiter in reversed(overtaken):
+                queue.move_to_end(waiter)
+        return RowsResult.WAITING

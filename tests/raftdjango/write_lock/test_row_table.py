@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import pytest
@@ -194,3 +195,38 @@ def test_row_locks_are_exclusive_and_never_deadlock(steps: list[Any]) -> None:
     for token in list(model.has):
         model.step("end", token)
     assert vars(model.table) == vars(RowLocks())
+
+
+def count_lines(function) -> int:
+    """Return the number of Python lines that a function executes."""
+    count = 0
+
+    def trace(frame, event, argument):
+        nonlocal count
+        count += 1
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        function()
+    finally:
+        sys.settrace(previous)
+    return count
+
+
+def test_work_for_one_buyer_does_not_depend_on_the_number_of_waiters() -> None:
+    def work_with(waiter_count: int) -> int:
+        table = RowLocks()
+        for number in range(waiter_count):
+            table.request(b"%d" % number, [A])
+
+        def buy() -> None:
+            assert table.request(b"new", [A]) == WAITING
+            assert table.requested_row_count == waiter_count
+            assert table.request(b"0", [A, B], WaitPolicy.NOWAIT) == GRANTED
+            assert end(table, b"0") == [b"1"]
+
+        return count_lines(buy)
+
+    assert work_with(1000) < 2 * work_with(3)

@@ -8,6 +8,7 @@ from raftdjango.node.link.interface import Forward
 from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock.leader import LockManager
+from tests.raftdjango.write_lock.faults import overhear
 
 pytestmark = pytest.mark.extended
 
@@ -99,3 +100,25 @@ def test_stopping_node_lets_the_holder_of_row_locks_finish(cluster, n2, n3):
     assert n2.ends[b"buyer"] > 0
     assert n3.has(b"rival")
     assert not cluster.await_end("n2")
+
+
+def test_holders_of_row_locks_get_every_second_grant(n2):
+    assert n2.take(b"buyer 1", 1)
+    assert n2.take(b"buyer 2", 2)
+    for token in (b"a", b"b", b"c", b"buyer 1", b"buyer 2"):
+        n2.take(token)
+    for token in (b"a", b"buyer 1", b"b", b"buyer 2", b"c"):
+        assert n2.has(token)
+        n2.end(token)
+
+
+def test_confirmations_from_waiters_for_rows_cause_no_further_work(cluster, n2, monkeypatch):
+    for number in range(50):
+        n2.take(b"%d" % number, 1)
+    cluster.pass_time(0.5)
+    messages = overhear(cluster)
+    searches = []
+    monkeypatch.setattr(LockManager, "_advance_once", lambda manager: searches.append(manager))
+    cluster.pass_time(1)
+    assert {message.kind for message in messages} == {LockMessage.HOLD}
+    assert len(searches) < 50

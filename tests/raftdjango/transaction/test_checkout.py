@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
+from uuid import UUID
 
 import pytest
 from django.db import connection, models, transaction
@@ -59,7 +60,8 @@ def shop():
         class Order(models.Model):
             user = models.IntegerField()
             product = models.ForeignKey(Product, models.CASCADE)
-            payment_id = models.IntegerField(null=True)
+            payment_id = models.UUIDField(null=True)
+            reference = models.UUIDField(null=True)
 
             class Meta:
                 app_label = "backend"
@@ -126,7 +128,7 @@ def test_buyers_of_different_products_pay_concurrently(shop):
 
     checkout = checkout_from_guide(shop, charge)
     assert errors_of_buyers(lambda user: checkout(user, products[user].pk)) == []
-    assert shop.Order.objects.filter(payment_id=F("pk"), product__stock=0).count() == BUYERS
+    assert shop.Order.objects.filter(payment_id=F("reference"), product__stock=0).count() == BUYERS
 
 
 def test_buyers_of_one_product_are_only_charged_for_an_order(shop):
@@ -134,13 +136,14 @@ def test_buyers_of_one_product_are_only_charged_for_an_order(shop):
     charges = {}
 
     def charge(user, price, reference, timeout):
+        assert isinstance(reference, UUID)
         charges[reference] = user
         elsewhere(lambda: shop.Product.objects.create(stock=0))
 
     checkout = checkout_from_guide(shop, charge)
     errors = errors_of_buyers(lambda user: checkout(user, product.pk))
     assert [type(error) for error in errors] == [SoldOut, SoldOut]
-    assert dict(shop.Order.objects.values_list("pk", "user")) == charges
+    assert dict(shop.Order.objects.values_list("reference", "user")) == charges
 
 
 @transaction.atomic

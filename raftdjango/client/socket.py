@@ -50,6 +50,7 @@ from raftdjango.wire import application_pb2
 from raftdjango.wire.advice import START_RAFTNODE, quoted_start_command
 from raftdjango.wire.commit_token import CommitToken
 from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
+from raftdjango.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S
 from raftdjango.wire.releases import describe_old_release, is_supported
 from raftdjango.wire.wording import sentence
 
@@ -112,6 +113,8 @@ class _RetryState:
     maybe_accepted: bool = False
     """Whether a raftnode may have accepted the request in an earlier attempt."""
     start_count: int = 0
+    awaits_restart: bool = False
+    """Whether the deadline has been extended because the raftnode is draining."""
 
 
 class SocketClient:
@@ -430,6 +433,11 @@ class SocketClient:
             retry.absence = None
             response = stream.next_response(retry.deadline + RESPONSE_GRACE_S)
             self._record_cluster_state(response)
+        # A shorter timeout means that the caller would rather continue without the lock.
+        may_wait = retry.timeout_s >= self._connect_timeout_s
+        if _is_rejected_by_drain(request, response) and may_wait and not retry.awaits_restart:
+            retry.awaits_restart = True
+            retry.deadline = time.monotonic() + LOCK_DRAIN_TIMEOUT_S + retry.timeout_s
         return response
 
     def _wait_for_retry(
@@ -626,6 +634,15 @@ class SocketClient:
             )
             time.sleep(max(wait_s, 0.0))
         return None
+
+
+def _is_rejected_by_drain(
+    request: application_pb2.Request, response: application_pb2.Response
+) -> bool:
+    """Return whether a lock request must wait until other transactions and a restart are over."""
+    # A node whose database is closed sends the same error, but does not know the cluster time.
+    is_stopping = response.error.reason == ErrorResponse.STOPPING and not response.time_may_lag
+    return is_stopping and request.HasField("lock")
 
 
 def _cluster_id(state: AppliedState | None) -> bytes:

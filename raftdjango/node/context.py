@@ -21,6 +21,7 @@ from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.tasks import Tasks
 from raftdjango.node.wakeups import Wakeups
 from raftdjango.wire.peer_pb2 import History
+from raftdjango.write_lock.drain import Drain
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -52,6 +53,7 @@ class Process:
         self.stop = asyncio.Event()
         self.stop_now = asyncio.Event()
         """Set when the node must stop without waiting for pending writes."""
+        self.drain = Drain()
         self.serving_machines: dict[str, Callable[[], set[str] | None]] = {}
         """Maps each group name to a callback, on members only. The callback returns the other
         machines that are serving the group, or None if the cluster has not formed yet."""

@@ -21,7 +21,8 @@ from raftdjango.applier import Locked, remove_database
 from raftdjango.node.app_socket.server import AppSocketServer
 from raftdjango.node.database.installing import received_snapshot_path
 from raftdjango.node.errors import SnapshotNeeded, StartupError
-from raftdjango.node.tasks import Stopped, cancel_on, offload
+from raftdjango.node.tasks import Stopped, cancel_on, offload, wait_until
+from raftdjango.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
@@ -56,6 +57,7 @@ class LifeCycle(ABC, Generic[SnapshotT]):
             command_bytes_max=settings.transaction_bytes_max,
             session=self.open_session,
         )
+        self._process.drain.holder_checks[context.name] = self._has_lock_holders
 
     def start(self) -> None:
         """Open the database or, if that is not possible, schedule a snapshot download.
@@ -94,6 +96,20 @@ class LifeCycle(ABC, Generic[SnapshotT]):
         """Close the socket and the database immediately. No durable data is lost."""
         self.app_socket.stop()
         await self._close()
+
+    async def _drain(self) -> None:
+        """Before a clean stop, let the lock holders of all databases and then all writes finish."""
+        drain = self._process.drain
+        drain.begin()
+        self._reject_lock_waiters()
+        await wait_until(drain.is_complete, LOCK_DRAIN_TIMEOUT_S)
+        if self._has_lock_holders():
+            logger.warning(
+                "Group %s is stopping although transactions still hold locks. They will be "
+                "replayed after a restart, and may raise TransactionConflict.",
+                self.context.name,
+            )
+        await self._finish_writes()
 
     async def _serve_and_reopen(self) -> None:
         stop = self._process.stop
@@ -182,5 +198,13 @@ class LifeCycle(ABC, Generic[SnapshotT]):
         """
 
     @abstractmethod
-    async def _drain(self) -> None:
+    def _has_lock_holders(self) -> bool:
+        """Return whether any transaction holds locks through this node and can still commit."""
+
+    @abstractmethod
+    def _reject_lock_waiters(self) -> None:
+        """Tell the transactions that are waiting for their first lock that the node is stopping."""
+
+    @abstractmethod
+    async def _finish_writes(self) -> None:
         """Before a clean stop, wait briefly for pending writes to finish."""

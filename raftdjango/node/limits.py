@@ -46,8 +46,8 @@ HELD_BYTES_MAX = 64 * 1024 * 1024
 TRANSFER_TIMEOUT_S = 2.0
 """Timeout for transferring leadership to another node."""
 DRAIN_TIMEOUT_S = 2.0
-"""How long a clean stop or a leadership transfer waits for the holder of the write lock, and how
-long a clean stop waits for pending proposals.
+"""How long a leadership transfer waits for the holder of the write lock, and how long a clean stop
+waits for pending proposals.
 """
 READY_LAG_MAX = 10_000
 """Maximum number of committed but unapplied entries that a ready node may have."""

@@ -330,7 +330,15 @@ class Member(LifeCycle[FetchedSnapshot]):
         self._log_closed(self.closed_reason)
         return wait_for_space(context)
 
-    async def _drain(self) -> None:
+    def _has_lock_holders(self) -> bool:
+        group = self.group
+        return group is not None and not group.state.is_read_only and group.raft.locks.has_holders()
+
+    def _reject_lock_waiters(self) -> None:
+        if self.group is not None:
+            self.group.raft.locks.reject_waiters()
+
+    async def _finish_writes(self) -> None:
         if self.group is not None:
             await self.group.drain()
 

@@ -260,6 +260,8 @@ class LockMessage(_message.Message):
         WANTED: _ClassVar[LockMessage.Kind]
         READY: _ClassVar[LockMessage.Kind]
         WELCOME: _ClassVar[LockMessage.Kind]
+        DRAIN: _ClassVar[LockMessage.Kind]
+        DRAINING: _ClassVar[LockMessage.Kind]
     UNSPECIFIED: LockMessage.Kind
     ACQUIRE: LockMessage.Kind
     GRANTED: LockMessage.Kind
@@ -273,6 +275,8 @@ class LockMessage(_message.Message):
     WANTED: LockMessage.Kind
     READY: LockMessage.Kind
     WELCOME: LockMessage.Kind
+    DRAIN: LockMessage.Kind
+    DRAINING: LockMessage.Kind
     class WaitPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         WAIT: _ClassVar[LockMessage.WaitPolicy]

@@ -52,6 +52,8 @@ STALL_THRESHOLD_S = 0.25
 """If two sweeps are further apart than this, the leader's own process must have stalled."""
 REPORTS_TIMEOUT_S = 0.25
 """Maximum time that a new leader waits for the nodes to report their locks."""
+HANDOVER_REPORTS_TIMEOUT_S = 1.0
+"""The same limit after a leadership transfer, when the leader waits only for running nodes."""
 HOLD_BACK_TIMEOUT_S = 0.5
 """Maximum time for which the leader holds back a write whose sender does not hold the lock.
 
@@ -132,7 +134,7 @@ class LockManager:
         self._has_changed = False
         self.begin_term(())
 
-    def begin_term(self, node_ids: Iterable[str]) -> None:
+    def begin_term(self, node_ids: Iterable[str], *, is_handover: bool = False) -> None:
         """Discard all locks, and defer requests until the given nodes report their locks."""
         self.holder: bytes | None = None
         self.rows = RowLocks()
@@ -150,7 +152,8 @@ class LockManager:
         self._last_write_index = self._host.last_index
         self._unreported_nodes = set(node_ids)
         """The nodes that have not yet reported their locks to this leader."""
-        self._reports_due_at = self._host.now() + REPORTS_TIMEOUT_S
+        timeout_s = HANDOVER_REPORTS_TIMEOUT_S if is_handover else REPORTS_TIMEOUT_S
+        self._reports_due_at = self._host.now() + timeout_s
         self._deferred_by_token: dict[bytes, tuple[str, LockMessage]] = {}
         """The requests (and their senders) that are deferred until all locks are reported."""
         self._holder_may_have_unreported_rows = False

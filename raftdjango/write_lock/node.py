@@ -13,8 +13,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.wire.application_pb2 import LockState
-from raftdjango.wire.lock_limits import LOCK_BYTES_MAX, LOCKING_TRANSACTIONS_MAX
+from raftdjango.wire.lock_limits import LOCK_BYTES_MAX, LOCKING_TRANSACTIONS_MAX, ROW_LOCK_TIMEOUT_S
 from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.write_lock.drain import Drain
 from raftdjango.write_lock.fairness import LockFairness
 from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S, LockManager, LockManagerHost
 
@@ -139,6 +140,7 @@ class _Transaction:
     """The RECLAIM message to send to a new leader, or None if the write lock is not held."""
     row_lock_reports: list[LockMessage] = field(default_factory=list)
     """The RECLAIM messages that report the row locks to a new leader."""
+    rows_granted_at: float = 0.0
     others_requested_rows: bool = False
     """Whether other transactions have requested row locks.
 
@@ -162,6 +164,12 @@ class _Transaction:
     def holds_locks(self) -> bool:
         return self.write_lock_report is not None or bool(self.row_lock_reports)
 
+    def holds_unexpired_locks(self, now: float) -> bool:
+        """Return whether any lock is still valid. The leader expires row locks without notice."""
+        if self.write_lock_report is not None or self.request is not None:
+            return self.holds_locks
+        return self.holds_locks and now - self.rows_granted_at < ROW_LOCK_TIMEOUT_S
+
     @property
     def can_lock_rows_locally(self) -> bool:
         """Whether the transaction may lock rows without waiting for the leader's response."""
@@ -175,7 +183,9 @@ class _Transaction:
 class Locks:
     """The locks that this machine's application processes hold or wait for in one group."""
 
-    def __init__(self, host: LocksHost, *, election_timeout_s: float) -> None:
+    def __init__(
+        self, host: LocksHost, *, election_timeout_s: float, drain: Drain | None = None
+    ) -> None:
         self._host = host
         self.fairness = LockFairness(
             default_grant_timeout_s=max(election_timeout_s / 2, RESEND_INTERVAL_S)
@@ -189,12 +199,10 @@ class Locks:
         self._has_leader = False
         self._last_leader: str | None = None
         self._leader_since = host.now()
-        self._is_report_acknowledged = False
+        self.is_report_acknowledged = False
         """Whether the leader has acknowledged this node's lock report with WELCOME."""
         self._ready_sent_at = 0.0
-        self._is_draining = False
-        self._tokens_to_drain: set[bytes] = set()
-        """The transactions that held locks when the shutdown began."""
+        self._drain = drain or Drain()
         self.manager = LockManager(host, self._send, election_timeout_s)
 
     def __contains__(self, token: bytes) -> bool:
@@ -204,9 +212,7 @@ class Locks:
     def is_idle(self) -> bool:
         """Whether `sweep` has no messages to resend and no time limits to enforce."""
         return (
-            self._is_report_acknowledged
-            and not self._transaction_by_token
-            and not len(self.manager)
+            self.is_report_acknowledged and not self._transaction_by_token and not len(self.manager)
         )
 
     @property
@@ -240,6 +246,7 @@ class Locks:
         if params.rows and transaction.can_lock_rows_locally:
             report = LockMessage(token=token, kind=LockMessage.RECLAIM, rows=params.rows)
             transaction.row_lock_reports.append(report)
+            transaction.rows_granted_at = now
             self._send_to_leader(report)
             reply(LockState(granted=True))
             return
@@ -327,30 +334,18 @@ class Locks:
         if self._transaction_by_token.pop(token, None) is not None:
             self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
 
-    def drain(self) -> None:
-        """Prepare for shutdown: ask any local holder to yield, and reject write lock requests.
+    def reject_waiters(self) -> None:
+        """Reject the waiting requests that a drain excludes, without waiting for a sweep."""
+        self._advance_all(list(self._transaction_by_token))
 
-        Transactions that depend on their row locks may still finish, because a restart would
-        release those locks, possibly in the middle of a payment.
-        """
-        self._is_draining = True
-        self._tokens_to_drain = {
-            token
-            for token, transaction in self._transaction_by_token.items()
-            if transaction.holds_locks
-        }
+    def has_holders(self) -> bool:
+        """Return whether any local transaction holds the write lock or row locks."""
+        now = self._host.now()
+        transactions = self._transaction_by_token.values()
+        return any(transaction.holds_unexpired_locks(now) for transaction in transactions)
 
-    @property
-    def is_drained(self) -> bool:
-        """Whether the transactions that held locks when `drain` was called have released them."""
-        return not self.is_held_here and not any(map(self._may_finish, self._transaction_by_token))
-
-    def _may_finish(self, token: bytes) -> bool:
-        has_rows = bool(self._transaction_by_token[token].row_lock_reports)
-        return has_rows and token in self._tokens_to_drain
-
-    def _is_rejected_by_shutdown(self, token: bytes) -> bool:
-        return self._is_draining and not self._may_finish(token)
+    def _is_rejected_by_drain(self, transaction: _Transaction, request: _PendingRequest) -> bool:
+        return self._drain.rejects(request.params, self._host.now()) and not transaction.holds_locks
 
     def _should_yield(self, transaction: _Transaction) -> bool:
         others_wait = self._host.now() - transaction.contended_at < CONTENTION_EXPIRY_S
@@ -359,7 +354,7 @@ class Locks:
         blocks_applier = (
             transaction.keep_alive_at - transaction.caught_up_at > APPLIER_BLOCKED_S_MAX
         )
-        return others_wait or blocks_applier or self._is_draining
+        return others_wait or blocks_applier or self._drain.is_active(self._host.now())
 
     # -- Advancing a request ---------------------------------------------------------------------
 
@@ -367,7 +362,7 @@ class Locks:
         """Advance a request: send it to the leader, deliver the grant, or give up."""
         now = self._host.now()
         is_write_lock = not request.params.rows
-        if is_write_lock and self._is_rejected_by_shutdown(token):
+        if self._is_rejected_by_drain(transaction, request):
             # Give up even if the lock was granted. If the shutdown code has already found no local
             # lock holder, the node no longer accepts commits.
             self._give_up(token, transaction, request)
@@ -470,8 +465,6 @@ class Locks:
     def _describe_wait(self, request: _PendingRequest) -> str:
         """Return a message that explains why the request has not been granted."""
         host = self._host
-        if self._is_draining:
-            return "The raftnode is shutting down."
         if host.leader is None:
             return NO_LEADER
         if process := host.sqlite_lock_holder():
@@ -513,10 +506,11 @@ class Locks:
         report.index = grant.index
         report.may_lock_rows_locally = grant.may_lock_rows_locally
         report.unavailable_positions.extend(grant.unavailable_positions)
+        now = self._host.now()
         if request.params.rows:
             transaction.row_lock_reports.append(report)
+            transaction.rows_granted_at = now
         else:
-            now = self._host.now()
             transaction.write_lock_report = report
             self._granted_tokens.add(token)
             transaction.keep_alive_at = now
@@ -537,8 +531,11 @@ class Locks:
         )
         if not request.params.rows:
             transaction.released_up_to = self._last_request_number
-        # As with proposals, `stopping` tells the client to wait for the node to restart.
-        state = LockState(reason=self._describe_wait(request), stopping=self._is_draining)
+        if self._is_rejected_by_drain(transaction, request):
+            # As with proposals, `stopping` tells the client to wait for the node to restart.
+            state = LockState(reason="The raftnode is shutting down.", stopping=True)
+        else:
+            state = LockState(reason=self._describe_wait(request))
         self._finish(token, transaction, state)
 
     def _finish(self, token: bytes, transaction: _Transaction, state: LockState) -> None:
@@ -570,7 +567,7 @@ class Locks:
     def sweep(self) -> None:
         """Resend messages that may have been lost, and enforce the time limits."""
         now = self._host.now()
-        if not self._is_report_acknowledged and now - self._ready_sent_at >= RESEND_INTERVAL_S:
+        if not self.is_report_acknowledged and now - self._ready_sent_at >= RESEND_INTERVAL_S:
             self._send_ready()
         awake_tokens = [
             token
@@ -597,17 +594,24 @@ class Locks:
             if request is not None and request.params.rows and request.waiting_message is not None:
                 transaction.asleep_until = min(now + RESEND_INTERVAL_S, request.reply_deadline)
 
-    def on_leader(self, members: Iterable[str]) -> None:
-        """Report this node's locks to the leader after a change of leader or term."""
+    def on_leader(self, members: Iterable[str], *, is_handover: bool = False) -> None:
+        """Report this node's locks to the leader after a change of leader or term.
+
+        If this node is the leader, it waits for the reports of `members`. `is_handover` is true if
+        the previous leader has transferred its leadership to this node.
+        """
         host = self._host
         if host.leader is not None or self._has_leader:
             self._leader_since = host.now()
-        # Don't wait for a report from the previous leader. That node has either crashed or waited
-        # for its local lock holder to finish before transferring leadership.
-        reporters = (set(members) - {self._last_leader}) | {host.node_id}
-        self.manager.begin_term(reporters if host.leader == host.node_id else ())
+        reporters = set(members)
+        if not is_handover:
+            reporters -= {self._last_leader}  # That node has probably crashed.
+        reporters.add(host.node_id)
+        self.manager.begin_term(
+            reporters if host.leader == host.node_id else (), is_handover=is_handover
+        )
         self._has_leader = host.leader is not None
-        self._is_report_acknowledged = False
+        self.is_report_acknowledged = False
         self._last_leader = host.leader or self._last_leader
         for transaction in list(self._transaction_by_token.values()):
             if transaction.request is not None:
@@ -635,7 +639,7 @@ class Locks:
         """Handle a lock message from a peer or from this node itself."""
         if message.kind == LockMessage.WELCOME:
             if sender == self._host.leader:
-                self._is_report_acknowledged = True
+                self.is_report_acknowledged = True
             self._advance_all(list(self._transaction_by_token))
         elif message.kind in _LEADER_MESSAGE_KINDS:
             self._on_leader_message(sender, message)

@@ -11,19 +11,22 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from raftcore.changes import Promote
+from raftcore.changes import Promote, Remove
 from raftcore.errors import ChangeRefused, NotLeader
 from raftcore.types import Role
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, MemberRole, member_name
 from raftdjango.node.context import Component
 from raftdjango.node.members.change_order import LeaderView
+from raftdjango.node.members.departures import Departures
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import run_periodically
+from raftdjango.wire.peer_pb2 import LockMessage
 
 if TYPE_CHECKING:
     from raftcore import MemberStatus, Status
     from raftcore.changes import Change
     from raftdjango.conf import Settings
+    from raftdjango.node.context import Handlers
     from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
 
@@ -44,8 +47,12 @@ class MembershipChanges(Component):
         self._roster = state.roster
         self._raft = raft
         self._proposals = raft.proposals
+        self._departures = Departures(state)
         self._pending_promotion: str | None = None
         """The id of the member being promoted. Cleared after the promotion has been logged."""
+
+    def handlers(self) -> Handlers:
+        return {LockMessage: self._departures.on_message}
 
     async def run(self) -> None:
         await run_periodically(1.0, self._reconcile)
@@ -59,7 +66,11 @@ class MembershipChanges(Component):
             return
         self._log_completed_promotion(status)
         self._delete_rows_of_removed_members(status)
-        for change in self._build_view(status).safe_changes():
+        view = self._build_view(status)
+        for change in view.safe_changes():
+            removes_running_member = isinstance(change, Remove) and change.id not in view.lost_ids
+            if removes_running_member and not self._departures.drain(change.id):
+                return
             if self._try_change(change):
                 return
 

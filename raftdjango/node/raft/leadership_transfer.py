@@ -16,6 +16,7 @@ from raftdjango.entries import member_name
 from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import wait_until
+from raftdjango.write_lock.leader import HANDOVER_REPORTS_TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -74,6 +75,8 @@ class LeadershipTransfer:
             )
         elif state.term > term:
             logger.info("Group %s: Leadership was handed over.", state.name)
+            # The new leader waits for this node's lock report, so a stopping node must send it.
+            await wait_until(lambda: self._locks.is_report_acknowledged, HANDOVER_REPORTS_TIMEOUT_S)
         else:
             logger.info(
                 "Group %s: This node stepped down as leader because too few other nodes remain.",

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from raftcore.effects import Persist, RoleChanged
-from raftcore.messages import AppendEntries, Message
+from raftcore.messages import AppendEntries, Message, TimeoutNow
 from raftcore.types import HardState, Role
 from raftdjango.entries import member_name
 from raftdjango.node.context import Component
@@ -69,6 +69,8 @@ FREE_SPACE_CHECK_INTERVAL_S = 5.0
 """Interval between checks for low disk space."""
 LOG_THREAD_TIMEOUT_S = 5.0
 """Maximum time to wait for the log thread to finish writing when the group is closed."""
+_REMOVAL_KINDS = (LockMessage.DRAIN, LockMessage.DRAINING)
+"""The kinds of lock messages that `members/departures.py` handles."""
 
 
 class ReplicationOwner(Protocol):
@@ -151,8 +153,6 @@ class RaftReplication(Component):
 
     async def drain(self) -> None:
         """Let pending writes finish and transfer the leadership. Every wait has a timeout."""
-        self.locks.drain()
-        await wait_until(lambda: self.locks.is_drained, DRAIN_TIMEOUT_S)
         self._state.stopping = True
         failure = RequestFailure(
             FailureReason.STOPPING,
@@ -282,7 +282,7 @@ class RaftReplication(Component):
                 loop.group_commit.add(append, len(item.command), immediately=has_write_lock)
             elif isinstance(item, ForwardResponse):
                 self.proposals.on_forward_response(item)
-            elif isinstance(item, LockMessage):
+            elif isinstance(item, LockMessage) and item.kind not in _REMOVAL_KINDS:
                 loop.hurry(sender)
                 self.locks.on_lock_message(sender, item)
             else:
@@ -327,6 +327,8 @@ class RaftReplication(Component):
     def _on_raft_message(self, message: Message) -> None:
         if type(message) is AppendEntries and message.entries and self._is_overloaded():
             return  # An overloaded follower can drop entries because the leader will resend them.
+        if type(message) is TimeoutNow:
+            self._writes.handover_term = message.term + 1
         self.loop.receive(message)
 
     def _on_forward(self, sender: str, forward: Forward) -> None:

@@ -138,7 +138,14 @@ class Replica(LifeCycle[ReplicaState]):
             raise error
         return self._follower.on_fault(error)
 
-    async def _drain(self) -> None:
+    def _has_lock_holders(self) -> bool:
+        return self._relay.has_holders()
+
+    def _reject_lock_waiters(self) -> None:
+        for session in list(self._relay.sessions.values()):
+            session.reject_waiters()
+
+    async def _finish_writes(self) -> None:
         self._state.stopping = True
         await wait_until(lambda: self._relay.is_idle, DRAIN_TIMEOUT_S)
 
@@ -218,6 +225,7 @@ class Replica(LifeCycle[ReplicaState]):
             first_index=self._recent_entries.first_index,
             problem=problem,
             members=self._candidate_members(),
+            has_lock_holders=self._has_lock_holders(),
         )
 
     def _candidate_members(self) -> Mapping[str, str]:

@@ -32,6 +32,7 @@ from raftdjango.wire.application_pb2 import (
     Unlock,
 )
 from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
+from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 from raftdjango.wire.replica_pb2 import Frame, Relayed
 from raftdjango.write_lock.fairness import LockFairness
 from raftdjango.write_lock.node import LAG_MAX
@@ -67,6 +68,8 @@ class Relay:
     """The token of the transaction that holds the write lock through this replica, if any."""
     holder_seen_at: float = 0.0
     """The time at which the holder last acquired or renewed the write lock."""
+    row_holders: set[RelaySession] = field(default_factory=set)
+    """The sessions whose transactions have been granted row locks and have not ended."""
     lock_index_min: int = 0
     """Requests for the write lock are not relayed until the entry at this index is applied."""
     fairness: LockFairness = field(default_factory=lambda: LockFairness(GRANT_TIMEOUT_S))
@@ -83,6 +86,14 @@ class Relay:
         if self.is_held_here:
             return False
         return not any(session.pending for session in self.sessions.values())
+
+    def has_holders(self) -> bool:
+        """Return whether any transaction holds the write lock or row locks through this replica."""
+        now = self.state.now()
+        return self.is_held_here or any(
+            session.pending or now - session.lock_response_at < ROW_LOCK_TIMEOUT_S
+            for session in self.row_holders
+        )
 
     def set_holder(self, token: bytes, now: float) -> None:
         """Record that a transaction has acquired or renewed the write lock."""
@@ -160,6 +171,7 @@ class Relay:
         The source releases all locks of this replica's sessions when the stream closes.
         """
         self.clear_holder()
+        self.row_holders.clear()
         self.lock_index_min = 0
         for session in list(self.sessions.values()):
             if session.pending:
@@ -198,6 +210,10 @@ class RelaySession:
         """Whether this session's request for the write lock is queued upstream."""
         self._expired_token = b""
         """The token of the most recent transaction whose lock grant expired unused."""
+        self._rows_token = b""
+        """The token of the most recent transaction that was granted row locks."""
+        self.lock_response_at = 0.0
+        """The time of the latest response to a lock request."""
         self.pending: dict[int, _PendingRequest] = {}
         """The pending requests, keyed by sequence number."""
 
@@ -227,6 +243,7 @@ class RelaySession:
         relay = self._relay
         self._state.wakeups.forget(self.connection)
         relay.deferring_sessions.discard(self)
+        relay.row_holders.discard(self)
         while self.pending:
             _, pending = self.pending.popitem()
             if pending.timer is not None:
@@ -234,6 +251,28 @@ class RelaySession:
         was_open = relay.sessions.pop(self._number, None) is not None
         if was_open and self._has_relayed:
             relay.send(self._number, b"")
+
+    def reject_waiters(self) -> None:
+        """Reject the pending lock requests that a drain excludes.
+
+        The client then disconnects, which cancels its request at the source.
+        """
+        for pending in list(self.pending.values()):
+            if self._is_rejected_by_drain(pending.request):
+                self._finish(pending, self._stopping_response())
+
+    def _is_rejected_by_drain(self, request: Request) -> bool:
+        state = self._state
+        if self._is_from_lock_holder(request):
+            return False
+        return state.stopping or (
+            request.HasField("lock") and state.process.drain.rejects(request.lock, state.now())
+        )
+
+    def _stopping_response(self) -> Response:
+        return _error_response(
+            ErrorResponse.STOPPING, f"Replica {self._state.machine} is stopping."
+        )
 
     def _handle_hello(self, request: Request) -> None:
         state = self._state
@@ -254,8 +293,8 @@ class RelaySession:
         state = self._state
         if kind in {"keep_lock", "unlock"}:
             return None if state.link else Response(lock_state=LockState())
-        if state.stopping and not self._is_from_lock_holder(request):
-            return _error_response(ErrorResponse.STOPPING, f"Replica {state.machine} is stopping.")
+        if self._is_rejected_by_drain(request):
+            return self._stopping_response()
         if state.link is None:
             reason = describe_not_ready(f"Replica {state.machine}", state.describe_disconnection())
             return self._unavailable_response(request, kind, reason)
@@ -265,6 +304,8 @@ class RelaySession:
 
     def _is_from_lock_holder(self, request: Request) -> bool:
         token = request.propose.proposal_id or request.lock.proposal_id
+        if self in self._relay.row_holders and token == self._rows_token:
+            return True
         return bool(token) and token == self._relay.holder_token
 
     def _unavailable_response(self, request: Request, kind: str, reason: str) -> Response:
@@ -296,7 +337,10 @@ class RelaySession:
         if kind == "propose":
             pending.request = Request(
                 sequence=request.sequence,
-                propose={"wait_while_applying": request.propose.wait_while_applying},
+                propose={
+                    "proposal_id": request.propose.proposal_id,
+                    "wait_while_applying": request.propose.wait_while_applying,
+                },
             )
 
     def _postpone_lock_request(self, pending: _PendingRequest) -> bool:
@@ -348,7 +392,7 @@ class RelaySession:
         # After its first write, the lock holder blocks the local applier, and therefore all
         # consistent reads on this machine.
         is_blocking_applier = state.local is not None and state.local.is_locked
-        lock_state.should_yield |= state.stopping or is_blocking_applier
+        lock_state.should_yield |= state.process.drain.is_active(state.now()) or is_blocking_applier
 
     def _defer(self, pending: _PendingRequest, response: Response, index: int) -> None:
         """Defer a response until the entry at `index` has been applied or a timer fires."""
@@ -447,7 +491,17 @@ class RelaySession:
             relay.set_holder(pending.request.lock.proposal_id, now)
             waited_s = now - pending.granted_at
             relay.fairness.on_grant_settled(response.lock_state.index, waited_s, now)
+        self._track_row_locks(pending.request, response)
         self._send(pending.request, response)
+
+    def _track_row_locks(self, request: Request, response: Response) -> None:
+        if request.HasField("lock"):
+            self.lock_response_at = self._state.now()
+            if request.lock.rows and response.lock_state.granted:
+                self._rows_token = request.lock.proposal_id
+                self._relay.row_holders.add(self)
+        elif _ends_transaction(request, response, self._rows_token):
+            self._relay.row_holders.discard(self)
 
     def _send(self, request: Request, response: Response) -> None:
         state = self._state
@@ -473,6 +527,14 @@ def _required_index(request: Request, response: Response) -> int:
         response.refreshed.applied_index,
         lock_index,
     )
+
+
+def _ends_transaction(request: Request, response: Response, token: bytes) -> bool:
+    """Return whether a request has released all locks of the given transaction."""
+    if request.HasField("propose"):
+        is_locked_out = response.error.reason == ErrorResponse.LOCKED
+        return request.propose.proposal_id == token and not is_locked_out
+    return request.unlock.proposal_id == token and not request.unlock.keep_rows
 
 
 def _grants_write_lock(request: Request, response: Response) -> bool:

@@ -13,6 +13,8 @@ from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.proposals.forwarded import Forwards
 from raftdjango.node.raft.proposals.leader import Intake
 from raftdjango.node.raft.proposals.pending import Proposals
+from raftdjango.node.raft.state import REPORT_AGE_S_MAX
+from raftdjango.wire.peer_pb2 import MemberReport
 from raftdjango.wire.placement import NotAppended, Placement
 from raftdjango.write_lock.node import Locks
 
@@ -47,7 +49,13 @@ class WritePath:
         self.send_lock_message = state.transport.send
         self.sqlite_lock_holder = database.sqlite_lock_holder
         self.now = state.now
-        self.locks = Locks(self, election_timeout_s=state.settings.election_timeout_ms / 1000)
+        self.locks = Locks(
+            self,
+            election_timeout_s=state.settings.election_timeout_ms / 1000,
+            drain=state.process.drain,
+        )
+        self.handover_term = 0
+        """The latest term in which a leader has asked this node to take over."""
         self._intake = Intake(
             raft_loop.core,
             command_bytes_max=state.settings.transaction_bytes_max,
@@ -65,9 +73,18 @@ class WritePath:
     def on_leader(self) -> None:
         """Reset the locks and retry the pending proposals after a change of leader or term."""
         self._intake.forget_all()
-        self.locks.on_leader(self._raft_loop.core.membership.voters)
+        state = self._state
+        membership = self._raft_loop.core.membership
+        if state.term == self.handover_term:
+            self.locks.on_leader(filter(self._is_running, membership.members), is_handover=True)
+        else:
+            self.locks.on_leader(membership.voters)
         self.forwards.retry_all()
         self.proposals.on_leader()
+
+    def _is_running(self, member: str) -> bool:
+        peer = self._state.peers.get(member)
+        return peer is not None and not peer.gone_at and peer.age_s(MemberReport) < REPORT_AGE_S_MAX
 
     def on_applied(self, batch: AppliedBatch) -> None:
         """Settle the pending proposals that are included in an applied batch."""

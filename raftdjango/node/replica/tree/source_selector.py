@@ -73,6 +73,8 @@ class ReplicaInfo(NamedTuple):
     node's name, for example "needs a snapshot of the database"."""
     members: Mapping[str, str]
     """The members' URLs, keyed by name. Used until another node provides a list of members."""
+    has_lock_holders: bool = False
+    """Whether transactions hold locks through the current source."""
 
 
 class Drawbacks(NamedTuple):
@@ -504,9 +506,11 @@ class SourceSelector:
         )
 
     def _is_improvement(self, drawbacks: Drawbacks) -> bool:
-        if not any(drawbacks) or not self._has_responsive_source:
+        if not self._has_responsive_source:
             return True
-        return drawbacks < self._drawbacks_of(self._upstream)
+        if not self._upstream.problem and self._get_info().has_lock_holders:
+            return False  # A switch would release the locks, possibly in the middle of a payment.
+        return not any(drawbacks) or drawbacks < self._drawbacks_of(self._upstream)
 
     def _finish_search(self, search: _Search, now: float) -> None:
         """Switch to the best available candidate, or schedule another search."""

@@ -386,20 +386,24 @@ class StuckEntry(_message.Message):
     def __init__(self, index: _Optional[int] = ..., progress: _Optional[_Union[StuckEntry.Progress, str]] = ..., is_first_attempt: bool = ..., promised_until_ms: _Optional[int] = ..., lost: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ..., is_response: bool = ..., has_restarted: bool = ..., restarted: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MemberInfo(_message.Message):
-    __slots__ = ("term", "last_index", "members", "format_version", "held", "url")
+    __slots__ = ("term", "last_index", "members", "format_version", "held", "url", "timer_delay_s", "is_late")
     TERM_FIELD_NUMBER: _ClassVar[int]
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     FORMAT_VERSION_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
+    TIMER_DELAY_S_FIELD_NUMBER: _ClassVar[int]
+    IS_LATE_FIELD_NUMBER: _ClassVar[int]
     term: int
     last_index: int
     members: _containers.RepeatedCompositeFieldContainer[MemberProgress]
     format_version: int
     held: int
     url: str
-    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ..., format_version: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ...) -> None: ...
+    timer_delay_s: float
+    is_late: bool
+    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ..., format_version: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ..., timer_delay_s: _Optional[float] = ..., is_late: bool = ...) -> None: ...
 
 class MemberProgress(_message.Message):
     __slots__ = ("id", "match_index", "last_contact_ms", "snapshot_index_min")

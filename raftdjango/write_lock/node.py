@@ -193,8 +193,8 @@ class Locks:
         self._transaction_by_token: dict[bytes, _Transaction] = {}
         self._awaiting_apply: set[bytes] = set()
         """The tokens of the requests that may advance when more entries are applied."""
-        self._granted_tokens: set[bytes] = set()
-        """The transactions that may hold the write lock. This spares a search of the waiters."""
+        self._granted_at_by_token: dict[bytes, float] = {}
+        """The time at which each transaction that may hold the write lock received it."""
         self._last_request_number = 0
         self._has_leader = False
         self._last_leader: str | None = None
@@ -218,7 +218,7 @@ class Locks:
     @property
     def is_held_here(self) -> bool:
         """Whether an application process on this machine holds the write lock."""
-        return self.is_held_by(self._granted_tokens)
+        return self.is_held_by(self._granted_at_by_token)
 
     def is_held_by(self, tokens: Iterable[bytes]) -> bool:
         """Return whether any of the given transactions holds the write lock."""
@@ -324,15 +324,19 @@ class Locks:
             state = LockState(reason="The transaction has stopped waiting for the write lock.")
             self._finish(token, transaction, state)
         self._drop_write_lock(transaction)
-        self._granted_tokens.discard(token)
+        self._record_release(token)
         self._confirm(token, transaction)
 
     def end(self, token: bytes) -> None:
         """Release all locks of a transaction that has finished or whose client has disconnected."""
         self._awaiting_apply.discard(token)
-        self._granted_tokens.discard(token)
+        self._record_release(token)
         if self._transaction_by_token.pop(token, None) is not None:
             self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
+
+    def _record_release(self, token: bytes) -> None:
+        if token in self._granted_at_by_token:
+            self.fairness.on_released(self._host.now() - self._granted_at_by_token.pop(token))
 
     def reject_waiters(self) -> None:
         """Reject the waiting requests that a drain excludes, without waiting for a sweep."""
@@ -361,7 +365,6 @@ class Locks:
     def _advance(self, token: bytes, transaction: _Transaction, request: _PendingRequest) -> None:
         """Advance a request: send it to the leader, deliver the grant, or give up."""
         now = self._host.now()
-        is_write_lock = not request.params.rows
         if self._is_rejected_by_drain(transaction, request):
             # Give up even if the lock was granted. If the shutdown code has already found no local
             # lock holder, the node no longer accepts commits.
@@ -371,7 +374,7 @@ class Locks:
         if grant is not None and self._can_deliver(request, grant):
             self._deliver_grant(token, transaction, request, grant)
             return
-        is_backing_off = is_write_lock and self.fairness.is_backing_off(now)
+        is_backing_off = self._must_back_off(transaction, request, now)
         self._record_progress(request, now, is_backing_off=is_backing_off)
         if request.has_timed_out(now):
             self._give_up(token, transaction, request)
@@ -381,6 +384,16 @@ class Locks:
             is_backing_off=is_backing_off
         ):
             self._awaiting_apply.add(token)
+
+    def _must_back_off(
+        self, transaction: _Transaction, request: _PendingRequest, now: float
+    ) -> bool:
+        if request.params.rows:
+            return False
+        if transaction.row_lock_reports or request.number:
+            # A starved machine's pauses are so long that row locks could expire during them.
+            return self.fairness.is_backing_off(now)
+        return not self.fairness.may_request(now)
 
     def _can_deliver(self, request: _PendingRequest, grant: LockMessage) -> bool:
         if request.reply is None:
@@ -409,15 +422,22 @@ class Locks:
             request.reset()
             self._confirm(token, transaction)
         elif not (request.number or is_backing_off) and self._can_send(request):
-            self._last_request_number += 1
-            request.number = self._last_request_number
-            self._confirm(token, transaction)
+            self._send_request(token, transaction, request)
         elif (
             params.stall_timeout_ms and request.reply is not None and now >= request.reply_deadline
         ):
             reply = request.reply
             request.reply = None
             reply(LockState(waiting=True, reason=self._describe_wait(request)))
+
+    def _send_request(
+        self, token: bytes, transaction: _Transaction, request: _PendingRequest
+    ) -> None:
+        self._last_request_number += 1
+        request.number = self._last_request_number
+        if not request.params.rows:
+            self.fairness.on_request(self._host.now())
+        self._confirm(token, transaction)
 
     def _record_progress(
         self, request: _PendingRequest, now: float, *, is_backing_off: bool
@@ -488,7 +508,7 @@ class Locks:
             lateness_s = self.fairness.lateness_s(self._host.now())
             return (
                 f"This machine applies writes {lateness_s:.1f} s later than the other nodes. "
-                "Check its disk."
+                "Check its disk and CPU."
             )
         return (
             "This machine has not caught up with the cluster, or a majority of the nodes is "
@@ -512,7 +532,7 @@ class Locks:
             transaction.rows_granted_at = now
         else:
             transaction.write_lock_report = report
-            self._granted_tokens.add(token)
+            self._granted_at_by_token[token] = now
             transaction.keep_alive_at = now
             transaction.caught_up_at = now
             self.fairness.on_grant_settled(grant.index, now - request.granted_at, now)

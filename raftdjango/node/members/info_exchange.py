@@ -2,7 +2,8 @@
 
 The leader reports each member's replication progress, which entries are no longer needed by any
 member, and which members need a snapshot. Each member reports its address if it has changed, and
-the highest format version that it supports.
+the highest format version that it supports. The messages also identify machines that are late (see
+`write_lock/fairness.py`).
 
 The cluster's format version determines which entries are allowed while members run different
 releases. The leader raises it once all members have recently reported a higher version. The format
@@ -12,6 +13,7 @@ version never decreases.
 from __future__ import annotations
 
 import logging
+import math
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
@@ -51,6 +53,7 @@ class InfoExchange(Component):
     def __init__(self, state: GroupState, raft: RaftReplication) -> None:
         self._state = state
         self._raft = raft
+        self._fairness = raft.locks.fairness
 
     def handlers(self) -> Handlers:
         return {MemberInfo: self._receive}
@@ -65,12 +68,16 @@ class InfoExchange(Component):
         if is_leader:
             info = build_member_info(status)
             info.held = self._raft.compaction.update_unneeded_index(status, state.role_age_ms)
+            info.timer_delay_s = self._fairness.timer_delay_s
+            self._fairness.leader_timer_delay_s = math.inf
             # Members that needed a snapshot may have installed it by now.
             self._raft.loop.resume_after_snapshots()
             self._raise_format_version(status)
             self._replace_abandoned_addresses()
         else:
-            info = MemberInfo(term=state.term)
+            info = MemberInfo(
+                term=state.term, is_late=self._fairness.was_recently_late(state.now())
+            )
         own_row = state.roster.rows.get(state.node_id)
         url = state.settings.url.rstrip("/")
         has_moved = own_row is not None and own_row.url != url
@@ -78,7 +85,8 @@ class InfoExchange(Component):
             info.url = url
         # Send the message to all members, because a node that has moved may not know which member
         # is the leader. The responses also reveal any members that cannot connect to this node.
-        if is_leader or info.url or state.leader is None or state.format_version < FORMAT_VERSION:
+        has_news = is_leader or info.url or info.is_late
+        if has_news or state.leader is None or state.format_version < FORMAT_VERSION:
             info.format_version = FORMAT_VERSION
             state.send_to_all(info)
         self._check_leader_contact(status)
@@ -86,6 +94,8 @@ class InfoExchange(Component):
     def _receive(self, sender: str, info: MemberInfo) -> None:
         state = self._state
         self._raft.compaction.record_unneeded_index(info.held)
+        if info.HasField("timer_delay_s"):
+            self._fairness.leader_timer_delay_s = info.timer_delay_s
         for member in info.members:
             # Check the applied index as well, because the leader may not be aware that this node
             # has already installed a snapshot.

@@ -1,7 +1,8 @@
 """Transfers the leadership of a group to another node.
 
 A leader transfers its leadership when it stops or goes out of service, when an operator requests a
-transfer, or when its machine leads a disproportionate number of groups.
+transfer, or when its machine leads a disproportionate number of groups. A slow leader would delay
+every machine's writes, so a machine that has just returned or is late is avoided.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from raftdjango.entries import member_name
 from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import wait_until
+from raftdjango.wire.peer_pb2 import MemberInfo, MemberReport
 from raftdjango.write_lock.leader import HANDOVER_REPORTS_TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 
 LEADER_AGE_MS_MIN = 10_000
 """Minimum time that a node must lead a group before the group can be rebalanced."""
+OBSERVATION_PERIOD_S = 10.0
+"""Time that a raftnode needs after its start to find out whether it is late, and to report that."""
 RECENT_CONTACT_MS = 1000
 """A member must have responded within this time to be chosen as the new leader when balancing."""
 
@@ -60,7 +64,7 @@ class LeadershipTransfer:
         lock_manager.pause(DRAIN_TIMEOUT_S + TRANSFER_TIMEOUT_S)
         await wait_until(lambda: lock_manager.holder is None, DRAIN_TIMEOUT_S)
         try:
-            state.core.transfer_leadership(to, monotonic_ms())
+            state.core.transfer_leadership(to or self._choose_successor(), monotonic_ms())
         except (NotLeader, TransferRefused) as error:
             lock_manager.pause(0)
             if to is not None:
@@ -83,6 +87,25 @@ class LeadershipTransfer:
                 state.name,
             )
 
+    def is_fit_to_lead(self, member: str) -> bool:
+        """Return whether a member is ready, and has run for a while without being late."""
+        peer = self.state.peers[member]
+        report = peer.last(MemberReport, OBSERVATION_PERIOD_S)
+        if report is None or report.reason or report.uptime_s < OBSERVATION_PERIOD_S:
+            return False
+        return not self._is_late(member)
+
+    def _is_late(self, member: str) -> bool:
+        info = self.state.peers[member].last(MemberInfo, OBSERVATION_PERIOD_S)
+        return info is not None and info.is_late
+
+    def _choose_successor(self) -> str | None:
+        """Return a fit voter if another voter is late. None leaves the choice to the Raft core."""
+        voters = _responsive_voters(self.state.core.status(monotonic_ms()))
+        if not any(map(self._is_late, voters)):
+            return None
+        return next(filter(self.is_fit_to_lead, voters), None)
+
 
 def balance_leaders(groups: Collection[LeadershipTransfer]) -> None:
     """Transfer one group's leadership if this node leads at least two more groups than a peer."""
@@ -99,7 +122,7 @@ def balance_leaders(groups: Collection[LeadershipTransfer]) -> None:
     )
     status = group.state.core.status(monotonic_ms())
     target = min(
-        _responsive_voters(status),
+        filter(group.is_fit_to_lead, _responsive_voters(status)),
         key=lambda voter: group_count_by_leader[member_name(voter)],
         default=None,
     )

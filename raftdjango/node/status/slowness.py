@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 from raftdjango.node.context import Component
 from raftdjango.node.problems import ProblemKind
-from raftdjango.node.tasks import run_periodically
+from raftdjango.node.tasks import next_tick
 
 if TYPE_CHECKING:
     from raftdjango.node.context import Context
@@ -25,7 +26,12 @@ class SlownessMonitor(Component):
         self._fairness = fairness
 
     async def run(self) -> None:
-        await run_periodically(CHECK_INTERVAL_S, self._check)
+        loop = asyncio.get_running_loop()
+        while True:
+            self._check()
+            due_at = next_tick(loop, CHECK_INTERVAL_S)
+            await asyncio.sleep(due_at - loop.time())
+            self._fairness.on_timer(max(loop.time() - due_at, 0.0), self._context.now())
 
     async def close(self) -> None:
         self._fairness.reset()

@@ -38,12 +38,34 @@ def slow_applier(cluster, name: str, seconds: float) -> None:
     cluster[name].before_applying = lambda: cluster.pass_time(seconds)
 
 
+def starve(cluster, name: str, pause_s: float) -> None:
+    """Give a raftnode the processor for only a moment after each pause of about `pause_s`."""
+    process = cluster[name].process
+    rng = cluster.rng_of(f"pauses of {name}")
+
+    def schedule() -> None:
+        while process.alive:
+            process.paused = True
+            cluster.pass_time(pause_s * rng.uniform(0.5, 1.5))
+            process.resume()
+            cluster.pass_time(0.005)
+
+    cluster.begin(schedule)
+
+
 class Traffic:
     """One machine's application processes. Each tries to begin a transaction every `interval_s`."""
 
     def __init__(
-        self, cluster, name: str, interval_s: float, workers: int = 1, group: str = GROUP
+        self,
+        cluster,
+        name: str,
+        interval_s: float,
+        workers: int = 1,
+        group: str = GROUP,
+        hold_s=0.0,
     ) -> None:
+        self._hold_s = hold_s
         self._cluster = cluster
         self._name = name
         self._interval_s = interval_s
@@ -80,6 +102,8 @@ class Traffic:
             if not state.waiting or cluster.now - began >= ACQUIRE_TIMEOUT_S:
                 raise ClusterUnavailable(state.reason)
         waited_s = cluster.now - began
+        if self._hold_s:
+            cluster.pass_time(self._hold_s)
         body = WriteSet(cluster.version, (BlindDelete(NOTES, ((1,),)),))
         command = Command(token, client.cluster_time_ms() + 2000 * COMMIT_TIMEOUT_S, body)
         client.propose(

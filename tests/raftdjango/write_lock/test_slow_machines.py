@@ -19,6 +19,7 @@ from tests.raftdjango.write_lock.slow_machines import (
     keep_logs_off_the_loop,
     slow_applier,
     slow_log,
+    starve,
 )
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.node.members import raftctl
@@ -236,3 +237,51 @@ def test_a_write_does_not_wait_for_ever_for_a_log_that_hangs(cluster):
     assert writing.done()
     with pytest.raises(CommitUncertain):
         writing.result()
+
+
+@pytest.mark.parametrize("needs_snapshot", [False, True])
+def test_starved_machine_returns_without_delaying_the_others(cluster, needs_snapshot):
+    cluster.stop("n3")
+    if needs_snapshot:
+        cluster.lose_database("n3")
+    others = others_write(cluster, "n3")
+    cluster.pass_time(3)
+    cluster.start("n3")
+    starve(cluster, "n3", 0.4)
+    own = Traffic(cluster, "n3", interval_s=0, workers=6, hold_s=0.5)
+    cluster.pass_time(20)
+    for traffic in [own, *others]:
+        traffic.waits.clear()
+    cluster.pass_time(15)
+    assert own.waits
+    assert min(len(traffic.waits) for traffic in others) >= 0.75 * 15 / INTERVAL_S
+    assert not any(traffic.failures for traffic in others)
+    assert "The node is slow" in cluster.log_of("n3")
+
+
+@pytest.mark.parametrize("is_starved", [False, True])
+def test_returning_machine_is_made_a_leader_unless_it_is_starved(is_starved):
+    groups = ["default", "b", "c"]
+    with Cluster(3, groups=groups, election_timeout_ms=1000, heartbeat_ms=250) as cluster:
+        cluster.form().stop("n3")
+        cluster.start("n3")
+        if is_starved:
+            starve(cluster, "n3", 0.4)
+        cluster.pass_time(25)
+        if is_starved:
+            cluster.stop("n2")
+            cluster.pass_time(2)
+        leaders = {cluster.status("n1", group)["leader"] for group in groups}
+        assert leaders == ({"n1"} if is_starved else {"n1", "n2", "n3"})
+
+
+def test_equally_overloaded_machines_stay_ready(cluster):
+    rng = cluster.rng_of("appliers")
+    for name in cluster.names:
+        starve(cluster, name, 0.05)
+        cluster[name].before_applying = lambda: cluster.pass_time(rng.expovariate(1 / 0.5))
+        Traffic(cluster, name, interval_s=0, workers=4)
+    for key in range(240):
+        cluster.begin(write, cluster, cluster.client("n1"), key)
+        cluster.pass_time(0.25)
+    assert [name for name in cluster.names if "The node is slow" in cluster.log_of(name)] == []

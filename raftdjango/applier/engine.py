@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from raftdjango.entries import Body, Command, WriteSet
 
 LOCK_TIMEOUT_S = 5.0
+CACHE_RELEASE_INTERVAL_S = 1.0
 
 
 class Applier:
@@ -92,6 +93,7 @@ class Applier:
         self._file_check = DatabaseFileCheck(connection)
         self._lock = SqliteWriteLock(self._cursor, timeout_s=lock_timeout_s)
         self._checkpoints = Checkpoints(connection)
+        self._cache_released_at = time.monotonic()
         self.gate = ApplyGate()
         """Determines which entries are rejected and which must wait for the members' decision."""
         self._state = AppliedState()
@@ -191,6 +193,7 @@ class Applier:
         """
         applied: list[Applied] = []
         try:
+            self._release_page_cache()
             self._checkpoints.allow_at_commit(allowed=True)
             for group in commit_groups(self.gate.strip_rejected(entries)):
                 entry, command = group.entries[0]
@@ -210,6 +213,17 @@ class Applier:
             failure.applied = applied
             raise failure from error
         return applied
+
+    def _release_page_cache(self) -> None:
+        """Empty SQLite's page cache from time to time.
+
+        The cache is sized for large entries. Small entries would slowly fill it too, in every
+        database, with pages that the operating system has cached anyway.
+        """
+        now = time.monotonic()
+        if now - self._cache_released_at >= CACHE_RELEASE_INTERVAL_S:
+            self._cache_released_at = now
+            self._cursor.execute("PRAGMA shrink_memory")
 
     def apply_inline(self, entries: Sequence[LogEntry]) -> list[Applied] | None:
         """Apply entries like `apply_batch()`, but only if this is fast and does not block.

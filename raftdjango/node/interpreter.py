@@ -10,7 +10,9 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, TextIO
 
+from raftdjango.node.allocator import RELEASE_INTERVAL_S, release_free_memory, use_one_arena
 from raftdjango.node.resources import raise_open_files_limit
+from raftdjango.node.tasks import run_periodically
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -65,10 +67,12 @@ def run_node(
         await node.start(owns_process=True)
         _tune_interpreter()
         node.tasks.start(notify_when_ready(node))
+        node.tasks.start(run_periodically(RELEASE_INTERVAL_S, release_free_memory))
         await node.run()
         return node.failure
 
     raise_open_files_limit()
+    use_one_arena()
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
         return runner.run(serve())
 

@@ -51,7 +51,7 @@ NODE_LAYERS = [
     "link",
     "context",
     "wakeups",
-    "duration_average errors limits problems resources tasks",
+    "allocator duration_average errors limits problems resources tasks",
 ]
 OPS_LAYERS = [
     "raftsite",

@@ -1,0 +1,45 @@
+"""Makes glibc's allocator return freed memory to the operating system.
+
+By default, glibc gives threads separate heaps (*arenas*), up to eight per core. Once a large buffer
+has been freed, each arena keeps up to 64 MiB at its end, as well as all gaps between live blocks.
+Uploads and archive segments pass through many threads, so a raftnode would grow for hours until
+every arena had reached its own peak.
+
+These functions do nothing with other C libraries.
+"""
+
+from __future__ import annotations
+
+import os
+from functools import cache
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ctypes import CDLL
+
+M_ARENA_MAX = -8
+"""The number of this `mallopt()` parameter in glibc's `malloc.h`."""
+RELEASE_INTERVAL_S = 10.0
+
+
+def use_one_arena() -> None:
+    """Make threads that start later share a heap. The GIL serializes most allocations anyway."""
+    if (glibc := _load_glibc()) and "MALLOC_ARENA_MAX" not in os.environ:
+        glibc.mallopt(M_ARENA_MAX, 1)
+
+
+def release_free_memory() -> None:
+    """Return the heap's unused pages to the operating system."""
+    if glibc := _load_glibc():
+        glibc.malloc_trim(0)
+
+
+@cache
+def _load_glibc() -> CDLL | None:
+    try:
+        import ctypes  # Python can be built without this module.
+
+        library = ctypes.CDLL(None)
+    except (ImportError, OSError):
+        return None
+    return library if hasattr(library, "gnu_get_libc_version") else None

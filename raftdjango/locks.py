@@ -18,17 +18,19 @@ import os
 import threading
 import time
 from contextlib import ContextDecorator
+from itertools import count
 from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
 from asgiref.sync import iscoroutinefunction
 from django.db import Error, OperationalError, connections, router, transaction
+from django.db.models import CharField, Exists, F, OuterRef
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.client.own_writes import unrecorded
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import LockLost, LockNotAcquired
-from raftdjango.models import LockPlace, NamedLock
+from raftdjango.models import LockPlace, NamedLock, State
 from raftdjango.transaction import atomic_retry
 from raftdjango.wire.advice import MANAGE
 
@@ -50,6 +52,21 @@ LEASE_S = 15.0
 RENEWALS_PER_LEASE = 3
 """Number of renewals per lease period. With several renewals, one can be delayed without harm."""
 POLL_INTERVAL_S = 0.05
+
+FLOOR = "raftdjango: highest deleted token"
+OFFSET = "raftdjango: token offset"
+UNUSED_AFTER_MS = 60_000
+ABANDONED_AFTER_MS = 24 * 3_600_000
+"""How long a slot is kept after its lease has expired.
+
+A stalled process still holds its lock if nobody else has requested it, so this period is generous.
+"""
+BATCH_NAMES = 100
+"""Number of names that are deleted together. A site that has fewer names never deletes any."""
+REQUESTS_PER_SEARCH = 20
+"""This is well below `BATCH_NAMES`, so that names are deleted faster than they are added."""
+
+_request_numbers: dict[str, count[int]] = {}
 
 
 class HeldLock:
@@ -119,18 +136,16 @@ class HeldLock:
     @unrecorded()
     def join(self) -> None:
         """Add a slot for this process at the end of the lock's queue."""
+        names = _LockNames(self.using)
+        names.find_unused()
 
         @atomic_retry(using=self.using)
         def append_slot() -> LockPlace:
             now_ms = self._now_ms_under_write_lock()
-            lock, _ = NamedLock.objects.using(self.using).get_or_create(name=self.name)
-            # Base the token on the cluster time, so that tokens continue to increase even if a
-            # restore rolls back `last_token`.
-            lock.last_token = max(lock.last_token + 1, now_ms)
-            lock.save()
+            names.delete_unused()
             return self._slots().create(
-                lock=lock,
-                token=lock.last_token,
+                lock_id=self.name,
+                token=names.issue_token(self.name, now_ms),
                 holder=_describe_this_process(),
                 renewed_ms=now_ms,
                 lease_ms=int(1000 * self.lease_s),
@@ -313,6 +328,77 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
             f"The lock {self.name!r} could not be acquired within {self.timeout:g} seconds because "
             "another process holds it."
         )
+
+
+class _LockNames:
+    """Issues a request's fencing token, and deletes the rows of names that are no longer used.
+
+    A `NamedLock` row holds the last token of its name. Tokens are also never lower than the cluster
+    time, so the row is redundant once the cluster time has passed its token. Releases before 0.7
+    follow the same rule, so their tokens keep increasing after a deletion too.
+
+    The cluster time goes back only if the data moves to another cluster, for example in a restore
+    to new machines. Two reserved rows cover that case. `FLOOR` holds the highest deleted token. If
+    the time is below that token, `OFFSET` is raised, and is added to the time from then on.
+    """
+
+    def __init__(self, using: str) -> None:
+        self._using = using
+        self._rows = NamedLock.objects.using(using)
+        self._applied_ms = 0
+        self._unused_names: list[str] = []
+
+    @untraced()
+    def find_unused(self) -> None:
+        """Occasionally choose names to delete. This scans the table, so hold no write lock."""
+        if next(_request_numbers.setdefault(self._using, count())) % REQUESTS_PER_SEARCH:
+            return
+        # This node's estimate of the cluster time may be ahead of another node's estimate, but no
+        # later writer's estimate is behind the time of an applied entry.
+        self._applied_ms = State.objects.using(self._using).values_list("time_ms", flat=True).get()
+        names = list(self._unused_rows().values_list("name", flat=True)[:BATCH_NAMES])
+        if len(names) == BATCH_NAMES:
+            self._unused_names = names
+
+    @untraced()
+    def delete_unused(self) -> None:
+        """Delete the chosen names that are still unused. The caller must hold the write lock."""
+        if not self._unused_names:
+            return
+        rows = self._unused_rows().filter(name__in=self._unused_names)
+        if tokens := list(rows.values_list("last_token", flat=True)):
+            (floor,) = self._read(FLOOR)
+            self._store(FLOOR, max(floor, *tokens))
+            rows.delete()
+
+    def issue_token(self, name: str, now_ms: int) -> int:
+        """Return the next fencing token for a name. The caller must hold the write lock."""
+        last_token, floor, offset = self._read(name, FLOOR, OFFSET)
+        if floor and now_ms + offset <= floor:
+            offset = floor + 1
+            self._store(OFFSET, offset)
+        # The time also keeps tokens increasing after a restore has rolled back `last_token`.
+        token = max(last_token + 1, now_ms + offset)
+        self._store(name, token)
+        return token
+
+    def _unused_rows(self) -> QuerySet[NamedLock]:
+        (offset,) = self._read(OFFSET)
+        slots = LockPlace.objects.filter(
+            lock=OuterRef("pk"),
+            renewed_ms__gte=self._applied_ms - ABANDONED_AFTER_MS - F("lease_ms"),
+        )
+        return self._rows.filter(
+            ~Exists(slots), last_token__lt=self._applied_ms + offset - UNUSED_AFTER_MS
+        ).exclude(name__in=[FLOOR, OFFSET])
+
+    def _read(self, *names: str) -> list[int]:
+        tokens = dict(self._rows.filter(name__in=names).values_list("name", "last_token"))
+        # A project may name its lock with a number or a UUID, which Django stores as text.
+        return [tokens.get(CharField().to_python(name), 0) for name in names]
+
+    def _store(self, name: str, token: int) -> None:
+        NamedLock(name=name, last_token=token).save(using=self._using)
 
 
 class _LeaseRenewer:

@@ -183,6 +183,73 @@ class TestQueue(TransactionTestCase):
             pass
 
 
+class TestUnusedNames(TransactionTestCase):
+    def setUp(self) -> None:
+        self.enterContext(
+            mock.patch.multiple(locks, BATCH_NAMES=2, REQUESTS_PER_SEARCH=1, UNUSED_AFTER_MS=0)
+        )
+
+    def use(self, name: str) -> int:
+        """Acquire and release a lock. Return its token once a later entry has been applied."""
+        held = join_queue(name)
+        joined_ms = held._now_ms()
+        wait_until(lambda: held._now_ms() > joined_ms + 2, "the cluster time to advance")
+        held.leave()
+        return held.token
+
+    def use_other_names(self) -> None:
+        for number in range(6):
+            self.use(f"order-{number}")
+        assert NamedLock.objects.filter(name__startswith="order-").count() <= 2
+
+    def test_token_increases_after_its_name_was_deleted(self) -> None:
+        token = self.use("report")
+        self.use_other_names()
+        assert not NamedLock.objects.filter(name="report").exists()
+        assert self.use("report") > token
+
+    def test_token_that_is_ahead_of_the_cluster_time_is_kept(self) -> None:
+        """Release 0.6 ignores the reserved rows, so it would issue a lower token."""
+        NamedLock.objects.create(name="report", last_token=10**12)
+        self.use_other_names()
+        assert NamedLock.objects.get(name="report").last_token == 10**12
+
+    def test_tokens_increase_in_a_cluster_with_an_earlier_time(self) -> None:
+        self.use_other_names()
+        NamedLock.objects.update(last_token=F("last_token") + 10**12)
+        floor = NamedLock.objects.get(name=locks.FLOOR).last_token
+        NamedLock.objects.filter(name__startswith="order-").delete()
+        token = self.use("order-0")
+        assert token > floor
+        self.use_other_names()
+        assert self.use("order-0") > token
+
+    def test_holders_and_waiters_keep_their_slots(self) -> None:
+        slots = [join_queue(), join_queue(), join_queue("stalled", lease_s=0)]
+        self.use_other_names()
+        for slot in slots:
+            slot.renew()
+
+    def test_slot_of_a_dead_process_is_deleted_eventually(self) -> None:
+        join_queue("dead", lease_s=0)
+        join_queue("live", lease_s=3600)
+        with mock.patch.object(locks, "ABANDONED_AFTER_MS", 0):
+            self.use_other_names()
+        assert LockPlace.objects.get().lock_id == "live"
+
+    def test_name_that_is_locked_after_the_search_is_kept(self) -> None:
+        self.use("report")
+        self.use("mail")
+        names = locks._LockNames("default")
+        names.find_unused()
+        with mock.patch.object(locks, "BATCH_NAMES", 100):
+            held = join_queue("report")
+        with transaction.atomic():
+            names.delete_unused()
+        held.renew()
+        assert not NamedLock.objects.filter(name="mail").exists()
+
+
 class TestConfirm(TransactionTestCase):
     def test_a_block_that_lost_the_lock_writes_nothing(self) -> None:
         old = join_queue(lease_s=0.0)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from django.apps import AppConfig, apps
+from django.db.models.signals import post_save
 
 from raftdjango.management.isolation import isolation
 
@@ -50,6 +51,10 @@ class RaftDjangoConfig(AppConfig):
 
         start_if_testing()
         patch_django()
+        if apps.is_installed("django.contrib.sessions"):
+            from raftdjango.patches.sessions import on_session_saved
+
+            post_save.connect(on_session_saved, sender="sessions.Session")
         # A project with another broker may not have installed the app `raftdjango.celery`.
         if "NOTIFY_SOCKET" in os.environ and "celery" in sys.modules:
             from raftdjango.celery.unit_status import connect_signals

@@ -122,6 +122,9 @@ VALIDATORS: dict[str, Validator] = {
         lambda value: _is_number(value) and 0 <= value <= 8784,
         "The value must be a number of hours between 0 and 8784.",
     ),
+    "CLEAR_SESSIONS": Validator(
+        lambda value: type(value) is bool, "The value must be True or False."
+    ),
     "MAINTENANCE": Validator(lambda value: type(value) is bool, "The value must be True or False."),
     "AUTO_RESYNC": Validator(lambda value: type(value) is bool, "The value must be True or False."),
     "ARCHIVE": Validator(

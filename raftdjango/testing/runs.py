@@ -66,6 +66,11 @@ def start_if_testing() -> None:
     started.send(None)
 
 
+def has_started() -> bool:
+    """Return whether a test run has been detected."""
+    return _has_started
+
+
 def finish() -> None:
     """Switch back to the real databases if this program may do other work after its tests."""
     global scratch, _has_started

@@ -1,6 +1,8 @@
 """Decides when a web process starts a request's view, and which requests it rejects.
 
-* `gate`: the queues in front of the views, and their limits. Start reading here.
+* `gate`: starts the views, and limits the number of requests. Start reading here.
+* `lanes`: the queue of one page's requests, and the decision to reject further ones.
+* `pages`: recognizes the paths that belong to a page.
 * `estimate`: estimates how long a new write would wait, and tells overload from a stall.
 * `slots`: notices when a running view has fallen asleep.
 * `entering`: makes a thread or a coroutine wait at the gate.

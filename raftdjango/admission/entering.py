@@ -8,12 +8,17 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from asgiref.sync import iscoroutinefunction
 from django.conf import settings
 from django.core.signals import request_started
 
-from raftdjango.admission.gate import Lane, Overloaded, Ticket
+from raftdjango.admission.gate import Overloaded, Ticket
+from raftdjango.admission.lanes import Kind
 from raftdjango.admission.rejections import rejection_response, report_rejection
+from raftdjango.backends.sqlite3.modes import SAFE_METHODS
+from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
 from raftdjango.client.waits import NO_OBSERVER, current_observer
+from raftdjango.conf import replicated_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -26,7 +31,6 @@ if TYPE_CHECKING:
 HEALTH_PATHS = ("/raft/health", "/raft/health/writable")
 """The paths of `HealthCheckMiddleware`."""
 CLUSTER_PAGE_PATH = "/raftdjango/cluster/"
-SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 THREAD_KEY = "raftdjango.thread"
 HANDOVER_ITERATIONS = 4
 """Number of iterations in which the event loop passes a request's next step to its thread."""
@@ -41,7 +45,7 @@ def admit(gate: RequestGate, method: str, path: str, body_bytes: int) -> Iterato
     woken = threading.Event()
     ticket = Ticket(
         gate=gate,
-        lane=_lane_for(method, path),
+        kind=_kind_of(method, path),
         path=path,
         body_bytes=body_bytes,
         thread=threading.current_thread(),
@@ -69,7 +73,7 @@ async def respond_when_admitted(
     woken = asyncio.Event()
     ticket = Ticket(
         gate=gate,
-        lane=_lane_for(method, request.path_info),
+        kind=_kind_of(method, request.path_info),
         path=request.path_info,
         body_bytes=_buffered_bytes(request),
         thread=getattr(request, "scope", {}).pop(THREAD_KEY, threading.current_thread()),
@@ -114,13 +118,34 @@ def _entered(ticket: Ticket) -> Iterator[None]:
 def _is_exempt(method: str, path: str) -> bool:
     """Return whether a request is a health check, or is part of an admitted request."""
     is_health_check = path in HEALTH_PATHS and method in SAFE_METHODS
-    return is_health_check or current_observer.get() is not NO_OBSERVER
+    return is_health_check or _running_ticket() is not None
 
 
-def _lane_for(method: str, path: str) -> Lane:
+def _running_ticket() -> Ticket | None:
+    # A background task inherits the ticket of a request that may have ended long ago.
+    ticket = current_observer.get()
+    return ticket if isinstance(ticket, Ticket) and ticket.gate.is_running(ticket) else None
+
+
+def before_view(view: Callable[..., Any]) -> None:
+    """Tell the gate which view will handle the current ASGI request."""
+    if iscoroutinefunction(view) and (ticket := _running_ticket()):
+        ticket.gate.on_async_view(ticket)
+
+
+def queue_timeout_s() -> float:
+    """Return how long a request may be queued, which is as long as it could wait for a lock."""
+    options: list[Any] = [
+        settings.DATABASES[alias].get("OPTIONS") for alias in replicated_aliases()
+    ]
+    timeouts = [values.get("timeout") or 0 for values in options if values]
+    return min(max([ACQUIRE_TIMEOUT_S, *timeouts]), threading.TIMEOUT_MAX)
+
+
+def _kind_of(method: str, path: str) -> Kind:
     if CLUSTER_PAGE_PATH in path:
-        return Lane.OPERATOR
-    return Lane.READ if method in SAFE_METHODS else Lane.WRITE
+        return Kind.OPERATOR
+    return Kind.READ if method in SAFE_METHODS else Kind.WRITE
 
 
 def _buffered_bytes(request: HttpRequest) -> int:

@@ -1,4 +1,4 @@
-"""Estimates how long this process needs to work off its backlog of writes.
+"""Estimates how long a lane needs to work off its backlog.
 
 The estimate divides the backlog by the rate at which it has recently been served. That rate covers
 every bottleneck, whether it is the write lock, a popular row, the disk or the CPU.

@@ -24,6 +24,9 @@ class WaitObserver:
     def on_granted(self) -> None:
         """Record that the request has acquired a write lock."""
 
+    def on_released(self) -> None:
+        """Record that the request has released a write lock."""
+
     def take_queued_s(self) -> float:
         """Return how long the request waited for its view to start. Later calls return 0."""
         return 0.0

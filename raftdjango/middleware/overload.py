@@ -5,7 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from raftdjango.admission.entering import admit, record_threads, respond_when_admitted
+from raftdjango.admission.entering import (
+    admit,
+    before_view,
+    queue_timeout_s,
+    record_threads,
+    respond_when_admitted,
+)
 from raftdjango.admission.gate import REQUESTS_MAX, Overloaded, RequestGate
 from raftdjango.admission.rejections import rejection_response
 from raftdjango.fileio.forks import PerProcess
@@ -31,9 +37,12 @@ class OverloadMiddleware(Middleware):
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         super().__init__(get_response)
-        self._gate = PerProcess(lambda: RequestGate(SLOT_COUNT, self.requests_max))
+        self._gate = PerProcess(
+            lambda: RequestGate(SLOT_COUNT, queue_timeout_s(), self.requests_max)
+        )
         if self._async:
             record_threads()
+            self.process_view = _process_view
 
     def __call__(self, request: HttpRequest) -> Any:
         """Process the request when its turn has come, or respond with status 503."""
@@ -46,6 +55,10 @@ class OverloadMiddleware(Middleware):
         except Overloaded:
             _discard_body(request)
             return rejection_response(request)
+
+
+async def _process_view(request: HttpRequest, view: Callable[..., Any], *args: Any) -> None:
+    before_view(view)
 
 
 def _discard_body(request: HttpRequest) -> None:

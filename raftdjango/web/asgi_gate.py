@@ -7,12 +7,17 @@ frameworks that share the application are not affected.
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any
 
-from django.core.handlers.asgi import ASGIHandler
+from django.core.handlers.base import BaseHandler
 
-from raftdjango.admission.entering import record_threads, respond_when_admitted
+from raftdjango.admission.entering import (
+    before_view,
+    queue_timeout_s,
+    record_threads,
+    respond_when_admitted,
+)
 from raftdjango.admission.gate import RequestGate
 
 if TYPE_CHECKING:
@@ -25,11 +30,21 @@ SLOT_COUNT = 2
 
 def install_gate() -> None:
     """Route all of Django's HTTP requests in this process through one gate."""
-    gate = RequestGate(SLOT_COUNT)
-    get_response = ASGIHandler.get_response_async
+    gate = RequestGate(SLOT_COUNT, queue_timeout_s())
+    # Monitoring agents patch the base class too. A patch of `ASGIHandler` would hide later ones.
+    handler: Any = BaseHandler
+    get_response = BaseHandler.get_response_async
+    make_view_atomic = BaseHandler.make_view_atomic
 
-    async def get_response_async(self: ASGIHandler, request: HttpRequest) -> HttpResponseBase:
+    @wraps(get_response)
+    async def wait_at_gate(self: BaseHandler, request: HttpRequest) -> HttpResponseBase:
         return await respond_when_admitted(gate, request, partial(get_response, self))
 
-    ASGIHandler.get_response_async = get_response_async  # type: ignore[method-assign,assignment]
+    @wraps(make_view_atomic)
+    def report_view(self: BaseHandler, view: Any) -> Any:
+        before_view(view)
+        return make_view_atomic(self, view)
+
+    handler.get_response_async = wait_at_gate
+    handler.make_view_atomic = report_view
     record_threads()

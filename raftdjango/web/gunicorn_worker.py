@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from gunicorn.workers.sync import SyncWorker
 
+from raftdjango.admission.entering import queue_timeout_s
 from raftdjango.admission.gate import RequestGate
 from raftdjango.admission.slots import SWITCH_INTERVAL_S
 from raftdjango.web.threads import ThreadPool
@@ -62,7 +63,7 @@ class Worker(SyncWorker):  # type: ignore[misc]
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         # gunicorn would reject a request whose `X-Forwarded-Ssl` contradicts the proxy's header.
         self.cfg.set("secure_scheme_headers", {})
-        self._gate = RequestGate(self.cfg.threads, self.cfg.worker_connections)
+        self._gate = RequestGate(self.cfg.threads, queue_timeout_s(), self.cfg.worker_connections)
         self._accepted_at = 0.0
         self._is_catching_up = False
         self._pool = ThreadPool()
@@ -139,7 +140,7 @@ class Worker(SyncWorker):  # type: ignore[misc]
 
     def _defer_to_idle_workers(self) -> bool:
         """Give other workers time to accept a connection. Return whether this worker is free."""
-        if self._gate.backlog:
+        if self._gate.write_count:
             time.sleep(WRITING_DELAY_S)
         elif self._pool.job_count and time.monotonic() - self._accepted_at < ARRIVAL_S:
             time.sleep(ARRIVAL_S)

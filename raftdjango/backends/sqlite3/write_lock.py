@@ -92,7 +92,7 @@ class WriteLock:
         settings = get_settings()
         phase = _initial_phase(mode)
         limits = self._limits_for(mode, phase, yield_timeout_s=settings.lock_yield_ms / 1000)
-        timeout_s = settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
+        timeout_s = _outage_timeout_s(optional=optional)
         self._drop_hold()
         request = self._build_request(limits, optional=optional)
         requested_at = time.monotonic() - self._waited_s
@@ -228,7 +228,6 @@ class WriteLock:
 
         The request is sent at least once, even after the deadline, because the lock may be free.
         """
-        request.stall_timeout_ms = _milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN))
         own_holds = watchdog.holds_for_thread(threading.get_ident())
         later_holds = self._holds_on_later_databases(own_holds)
         holds_to_yield = [hold for hold in later_holds if hold.phase is not HoldPhase.FIRM]
@@ -279,10 +278,12 @@ class WriteLock:
         """
         state = LockState()
         while True:
-            state = self._ask(request, timeout_s, previous=state)
-            blocks_others = any(
-                hold.phase is HoldPhase.FIRM and hold.has_waiters for hold in holds_to_monitor
-            )
+            earlier_index = state.applied_index
+            state = self._ask(request, timeout_s)
+            if 0 < earlier_index < state.applied_index:
+                waits.current_observer.get().on_progress(state.expected_wait_s)
+                timeout_s = _outage_timeout_s(optional=request.optional)  # Any outage is over.
+            blocks_others = _blocks_others(holds_to_monitor)
             if holds_to_yield and not state.granted:
                 for hold in holds_to_yield:
                     hold.holder.ask_to_yield(hold, None)
@@ -291,8 +292,9 @@ class WriteLock:
             elif not state.waiting or blocks_others or time.monotonic() >= deadline:
                 return state
 
-    def _ask(self, request: LockRequest, timeout_s: float, *, previous: LockState) -> LockState:
-        """Send a request for the write lock once, and record what it reveals about the cluster."""
+    def _ask(self, request: LockRequest, timeout_s: float) -> LockState:
+        """Send a request for the write lock once, and record whether the raftnode responded."""
+        request.stall_timeout_ms = _milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN))
         if request.optional and self._alias in _unreachable_aliases:
             timeout_s = 0
         request.sleeper_count = lock_queue.sleeper_count(self._alias)
@@ -302,8 +304,6 @@ class WriteLock:
             _unreachable_aliases.add(self._alias)
             raise
         _unreachable_aliases.discard(self._alias)
-        if 0 < previous.applied_index < state.applied_index:
-            waits.current_observer.get().on_progress(state.expected_wait_s)
         return state
 
     def begin_writing(self) -> bool:
@@ -419,6 +419,14 @@ class WriteLock:
         hold = self.hold
         self.hold = None
         watchdog.unwatch(hold)
+        if hold is not None:
+            waits.current_observer.get().on_released()
+
+
+def _outage_timeout_s(*, optional: bool) -> float:
+    """Return how long a request waits for a raftnode or a leader that does not respond."""
+    settings = get_settings()
+    return settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
 
 
 def _describe_failure(state: LockState) -> str:
@@ -430,6 +438,10 @@ def _initial_phase(mode: Mode) -> HoldPhase:
     if mode.is_firm:
         return HoldPhase.FIRM
     return HoldPhase.READER if mode.has_reader_limits else HoldPhase.SOFT
+
+
+def _blocks_others(holds: list[LockHold]) -> bool:
+    return any(hold.phase is HoldPhase.FIRM and hold.has_waiters for hold in holds)
 
 
 def _keeps_a_lock(holds: list[LockHold], holds_to_yield: list[LockHold]) -> bool:

@@ -199,14 +199,14 @@ def collect_notes(status: Status, alias: str) -> list[Problem]:
 def _describe_overload(load: LoadStatus | None) -> str | None:
     if not load or not load["overloaded"]:
         return None
-    text = ngettext(
-        "The site is overloaded. In the last 30 seconds, %(rejected_requests)d request was "
-        "rejected with status 503.",
-        "The site is overloaded. In the last 30 seconds, %(rejected_requests)d requests were "
-        "rejected with status 503.",
-        load["rejected_requests"],
-    )
-    sentences = [text % load]
+    sentences = [gettext("The site is overloaded.")]
+    if count := load["rejected_requests"]:
+        text = ngettext(
+            "In the last 30 seconds, %(count)d request was rejected with status 503.",
+            "In the last 30 seconds, %(count)d requests were rejected with status 503.",
+            count,
+        )
+        sentences.append(text % {"count": count})
     if load["lock_held_s"]:
         holders = [f"{name} ({seconds:.1f} s)" for name, seconds in load["lock_held_s"].items()]
         text = gettext(

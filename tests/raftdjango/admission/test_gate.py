@@ -1,20 +1,24 @@
 """Tests of the gate's rules, one request at a time."""
 
+from unittest import mock
+
 import pytest
 
 from raftdjango.admission import gate as limits
 from raftdjango.admission import slots
-from raftdjango.admission.gate import WAITING_WRITES_MAX, Lane, Overloaded, RequestGate
+from raftdjango.admission.gate import Overloaded, RequestGate
+from raftdjango.admission.lanes import WAITING_READS_MAX, WAITING_WRITES_MAX, Kind
+from raftdjango.client.callers import current_caller
 from tests.raftdjango.admission.tickets import arrive, has_started, start_waiting
 
 
 @pytest.fixture
 def gate(clock):
-    return RequestGate(1)
+    return RequestGate(1, timeout_s=35)
 
 
-def fill(gate, lane=Lane.WRITE, **options):
-    return [start_waiting(gate, lane, **options) for _ in range(WAITING_WRITES_MAX)]
+def fill(gate, kind=Kind.WRITE, **options):
+    return [start_waiting(gate, kind, **options) for _ in range(WAITING_WRITES_MAX)]
 
 
 def commit_elsewhere(clock, waiter, seconds):
@@ -25,9 +29,9 @@ def commit_elsewhere(clock, waiter, seconds):
 
 @pytest.mark.parametrize("slot_count", [1, 2])
 def test_a_view_gives_up_its_slot_as_soon_as_it_waits(clock, slot_count):
-    gate = RequestGate(slot_count)
+    gate = RequestGate(slot_count, timeout_s=35)
     writes = [arrive(gate) for _ in range(slot_count)]
-    read = arrive(gate, Lane.READ)
+    read = arrive(gate, Kind.READ)
     assert not has_started(read)
     read.wake.reset_mock()
     with writes[0].waiting("default"):
@@ -36,11 +40,11 @@ def test_a_view_gives_up_its_slot_as_soon_as_it_waits(clock, slot_count):
 
 
 def test_no_view_starts_while_the_lock_holder_runs(clock):
-    gate = RequestGate(2)
+    gate = RequestGate(2, timeout_s=35)
     holder = start_waiting(gate)
     gate.end_wait(holder)
     holder.on_granted()
-    read = arrive(gate, Lane.READ)
+    read = arrive(gate, Kind.READ)
     assert not has_started(read)
     with holder.waiting("default"):
         assert has_started(read)
@@ -48,7 +52,7 @@ def test_no_view_starts_while_the_lock_holder_runs(clock):
 
 def test_a_lock_holder_that_sleeps_does_not_block_reads(gate, clock):
     arrive(gate).on_granted()
-    read = arrive(gate, Lane.READ)
+    read = arrive(gate, Kind.READ)
     for _ in range(3):
         clock.now += gate.poll(read) or 0
     assert has_started(read)
@@ -57,7 +61,7 @@ def test_a_lock_holder_that_sleeps_does_not_block_reads(gate, clock):
 def test_reads_overtake_the_writes_that_stay_in_their_lane(gate):
     waiters = fill(gate)
     first, second = arrive(gate), arrive(gate)
-    read = arrive(gate, Lane.READ)
+    read = arrive(gate, Kind.READ)
     assert [has_started(ticket) for ticket in (first, second, read)] == [False, False, True]
     gate.leave(read)
     gate.end_wait(waiters[0])
@@ -69,7 +73,7 @@ def test_only_the_first_request_of_a_lane_polls(gate):
     arrive(gate)
     first, second = arrive(gate), arrive(gate)
     assert gate.poll(first) == slots.CHECK_INTERVAL_S
-    assert gate.poll(second) == limits.TIMEOUT_S[Lane.WRITE]
+    assert gate.poll(second) == 35
     assert not second.wake.called
     gate.leave(first)
     assert second.wake.called
@@ -77,12 +81,12 @@ def test_only_the_first_request_of_a_lane_polls(gate):
 
 
 def test_a_flood_of_reads_does_not_starve_the_other_lanes(gate):
-    queued = [arrive(gate, lane) for lane in [Lane.READ] * 20 + [Lane.WRITE, Lane.OPERATOR]]
+    queued = [arrive(gate, kind) for kind in [Kind.READ] * 20 + [Kind.WRITE, Kind.OPERATOR]]
     for _ in limits.TURNS:
         (running,) = filter(has_started, queued)
         queued.remove(running)
         gate.leave(running)
-    assert {ticket.lane for ticket in queued} == {Lane.READ}
+    assert {ticket.kind for ticket in queued} == {Kind.READ}
 
 
 def test_a_stalled_database_does_not_hold_up_other_writes(gate, clock):
@@ -103,24 +107,77 @@ def test_overload_rejects_only_writes(gate, clock):
     commit_elsewhere(clock, fill(gate)[0], 6)
     with pytest.raises(Overloaded):
         arrive(gate)
-    for lane in (Lane.READ, Lane.OPERATOR):
-        start_waiting(gate, lane)
+    for kind in (Kind.READ, Kind.OPERATOR):
+        start_waiting(gate, kind)
 
 
-def test_a_page_that_writes_despite_a_safe_method_is_rejected_too(gate, clock):
-    commit_elsewhere(clock, fill(gate, Lane.READ, path="/counter")[0], 6)
+def serve_once(gate, kind, path, **arguments):
+    """Serve a request whose view receives these arguments and waits for the cluster."""
+    ticket = arrive(gate, kind, path=path)
+    token = current_caller.set(mock.Mock(resolver_match=mock.Mock(args=(), kwargs=arguments)))
+    with ticket.waiting("default"):
+        current_caller.reset(token)
+    gate.leave(ticket)
+
+
+@pytest.mark.parametrize(
+    ("kind", "limit"), [(Kind.WRITE, WAITING_WRITES_MAX), (Kind.READ, WAITING_READS_MAX)]
+)
+def test_a_rush_on_one_page_does_not_hold_up_other_pages(gate, clock, kind, limit):
+    serve_once(gate, kind, "/shop/7/rye/buy", shop=7, product="rye")
+    serve_once(gate, kind, "/login")
+    waiters = [start_waiting(gate, kind, path=f"/shop/{n}/spelt/buy") for n in range(limit)]
+    assert not has_started(arrive(gate, kind, path="/shop/1/oat/buy"))
+    commit_elsewhere(clock, waiters[0], 6)
+    waiters[0].on_progress(expected_wait_s=20)
     with pytest.raises(Overloaded):
-        arrive(gate, Lane.READ, path="/counter")
-    assert has_started(arrive(gate, Lane.READ))
+        arrive(gate, kind, path="/shop/2/wheat/buy")
+    for path in ("/login", "/shop/2/wheat/search", "/"):
+        start_waiting(gate, kind, path=path)
+
+
+def test_long_imports_are_not_mistaken_for_overload(gate, clock):
+    imports = [start_waiting(gate) for _ in range(5)]
+    for ticket in imports * 200:
+        clock.now += 0.01
+        gate.end_wait(ticket)
+        gate.begin_wait(ticket, "default")
+    assert has_started(arrive(gate))
+
+
+def test_views_that_wait_for_another_service_count_toward_the_limit(clock):
+    gate = RequestGate(1, timeout_s=35, requests_max=20)
+    for _ in range(10):
+        ticket = arrive(gate)
+        while not has_started(ticket):
+            clock.now += 0.01
+    with pytest.raises(Overloaded):
+        arrive(gate)
+
+
+def test_async_views_need_no_slot_and_have_no_limit(clock):
+    gate = RequestGate(1, timeout_s=35, requests_max=20)
+    for _ in range(100):
+        long_poll = arrive(gate, Kind.READ)
+        assert has_started(long_poll)
+        gate.on_async_view(long_poll)
+
+
+def test_a_view_loses_its_priority_with_the_lock(clock):
+    gate = RequestGate(2, timeout_s=35)
+    holder = arrive(gate)
+    holder.on_granted()
+    holder.on_released()
+    assert has_started(arrive(gate, Kind.READ))
 
 
 def test_writes_leave_room_for_reads_and_reads_for_the_operator(clock):
-    gate = RequestGate(1, requests_max=20)
-    for lane, count in {Lane.WRITE: 10, Lane.READ: 9, Lane.OPERATOR: 1}.items():
+    gate = RequestGate(1, timeout_s=35, requests_max=20)
+    for kind, count in {Kind.WRITE: 10, Kind.READ: 8, Kind.OPERATOR: 1}.items():
         for _ in range(count):
-            arrive(gate, lane)
+            arrive(gate, kind)
         with pytest.raises(Overloaded):
-            arrive(gate, lane)
+            arrive(gate, kind)
 
 
 def test_the_memory_of_queued_bodies_is_bounded(gate):
@@ -147,7 +204,7 @@ def test_a_thread_that_outlives_its_request_leaves_nothing_behind(gate):
         gate.end_wait(ticket)
         ticket.on_granted()
         gate.begin_wait(ticket, "default")
-    assert gate.backlog == 0
+    assert gate.write_count == 0
     assert has_started(arrive(gate))
 
 

@@ -21,7 +21,7 @@ class Site:
         self.clock = clock
         self.capacity = capacity
         self.random = random.Random(seed)
-        self.waiters = {RequestGate(1): deque() for _ in range(processes)}
+        self.waiters = {RequestGate(1, timeout_s=35): deque() for _ in range(processes)}
         self.queued = set()
         self.leader_queue = deque()
         self.holder = None
@@ -43,7 +43,7 @@ class Site:
         while self._events:
             self.clock.now, _, function, args = heapq.heappop(self._events)
             function(*args)
-        assert not any(gate.backlog for gate in self.waiters)
+        assert not any(gate.write_count for gate in self.waiters)
 
     def visit(self):
         gate = self.random.choice(list(self.waiters))

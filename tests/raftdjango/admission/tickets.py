@@ -3,13 +3,14 @@
 import threading
 from unittest import mock
 
-from raftdjango.admission.gate import Lane, Ticket
+from raftdjango.admission.gate import Ticket
+from raftdjango.admission.lanes import Kind
 
 
-def arrive(gate, lane=Lane.WRITE, *, path="/", body_bytes=0, wake=None):
+def arrive(gate, kind=Kind.WRITE, *, path="/", body_bytes=0, wake=None):
     ticket = Ticket(
         gate=gate,
-        lane=lane,
+        kind=kind,
         path=path,
         body_bytes=body_bytes,
         thread=threading.current_thread(),
@@ -23,9 +24,9 @@ def has_started(ticket):
     return ticket.gate.poll(ticket) is None
 
 
-def start_waiting(gate, lane=Lane.WRITE, **options):
+def start_waiting(gate, kind=Kind.WRITE, **options):
     """Return a request whose view has started and is waiting for the write lock."""
-    ticket = arrive(gate, lane, **options)
+    ticket = arrive(gate, kind, **options)
     assert has_started(ticket)
     gate.begin_wait(ticket, "default")
     return ticket

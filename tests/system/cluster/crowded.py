@@ -1,4 +1,4 @@
-"""A site that has room for two waiting views and two queued writes."""
+"""A site that has room for a lock holder, two waiting views and two queued writes."""
 
 from pathlib import Path
 
@@ -10,15 +10,14 @@ from django.db import transaction
 from django.http import HttpResponse
 from django.urls import path
 
-from raftdjango.admission import gate
+from raftdjango.admission import gate, lanes
 from raftdjango.client.waits import current_observer
 from tests.support.waiting import wait_until
 
-gate.WAITING_WRITES_MAX = 2
-gate.STALLED_WRITES_MAX = 2
-gate.WRITE_SHARE = 4 / gate.REQUESTS_MAX
-gate.TIMEOUT_S[gate.Lane.WRITE] = 900
-gate.ESTIMATED_WAIT_S_MAX = 900
+lanes.WAITING_WRITES_MAX = 2
+lanes.STALLED_WRITES_MAX = 2
+gate.WRITE_SHARE = 5 / gate.REQUESTS_MAX
+lanes.ESTIMATED_WAIT_S_MAX = 900
 
 wsgi = get_wsgi_application()
 asgi = get_asgi_application()
@@ -38,9 +37,14 @@ def count(request):
     return HttpResponse(Item.objects.filter(name__startswith=Path.cwd().name).count())
 
 
+async def async_writes(request):
+    return HttpResponse(current_observer.get().gate.write_count)
+
+
 urlpatterns = [
+    path("async-writes", async_writes),
     path("admin/", admin.site.urls),
     path("buy/<name>", buy),
     path("count", count),
-    path("backlog", lambda request: HttpResponse(current_observer.get().gate.backlog)),
+    path("writes", lambda request: HttpResponse(current_observer.get().gate.write_count)),
 ]

@@ -44,8 +44,8 @@ class Shop(WebServer):
     def response(self, connection):
         return self._cleanup.enter_context(connection.getresponse())
 
-    def await_backlog(self, count):
-        wait_until(lambda: int(self.fetch("/backlog")) == count, f"a backlog of {count}")
+    def await_writes(self, count):
+        wait_until(lambda: int(self.fetch("/writes")) == count, f"{count} writes")
 
     def started(self):
         return {path.stem for path in self.directory.glob("*.started")}
@@ -65,7 +65,6 @@ def test_excess_writes_are_rejected_and_reported(running, shop, server):
     earlier_rejections = rejections()
     buyers = {"holder": shop.post("/buy/holder")}
     wait_until((shop.directory / "holder.locked").exists, "the lock holder")
-    shop.await_backlog(0)
     for count, name in enumerate(["first", "second"], start=1):
         buyers[name] = shop.post(f"/buy/{name}")
         wait_until(
@@ -73,7 +72,7 @@ def test_excess_writes_are_rejected_and_reported(running, shop, server):
             "the lock request",
         )
     buyers |= {name: shop.post(f"/buy/{name}") for name in ["queued", "impatient"]}
-    shop.await_backlog(4)
+    shop.await_writes(5)
 
     upload = shop.response(shop.post("/buy/upload", bytes(3_000_000)))
     assert (upload.status, upload.headers["Retry-After"]) == (503, "15")
@@ -87,10 +86,11 @@ def test_excess_writes_are_rejected_and_reported(running, shop, server):
     if server != "gthread":  # WSGI itself does not reveal that a visitor has left.
         buyers.pop("impatient").close()
     if server in {"asgi", "uvicorn"}:
-        shop.await_backlog(3)
+        shop.await_writes(4)
+        assert shop.fetch("/async-writes", b"") == b"4"  # The coroutine itself does not count.
     (shop.directory / "resume").touch()
     assert {shop.response(buyer).status for buyer in buyers.values()} == {200}
-    shop.await_backlog(0)
+    shop.await_writes(0)
     assert shop.started() == set(buyers)
     assert int(shop.fetch("/count")) == len(buyers)
     assert shop.response(shop.post("/buy/call")).status == 200

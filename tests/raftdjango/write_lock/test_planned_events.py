@@ -7,6 +7,7 @@ import pytest
 from raftdjango.entries import ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.archiving.archiver import SHUTDOWN_TIMEOUT_S
 from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
+from raftdjango.node.replica.tree.source_selector import BACKOFF_MAX_S, FAILURE_PENALTY_S
 from raftdjango.ops.systemd.files import SERVICES
 from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 from raftdjango.wire.peer_pb2 import LockMessage
@@ -158,6 +159,6 @@ def test_replica_returns_to_its_restarted_source_only_between_transactions(clust
     cluster.await_ready("r1")
     assert shop.take(b"buyer")
     cluster.start("n2")
-    pay(shop, (), 15)
+    pay(shop, (), FAILURE_PENALTY_S + BACKOFF_MAX_S)
     commit(shop, ())
     wait_until(lambda: source() == "n2", "the preferred source")

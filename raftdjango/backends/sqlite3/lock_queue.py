@@ -94,14 +94,14 @@ class LockQueue:
 _queues: PerProcess[dict[tuple[str, bool], LockQueue]] = PerProcess(dict)
 
 
-def queue_for(alias: str, *, optional: bool) -> LockQueue:
+def queue_for(alias: str, *, gives_up_soon: bool) -> LockQueue:
     """Return the queue for a database.
 
-    Optional requests have their own queue, because they give up much sooner during an outage.
+    Requests that give up soon during an outage must not sleep behind those that keep waiting.
     """
-    return _queues.get().setdefault((alias, optional), LockQueue())
+    return _queues.get().setdefault((alias, gives_up_soon), LockQueue())
 
 
 def sleeper_count(alias: str) -> int:
     """Return the number of threads that are sleeping in either queue of a database."""
-    return sum(queue_for(alias, optional=optional).sleeper_count for optional in (False, True))
+    return sum(queue_for(alias, gives_up_soon=soon).sleeper_count for soon in (False, True))

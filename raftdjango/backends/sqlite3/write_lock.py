@@ -46,6 +46,8 @@ _unreachable_aliases: set[str] = set()
 
 Optional lock requests for these databases do not wait.
 """
+_absent_aliases: set[str] = set()
+"""The subset whose raftnode is not merely restarting. Here, not even `KEEP_LOCK` waits."""
 _thread_id_by_row_requester: dict[bytes, int] = {}
 """The thread of each transaction that has requested row locks, keyed by token."""
 _thread_id_by_row_holder: dict[bytes, int] = {}
@@ -81,18 +83,23 @@ class WriteLock:
         """The rows that the transaction has tried to lock. It may not hold all of those locks."""
         self._waited_s = 0.0
         """Time spent on unsuccessful requests for the write lock since it was last granted."""
+        self._gives_up_soon = False
+        """Whether the current request waits only one election timeout during an outage."""
         self._has_held_lock = False
 
     def acquire(self, mode: Mode, *, optional: bool = False) -> bool:
         """Acquire the write lock, and wait until this machine has applied all earlier writes.
 
         Raise `ClusterUnavailable` if the lock is not granted. If `optional` is set and the leader
-        or the raftnode does not respond, return False within one election timeout instead.
+        or the raftnode does not respond, return False within one election timeout instead. With
+        `KEEP_LOCK`, wait as long as a write would, because a transaction that began without the
+        lock during a restart or an election could conflict after a payment.
         """
         settings = get_settings()
         phase = _initial_phase(mode)
         limits = self._limits_for(mode, phase, yield_timeout_s=settings.lock_yield_ms / 1000)
-        timeout_s = _outage_timeout_s(optional=optional)
+        self._gives_up_soon = optional and not mode.keeps_lock
+        timeout_s = _outage_timeout_s(gives_up_soon=self._gives_up_soon)
         self._drop_hold()
         request = self._build_request(limits, optional=optional)
         requested_at = time.monotonic() - self._waited_s
@@ -193,7 +200,7 @@ class WriteLock:
         The time that a thread has slept through an outage counts toward `timeout_s`. Otherwise,
         the threads would time out one after another.
         """
-        queue = lock_queue.queue_for(self._alias, optional=request.optional)
+        queue = lock_queue.queue_for(self._alias, gives_up_soon=self._gives_up_soon)
         joined_at = time.monotonic()
         with queue.turn(deadline):
             slept_s = time.monotonic() - joined_at
@@ -282,7 +289,8 @@ class WriteLock:
             state = self._ask(request, timeout_s)
             if 0 < earlier_index < state.applied_index:
                 waits.current_observer.get().on_progress(state.expected_wait_s)
-                timeout_s = _outage_timeout_s(optional=request.optional)  # Any outage is over.
+                # Any outage is over, so the full timeout applies again.
+                timeout_s = _outage_timeout_s(gives_up_soon=self._gives_up_soon)
             blocks_others = _blocks_others(holds_to_monitor)
             if holds_to_yield and not state.granted:
                 for hold in holds_to_yield:
@@ -295,15 +303,18 @@ class WriteLock:
     def _ask(self, request: LockRequest, timeout_s: float) -> LockState:
         """Send a request for the write lock once, and record whether the raftnode responded."""
         request.stall_timeout_ms = _milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN))
-        if request.optional and self._alias in _unreachable_aliases:
+        hopeless_aliases = _unreachable_aliases if self._gives_up_soon else _absent_aliases
+        if request.optional and self._alias in hopeless_aliases:
             timeout_s = 0
         request.sleeper_count = lock_queue.sleeper_count(self._alias)
         try:
             state = self._client().lock(request, timeout_s=timeout_s)
         except ClusterUnavailable:
             _unreachable_aliases.add(self._alias)
+            hopeless_aliases.add(self._alias)
             raise
         _unreachable_aliases.discard(self._alias)
+        _absent_aliases.discard(self._alias)
         return state
 
     def begin_writing(self) -> bool:
@@ -423,10 +434,10 @@ class WriteLock:
             waits.current_observer.get().on_released()
 
 
-def _outage_timeout_s(*, optional: bool) -> float:
+def _outage_timeout_s(*, gives_up_soon: bool) -> float:
     """Return how long a request waits for a raftnode or a leader that does not respond."""
     settings = get_settings()
-    return settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
+    return settings.election_timeout_ms / 1000 if gives_up_soon else settings.commit_timeout_s
 
 
 def _describe_failure(state: LockState) -> str:

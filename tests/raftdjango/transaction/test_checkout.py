@@ -172,6 +172,21 @@ def test_keep_lock_applies_to_queries_that_do_not_wait_for_rows(shop, option):
         assert has_lock()
 
 
+def test_first_query_waits_for_a_restart_as_long_as_a_write(settings):
+    settings.RAFTDJANGO = {"KEEP_LOCK": True, "COMMIT_TIMEOUT_S": 17}
+    hold_phase()
+    client = connection.replication.transaction.executor.proposer.client
+    # A reader that has given up on the raftnode says nothing about a longer wait.
+    with (
+        mock.patch.object(client, "lock", side_effect=ClusterUnavailable),
+        transaction_mode("IMMEDIATE"),
+    ):
+        assert hold_phase() == "none"
+    with mock.patch.object(client, "lock", wraps=client.lock) as lock:
+        assert hold_phase() == "firm"
+    assert lock.call_args.kwargs == {"timeout_s": 17}
+
+
 def test_explicit_mode_overrides_keep_lock():
     with transaction_mode("DEFERRED"):
         assert hold_phase() == "none"

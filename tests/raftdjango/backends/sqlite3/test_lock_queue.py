@@ -24,6 +24,7 @@ pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
 def patient_holders(settings, monkeypatch):
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
     monkeypatch.setattr(write_lock, "_unreachable_aliases", set())
+    monkeypatch.setattr(write_lock, "_absent_aliases", set())
 
 
 def write(name):
@@ -35,8 +36,8 @@ def write(name):
 def full_queues():
     """Occupy the front of the default database's queues with threads that never finish."""
     with ExitStack() as stack:
-        for optional in [False, True] * REQUESTERS_MAX:
-            queue = lock_queue.queue_for("default", optional=optional)
+        for soon in [False, True] * REQUESTERS_MAX:
+            queue = lock_queue.queue_for("default", gives_up_soon=soon)
             stack.enter_context(queue.turn(time.monotonic() + 900))
         yield
 

@@ -271,13 +271,15 @@ def _described(timeline: Timeline) -> str:
 def main() -> None:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
     django.setup()
-    from tests.system.workloads.kinds import WORKLOADS
+    from tests.system.workloads.kinds import DEFAULT_WORKLOADS
 
     faults = [*nemesis.FAULTS, *OWN_FAULTS]
     parser = argparse.ArgumentParser(
         prog="python -m tests.system.archive.proof", description=__doc__
     )
-    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument(
+        "--workloads", nargs="+", choices=DEFAULT_WORKLOADS, default=list(DEFAULT_WORKLOADS)
+    )
     parser.add_argument("--faults", nargs="+", choices=faults, default=faults)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--moments", type=int, default=100)

@@ -25,6 +25,7 @@ def main() -> int:
     parser.add_argument("--round-seconds", type=float, default=4)
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--clients", type=int, default=6, help="of all nodes together")
+    parser.add_argument("--threads", type=int, default=1, help="of each client")
     parser.add_argument("--replicas", action="store_true", help="put the clients on replicas")
     parser.add_argument(
         "--previous-release",
@@ -60,7 +61,7 @@ def main() -> int:
     ) as run:
         run.start()
         for number, (mode, faults) in enumerate(cycle(kinds), 1):
-            wrong = run.play(mode, faults, options.round_seconds, options.mistake)
+            wrong = run.play(mode, faults, options.round_seconds, options.mistake, options.threads)
             tell(
                 f"round {number}: {mode or 'unset'}, {faults}; {run.counts['committed']} commits so far"
             )

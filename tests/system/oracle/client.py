@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import sqlite3
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
-from itertools import count
+from contextvars import ContextVar
 from random import Random
 from typing import Any
 from unittest import mock
@@ -19,6 +18,7 @@ from django.test import override_settings
 
 from raftdjango import transaction
 from raftdjango.backends.sqlite3 import executor, large_inserts
+from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S
 from raftdjango.client.own_writes import recording
 from raftdjango.client.socket import SocketClient
 from raftdjango.consistency import last_write, linearizable
@@ -30,6 +30,7 @@ from tests.support.waiting import TIMEOUT_S
 from tests.system.oracle import schema
 from tests.system.oracle.faults import STALL_S, Faults
 from tests.system.oracle.history import Record, Round
+from tests.system.oracle.liveness import run_in_threads
 from tests.system.oracle.mistakes import MISTAKES
 from tests.system.oracle.models import Booking, Key, Sample
 from tests.system.oracle.program import Program
@@ -45,7 +46,11 @@ SETTINGS = {
     # An election takes longer than this timeout, so some commits have an uncertain outcome.
     "kill": {"COMMIT_TIMEOUT_S": 1.0},
 }
+TIMEOUTS_S = {"none": HOLD_LIMIT_S, "yields": HOLD_LIMIT_S, "lock": STALL_S - 0.05, "kill": 5}
+"""The value of `OPTIONS["timeout"]` for each fault level."""
 _open_blocks = ExitStack()
+_before_proposal: ContextVar[Callable[[bytes, bytes], None]] = ContextVar("before_proposal")
+_current_record: ContextVar[Record] = ContextVar("current_record")
 
 
 def create() -> bool:
@@ -71,8 +76,8 @@ def decide(proposal: str, expires_at_ms: int) -> int | None:
     return Outcome.objects.get(pk=uncertain.proposal_id).log_index if made else None
 
 
-def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> None:
-    """Run programs until the machine's monotonic clock reaches `until`."""
+def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> list[str]:
+    """Run programs until the monotonic clock reaches `until`. Return `LockMonitor`'s findings."""
     round_ = Round(**conditions)
     if round_.mistake:
         MISTAKES[round_.mistake]()
@@ -82,23 +87,61 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> N
     if round_.mode == "KEEP_LOCK" and HAS_YIELD_LOCK:
         overrides.pop("LOCK_YIELD_MS", None)  # This setting would override `KEEP_LOCK`.
         overrides["KEEP_LOCK"] = True
-    timeout_s = STALL_S - 0.05 if round_.faults == "lock" else 5
+    timeout_s = TIMEOUTS_S[round_.faults]
     connection.settings_dict["OPTIONS"].update(transaction_mode=mode, timeout=timeout_s)
     file = f"file:{connection.settings_dict['NAME']}?mode=ro"
+    # Threads share the settings, so only a lone thread can change DEBUG for each program.
+    settings.DEBUG = Random(f"{round_.name}/{name}").random() < 0.3
     with (
         override_settings(RAFTDJANGO=settings.RAFTDJANGO | overrides),
-        # Send even small inserts in chunks, unless keys must be in commit order.
-        nullcontext()
-        if round_.faults == "none"
-        else mock.patch.object(large_inserts, "CHUNK_ROWS", 25),
-        closing(sqlite3.connect(file, uri=True)) as local,
-        open(journal, "a", buffering=1) as lines,  # noqa: PTH123
+        _instrumented(round_),
+        open(journal, "ab", buffering=0) as lines,  # noqa: PTH123
     ):
-        for number in count():
-            if time.monotonic() > until:
-                break
-            seed = f"{round_.name}/{name}/{number}"
-            _run(seed, round_, local, lambda record: lines.write(json.dumps(vars(record)) + "\n"))
+
+        def note(record: Record) -> None:
+            lines.write(json.dumps(vars(record)).encode() + b"\n")
+
+        def run_program(seed: str) -> None:
+            with closing(sqlite3.connect(file, uri=True)) as local:
+                _run(seed, round_, local, note)
+
+        programs_min = 0 if round_.has_faults else 2
+        return run_in_threads(
+            run_program, f"{round_.name}/{name}", round_.threads, until, programs_min
+        )
+
+
+@contextmanager
+def _instrumented(round_: Round) -> Iterator[None]:
+    """Patch raftdjango once for all threads. The patches report to each thread's own program."""
+    propose = SocketClient.propose
+    replay = executor.replay
+
+    def recording_propose(
+        client: SocketClient, proposal_id: bytes, command: bytes, **options: Any
+    ) -> Any:
+        if before_proposal := _before_proposal.get(None):  # The watchdog has no program.
+            before_proposal(proposal_id, command)
+        return propose(client, proposal_id, command, **options)
+
+    def recording_replay(*arguments: Any, **options: Any) -> Any:
+        faults = _current_record.get().faults
+        if faults and faults[-1].startswith("yield_lock"):
+            faults.append("replay after yield_lock()")
+        return replay(*arguments, **options)
+
+    with ExitStack() as patches:
+        patches.enter_context(mock.patch.object(SocketClient, "propose", recording_propose))
+        patches.enter_context(mock.patch.object(executor, "replay", recording_replay))
+        if round_.faults != "none":
+            # Send even small inserts in chunks, unless keys must be in commit order.
+            patches.enter_context(mock.patch.object(large_inserts, "CHUNK_ROWS", 25))
+        if round_.has_faults:
+            # Check for an interruption after every step. These statements are so short that they
+            # would otherwise finish before the first check.
+            steps = "raftdjango.backends.sqlite3.connection.STEPS_BETWEEN_CHECKS"
+            patches.enter_context(mock.patch(steps, 1))
+        yield
 
 
 def _run(
@@ -107,16 +150,16 @@ def _run(
     random = Random(f"conditions of {seed}")
     record = Record(seed, _hints(local, random), _applied(local))
     program = Program(record, round_)
-    settings.DEBUG = random.random() < 0.3
+    if round_.threads == 1:
+        settings.DEBUG = random.random() < 0.3
     mode = random.choice([None, "IMMEDIATE", "DEFERRED"]) if round_.mode == "mixed" else None
     record.conditions = f"{mode or round_.mode}, DEBUG={settings.DEBUG}"
     if random.random() < 0.03:
         connection.close()
     connection.ensure_connection()
     faults = Faults(random, record.faults, may_die=round_.faults == "kill")
-    propose = SocketClient.propose
 
-    def noting(client: SocketClient, proposal_id: bytes, command: bytes, **options: Any) -> Any:
+    def before_proposal(proposal_id: bytes, command: bytes) -> None:
         """Record everything that the judge needs.
 
         This process may be killed before it learns the outcome.
@@ -129,14 +172,14 @@ def _run(
             record.proposal = proposal_id.hex(), decoded.expires_at_ms
             note(record)
             faults.before_proposal()
-        return propose(client, proposal_id, command, **options)
 
+    _before_proposal.set(before_proposal)
+    _current_record.set(record)
     with (
-        mock.patch.object(SocketClient, "propose", noting),
         recording() as written,
         transaction.transaction_mode(mode) if mode else nullcontext(),
         nullcontext() if round_.faults == "none" else _yielding(program, record, local),
-        faults.happening() if round_.faults in {"lock", "kill"} else nullcontext(),
+        faults.happening() if round_.has_faults else nullcontext(),
     ):
         program.run()
     record.live_keys = program.live_keys
@@ -152,10 +195,9 @@ def _run(
 
 @contextmanager
 def _yielding(program: Program, record: Record, local: sqlite3.Connection) -> Iterator[None]:
-    """Make a program call `yield_lock()` at random points, and record the yields and replays."""
+    """Make a program call `yield_lock()` at random points, and record the yields."""
     random = Random(f"yields of {record.seed}")
     probability = random.choice([0, 0.1, 0.3])
-    replay = executor.replay
 
     def maybe_yield() -> None:
         if random.random() < probability and yield_and_pause(random):
@@ -164,13 +206,8 @@ def _yielding(program: Program, record: Record, local: sqlite3.Connection) -> It
             kind = "yield_lock_in_savepoint" if any(connection.savepoint_ids) else "yield_lock"
             record.faults.append(f"{kind} after {len(program.answers)} steps")
 
-    def recording_replay(*arguments: Any, **options: Any) -> Any:
-        if record.faults and record.faults[-1].startswith("yield_lock"):
-            record.faults.append("replay after yield_lock()")
-        return replay(*arguments, **options)
-
     program.after_step = maybe_yield
-    with before_each_query(maybe_yield), mock.patch.object(executor, "replay", recording_replay):
+    with before_each_query(maybe_yield):
         yield
 
 
@@ -203,7 +240,7 @@ def _hints(local: sqlite3.Connection, random: Random) -> dict[str, list[int]]:
 def begin_and_insert(hour: int) -> list[int]:
     """Begin a transaction that inserts into two tables, and return the new keys."""
     catch_up()
-    Key.give = lambda new: None
+    Key.give.set(lambda new: None)
     _open_blocks.enter_context(atomic())
     _open_blocks.enter_context(atomic())
     return [Booking.objects.create(hour=hour).pk, Sample.objects.create(big=hour).pk]

@@ -16,7 +16,6 @@ from pathlib import Path
 from random import Random
 from types import FrameType
 from typing import Any
-from unittest import mock
 
 from django.db import OperationalError, connection
 
@@ -51,10 +50,7 @@ class Faults:
         self._is_on = True
         sys.settrace(self._trace if self._left else None)
         try:
-            # Check for an interruption after every step. These statements are so short that they
-            # would otherwise finish before the first check.
-            with mock.patch("raftdjango.backends.sqlite3.connection.STEPS_BETWEEN_CHECKS", 1):
-                yield
+            yield
         finally:
             sys.settrace(None)
             for thread in self._threads:

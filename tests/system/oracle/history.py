@@ -26,6 +26,12 @@ class Round:
     """
     seconds: float
     mistake: str = ""
+    threads: int = 1
+    """The number of threads that run programs in each application process."""
+
+    @property
+    def has_faults(self) -> bool:
+        return self.faults in {"lock", "kill"}
 
 
 @dataclass

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 
 from django.db import models
 from django.db.models import F, Q
@@ -15,11 +16,11 @@ class Key(models.BigAutoField):
     The judge presets the keys of a program that lost the write lock.
     """
 
-    give: Callable[[models.Model], int | None]
+    give: ContextVar[Callable[[models.Model], int | None]] = ContextVar("give")
     """Asks the running program for each new object's key. None lets SQLite choose."""
 
     def get_pk_value_on_save(self, instance: models.Model) -> int | None:
-        return Key.give(instance)
+        return Key.give.get()(instance)
 
 
 class Keyed(models.Model):

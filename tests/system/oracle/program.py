@@ -82,7 +82,7 @@ class Program:
         ]
 
     def run(self) -> None:
-        Key.give = self.give
+        Key.give.set(self.give)
         shapes = {self._block: 60, self._statement: 33, self._manual: 4, self._migration: 3}
         (shape,) = self.random.choices(list(shapes), list(shapes.values()))
         try:

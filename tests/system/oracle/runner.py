@@ -8,8 +8,8 @@ import signal
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from itertools import combinations, count, cycle
+from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import chain, combinations, count, cycle
 from pathlib import Path
 from random import Random
 from shutil import rmtree
@@ -116,25 +116,28 @@ class Run:
     def close(self) -> None:
         self.cluster.close()
 
-    def play(self, mode: str | None, faults: str, seconds: float, mistake: str = "") -> list[str]:
+    def play(
+        self, mode: str | None, faults: str, seconds: float, mistake: str = "", threads: int = 1
+    ) -> list[str]:
         """Run one round, and return the violations that were found."""
-        round_ = Round(f"{self.seed}-{next(self._numbers)}", mode, faults, seconds, mistake)
+        round_ = Round(
+            f"{self.seed}-{next(self._numbers)}", mode, faults, seconds, mistake, threads
+        )
         directory = self.directory / round_.name
         directory.mkdir()
         if self._previous:
             self.elect(next(self._leaders))
         stalls = self._stalls()
         until = time.monotonic() + seconds
-        with ThreadPoolExecutor(len(self._clients)) as threads:
+        with ThreadPoolExecutor(len(self._clients)) as pool:
             working = [
-                threads.submit(self._work, number, round_, directory, until)
+                pool.submit(self._work, number, round_, directory, until)
                 for number in range(len(self._clients))
             ]
             if faults == "kill":
                 self._strike(seconds)
-            for future in working:
-                future.result()
-        is_steady = faults in {"none", "yields"} and self._stalls() == stalls
+            findings = list(chain.from_iterable(map(Future.result, working)))
+        is_steady = not round_.has_faults and self._stalls() == stalls
         is_calm = is_steady and faults == "none"
         records = self._settle(directory)
         (self.directory / BEFORE).rename(directory / BEFORE)
@@ -142,6 +145,8 @@ class Run:
         (directory / "round.json").write_text(json.dumps(arguments))
         wrong = self._judge.call("judge", *arguments)
         wrong += list(_shared_keys(records, may_lose_locks=not is_steady))[:3]
+        if not round_.has_faults:
+            wrong += findings[:3]
         if is_steady:
             wrong += list(_unexpected_failures(records, has_yields=not is_calm))[:3]
         self._count(records, is_calm)
@@ -163,18 +168,22 @@ class Run:
             term += cluster.log_of(name).count(" is now following ")
         return term, status["turns"]["timed_out"]
 
-    def _work(self, number: int, round_: Round, directory: Path, until: float) -> None:
-        """Keep one client running, and start a new process whenever the client is killed."""
-        for life in count():
-            name = f"{number}.{life}"
+    def _work(self, number: int, round_: Round, directory: Path, until: float) -> list[str]:
+        """Keep one client running, and start a new process whenever the client is killed.
+
+        Return the signs of deadlock or starvation that the last process has found.
+        """
+        lives = count()
+        while True:
+            name = f"{number}.{next(lives)}"
             client = self._clients[number]
             try:
-                client.call("work", vars(round_), name, str(directory / f"{name}.jsonl"), until)
+                return client.call(
+                    "work", vars(round_), name, str(directory / f"{name}.jsonl"), until
+                )
             except AssertionError as error:
                 if "died" not in str(error) or client.process.wait(10) != -signal.SIGKILL:
                     raise
-            else:
-                return
             self.counts["killed workers"] += 1
             self.cluster.dismiss_workers(client)
             self._clients[number] = self._start_client(number)

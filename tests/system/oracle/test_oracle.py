@@ -39,10 +39,12 @@ def run(tmp_path: Path) -> Iterator[Run]:
         yield run
 
 
-def play(run: Run, kinds: list[tuple[str | None, str]], events: tuple[str, ...]) -> None:
+def play(
+    run: Run, kinds: list[tuple[str | None, str]], events: tuple[str, ...], threads: int = 1
+) -> None:
     """Run each kind of round, and continue until all the expected events have occurred."""
     for number, (mode, faults) in enumerate(islice(cycle(kinds), ROUNDS_MAX), 1):
-        wrong = run.play(mode, faults, seconds=2.5)
+        wrong = run.play(mode, faults, seconds=2.5, threads=threads)
         assert not wrong, "\n".join([*wrong, f"The round's directory is in {run.directory}."])
         if number >= len(kinds) and all(run.counts[event] for event in events):
             return
@@ -51,6 +53,12 @@ def play(run: Run, kinds: list[tuple[str | None, str]], events: tuple[str, ...])
 
 def test_cluster_behaves_like_a_single_sqlite_file(run: Run) -> None:
     play(run, KINDS, MUST_HAPPEN)
+
+
+def test_many_threads_behave_like_a_single_sqlite_file(tmp_path: Path) -> None:
+    with closing(Run(tmp_path, seed=random.randrange(1_000_000), clients=2)) as run:
+        run.start()
+        play(run, [("KEEP_LOCK", "yields")], ("replay",), threads=8)
 
 
 def test_replicas_behave_like_a_single_sqlite_file(tmp_path: Path) -> None:

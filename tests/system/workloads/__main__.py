@@ -19,12 +19,14 @@ from tests.support.harness import releases
 def main(arguments: list[str] | None = None) -> int:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
     django.setup()
-    from tests.system.workloads.kinds import WORKLOADS
+    from tests.system.workloads.kinds import DEFAULT_WORKLOADS, WORKLOADS
     from tests.system.workloads.nemesis import FAULTS, REPLICA_FAULTS
     from tests.system.workloads.runner import HISTORY, Plan, again, narrate, run
 
     parser = argparse.ArgumentParser(prog="python -m tests.system.workloads", description=__doc__)
-    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, help="default: all")
+    parser.add_argument(
+        "--workloads", nargs="+", choices=WORKLOADS, help="default: all but two-databases"
+    )
     parser.add_argument(
         "--faults",
         nargs="+",
@@ -37,6 +39,9 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument(
         "--previous-release", choices=releases.SUPPORTED, help="run it on two nodes"
     )
+    parser.add_argument(
+        "--keep-lock", nargs="+", default=(), metavar="NODE", help="set KEEP_LOCK on these nodes"
+    )
     parser.add_argument("--seed", type=int)
     parser.add_argument("--judge", type=Path, help="only recheck an earlier run's directory")
     options = parser.parse_args(arguments)
@@ -44,17 +49,15 @@ def main(arguments: list[str] | None = None) -> int:
         report = again(options.judge)
         tell(narrate(report))
         return int(report.wrong)
-    if not options.replicas and REPLICA_FAULTS.keys() & set(options.faults or ()):
-        parser.error("these faults need --replicas")
-    faults = options.faults or [*FAULTS, *(REPLICA_FAULTS if options.replicas else ())]
     plan = Plan(
-        workloads=tuple(options.workloads or WORKLOADS),
-        faults=tuple(f for f in faults if f != "none"),
+        workloads=tuple(options.workloads or DEFAULT_WORKLOADS),
+        faults=choose_faults(parser, options),
         seed=random.randrange(1_000_000) if options.seed is None else options.seed,
         seconds=options.seconds,
         clients=options.clients,
         replicas=options.replicas,
         previous_release=options.previous_release,
+        keep_lock=tuple(options.keep_lock),
     )
     directory = Path(tempfile.mkdtemp(prefix="workloads-"))
     tell(f"seed {plan.seed}, in {directory}")
@@ -72,6 +75,18 @@ def main(arguments: list[str] | None = None) -> int:
         tell("All databases are equal, row for row.")
     tell(f"Run it again: {plan.line()}")
     return int(report.wrong)
+
+
+def choose_faults(parser: argparse.ArgumentParser, options: argparse.Namespace) -> tuple[str, ...]:
+    from tests.system.workloads.nemesis import FAULTS, PROCESS_FAULTS, REPLICA_FAULTS
+
+    possible = PROCESS_FAULTS if "two-databases" in (options.workloads or ()) else FAULTS
+    if options.replicas:
+        possible = possible | REPLICA_FAULTS
+    faults = tuple(fault for fault in options.faults or possible if fault != "none")
+    if impossible := sorted(set(faults).difference(possible)):
+        parser.error(f"these faults need --replicas or a single database: {', '.join(impossible)}")
+    return faults
 
 
 def tell(text: str) -> None:

@@ -10,11 +10,14 @@ from pathlib import Path
 from typing import Any
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
+from django.conf import settings
 from django.core.wsgi import get_wsgi_application
 from django.db import IntegrityError, connection, connections, models
+from django.test import override_settings
 
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from tests.system.cluster.growing.scripts import migrate  # noqa: F401 - a script
+from tests.system.oracle.liveness import LockMonitor
 from tests.system.oracle.yields import before_each_query, yield_and_pause
 from tests.system.workloads.history import UNEXPECTED, Outcome, Recorder
 from tests.system.workloads.kinds import WORKLOADS
@@ -61,6 +64,10 @@ def final(names: Sequence[str]) -> dict[str, Any]:
     return {name: WORKLOADS[name].final() for name in names}
 
 
+def keep_lock() -> None:
+    override_settings(RAFTDJANGO=settings.RAFTDJANGO | {"KEEP_LOCK": True}).enable()
+
+
 def serve(port: int) -> None:
     """Serve the site in a background thread."""
 
@@ -68,19 +75,25 @@ def serve(port: int) -> None:
     threading.Thread(target=server.serve_forever, daemon=True).start()
 
 
-def run(orders: Sequence[dict[str, Any]], history: str, stop_file: str) -> int:
-    """Run clients until a file appears, and return how many operations they made."""
+def run(orders: Sequence[dict[str, Any]], history: str, stop_file: str, calm_file: str) -> int:
+    """Run clients until `stop_file` appears, and return how many operations they made.
 
+    Once `calm_file` exists, a sign of deadlock or starvation counts as an unexpected error.
+    """
+    monitor = LockMonitor()
     recorder = Recorder(Path(history))
     counts: list[int] = []
     threads = [
-        threading.Thread(target=_run, args=(order, recorder, Path(stop_file), counts))
+        threading.Thread(
+            target=_run, args=(order, recorder, monitor, Path(stop_file), Path(calm_file), counts)
+        )
         for order in orders
     ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    with monitor.installed():
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
     recorder.close()
     return sum(counts)
 
@@ -105,7 +118,14 @@ class _Quiet(WSGIRequestHandler):
         pass
 
 
-def _run(order: dict[str, Any], recorder: Recorder, stop_file: Path, counts: list[int]) -> None:
+def _run(
+    order: dict[str, Any],
+    recorder: Recorder,
+    monitor: LockMonitor,
+    stop_file: Path,
+    calm_file: Path,
+    counts: list[int],
+) -> None:
 
     workload = WORKLOADS[order.pop("workload")]
     client = Client(**order)
@@ -114,7 +134,11 @@ def _run(order: dict[str, Any], recorder: Recorder, stop_file: Path, counts: lis
         while not stop_file.exists():
             action, argument = workload.choose(client)
             number = recorder.invoke(client.name, client.node, workload.name, action, argument)
+            is_calm = calm_file.exists()
+            findings = monitor.begin_program()
             outcome, result, error = _perform(workload, client, action, argument)
+            if is_calm and findings:
+                error = UNEXPECTED + " ".join([*findings, error])
             recorder.end(client.name, number, outcome, result, error)
             count += 1
             if error.startswith("ClusterUnavailable"):

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 import time
+from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 from tests.support.harness import Cluster, Worker, free_ports
-from tests.system.workloads.history import Operation, read
+from tests.support.waiting import wait_while
+from tests.system.workloads.history import UNEXPECTED, Operation, read
 from tests.system.workloads.links import Links
 
 COMMIT_TIMEOUT_S = 5
@@ -19,12 +21,16 @@ COMMIT_TIMEOUT_S = 5
 It is longer than the restart of a killed node, so the node's clients resend proposals that may
 already be in its log.
 """
+FINAL_OPERATIONS = 2
+"""The number of operations that every client must finish at the end, while all others continue."""
 
 
 class WorkloadCluster(Cluster):
     """Three nodes, and clients that run workloads until `finish()` is called."""
 
-    def __init__(self, directory: Path, *, with_replicas: bool = False) -> None:
+    def __init__(
+        self, directory: Path, *, with_replicas: bool = False, keep_lock: Sequence[str] = ()
+    ) -> None:
         super().__init__(
             directory,
             django_settings="tests.system.workloads.settings",
@@ -38,6 +44,9 @@ class WorkloadCluster(Cluster):
         self._sites: dict[str, int] = {}
         self._histories: list[Path] = []
         self._stop = directory / "stop"
+        self._calm = directory / "calm"
+        self._keep_lock = keep_lock
+        self._client_names: dict[str, list[str]] = {}
         self._generation = 0
         self._order: dict[str, Any] = {}
         self._workloads: Sequence[str] = ()
@@ -144,6 +153,24 @@ class WorkloadCluster(Cluster):
         finally:
             self.dismiss_workers(process)
 
+    def declare_calm(self) -> None:
+        """Tell the clients that no fault will excuse a deadlock or starvation from now on."""
+        self._calm.touch()
+
+    def await_every_client(self) -> None:
+        """Wait until every client has made progress, or until the run is certain to fail."""
+        began = time.monotonic()
+        names = [name for names in self._client_names.values() for name in names]
+
+        def stalled_clients() -> str:
+            operations = self.operations()
+            if any(operation.error.startswith(UNEXPECTED) for operation in operations):
+                return ""
+            counts = Counter(o.process for o in operations if o.called > began and o.returned)
+            return ", ".join(name for name in names if counts[name] < FINAL_OPERATIONS)
+
+        wait_while(stalled_clients, "progress of every client", pause_s_min=0.5)
+
     def finish(self) -> list[Operation]:
         """Let the clients finish their current operations, and return the whole history."""
         self._stop.touch()
@@ -157,13 +184,17 @@ class WorkloadCluster(Cluster):
 
     def _process(self, name: str) -> Worker:
         process = self.worker(name)
+        if name in self._keep_lock:
+            process.call("keep_lock")
         process.call("serve", self._sites[name])
         return process
 
     def _run_clients(self, name: str) -> None:
         history = self.directory / name / f"history-{len(self._histories)}.jsonl"
         self._histories.append(history)
-        self.processes[name].begin("run", self._orders(name), str(history), str(self._stop))
+        orders = self._orders(name)
+        self._client_names[name] = [order["name"] for order in orders]
+        self.processes[name].begin("run", orders, str(history), str(self._stop), str(self._calm))
 
     def _orders(self, name: str) -> list[dict[str, Any]]:
         """Return the parameters of each client of a node.

@@ -54,9 +54,15 @@ class Operation:
 
     def __str__(self) -> str:
         end = "?" if self.returned is None else f"{self.returned:.6f}"
-        ending = f" gives {json.dumps(self.result)}" if self.ok else f" {self.outcome} {self.error}"
+        ending = (
+            f" gives {json.dumps(self.result)} {self.error}"
+            if self.ok
+            else f" {self.outcome} {self.error}"
+        )
         argument = json.dumps(self.argument)
-        return f"[{self.called:.6f}, {end}] {self.process}: {self.action} {argument}{ending}"
+        return (
+            f"[{self.called:.6f}, {end}] {self.process}: {self.action} {argument}{ending}".rstrip()
+        )
 
 
 class Recorder:

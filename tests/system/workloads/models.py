@@ -88,3 +88,7 @@ class Invoice(Base):
 
 class Ticket(Base):
     owner = models.BigIntegerField()
+
+
+class Tally(Base):
+    value = models.IntegerField(default=0)

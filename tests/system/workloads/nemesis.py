@@ -351,7 +351,7 @@ REPLICA_FAULTS: dict[str, Fault] = {
     "pause-replica": pause_replica,
     "kill-source": kill_source,
 }
-FAULTS: dict[str, Fault] = {
+PROCESS_FAULTS: dict[str, Fault] = {
     "kill-leader": kill_leader,
     "pause-leader": pause_leader,
     "kill-follower": kill_follower,
@@ -359,11 +359,15 @@ FAULTS: dict[str, Fault] = {
     "no-majority": no_majority,
     "isolate-leader": isolate_leader,
     "isolate-follower": isolate_follower,
-    "slow-disk": slow_disk,
-    "wrong-clock": wrong_clock,
     "kill-all": kill_all,
     "kill-clients": kill_clients,
+}
+"""The faults that also work in a cluster with two databases."""
+FAULTS: dict[str, Fault] = {
+    **PROCESS_FAULTS,
     "pause-clients": pause_clients,
+    "slow-disk": slow_disk,
+    "wrong-clock": wrong_clock,
     "change-schema": change_schema,
     "long-migration": long_migration,
     "stuck-entry": stuck_entry,

@@ -15,7 +15,7 @@ from tests.support.harness import Cluster
 from tests.system.oracle.previous_release import unpack_previous_release
 from tests.system.workloads.cluster import WorkloadCluster
 from tests.system.workloads.history import UNEXPECTED, Operation, Outcome, load, write
-from tests.system.workloads.kinds import WORKLOADS
+from tests.system.workloads.kinds import WORKLOADS, TwoDatabases
 from tests.system.workloads.kinds.base import Findings
 from tests.system.workloads.kinds.sets import uncertain
 from tests.system.workloads.nemesis import Nemesis
@@ -40,14 +40,17 @@ class Plan:
     """Whether there are three replicas with clients, too."""
     previous_release: str | None = None
     """An earlier release that two of the nodes and their clients run."""
+    keep_lock: tuple[str, ...] = ()
+    """The nodes whose clients have the setting `KEEP_LOCK`."""
 
     def line(self) -> str:
         """Return the command line that repeats this run."""
         release = f"--previous-release {self.previous_release} " if self.previous_release else ""
+        keep_lock = f"--keep-lock {' '.join(self.keep_lock)} " if self.keep_lock else ""
         return (
             f'make workloads ARGS="--seed {self.seed} --seconds {self.seconds:g} '
             f"{'--replicas ' * self.replicas}"
-            f"{release}"
+            f"{release}{keep_lock}"
             f"--clients {self.clients} --workloads {' '.join(self.workloads)} "
             f'--faults {" ".join(self.faults) or "none"}"'
         )
@@ -91,7 +94,10 @@ class Report:
 
 def run(plan: Plan, directory: Path) -> Report:
     """Run a plan on a new cluster. An exception indicates a problem in the cluster or its data."""
-    cluster = WorkloadCluster(directory, with_replicas=plan.replicas)
+    cluster = WorkloadCluster(directory, with_replicas=plan.replicas, keep_lock=plan.keep_lock)
+    if TwoDatabases.name in plan.workloads:
+        cluster.django_settings = "tests.system.workloads.two_database_settings"
+        cluster.files.append("other.sqlite3")
     if plan.previous_release:
         root = unpack_previous_release(plan.previous_release, directory)
         cluster.roots |= dict.fromkeys(["n1", "n2"], root)
@@ -99,7 +105,11 @@ def run(plan: Plan, directory: Path) -> Report:
     try:
         cluster.begin(plan.workloads, plan.clients, plan.seed, plan.seconds)
         try:
+            if not plan.faults:
+                cluster.declare_calm()
             nemesis.run(plan.seconds)
+            cluster.declare_calm()
+            cluster.await_every_client()
         finally:
             write(directory / HISTORY, cluster.operations())
         operations = cluster.finish()

@@ -46,6 +46,7 @@ BIRTHS = {"parents": [1], "children": [[1, 7]]}
 BORN = [op("parent", 1), op("child", [1, 7])]
 
 GOOD: list[tuple[str, list[Operation], Any]] = [
+    ("two-databases", [op("atomic", ["default"]), failed("atomic", ["default", "other"])], {"default": 1, "other": 1}),
     ("register", [op("write", [1, 5], at=(0, 1)), op("read", [1, "validated"], 5, at=(2, 3))], None),
     ("register", [unknown("write", [1, 5]), op("read", [1, "linearizable"], 5, at=(2, 3))], None),
     ("register", [failed("compare", [1, None, 5]), op("read", [1, "validated"], None)], None),
@@ -77,6 +78,8 @@ GOOD: list[tuple[str, list[Operation], Any]] = [
 ]  # fmt: skip
 
 BAD: list[tuple[str, list[Operation], Any, str]] = [
+    ("two-databases", [op("atomic", ["default", "other"])], {"default": 1, "other": 0}, "other has 0"),
+    ("two-databases", [failed("atomic", ["default", "other"])], {"default": 1, "other": 1}, "default has 1"),
     ("register", [op("write", [1, 5], at=(0, 1)), op("read", [1, "validated"], None, at=(2, 3))], None, "not linearizable"),
     ("register", [failed("write", [1, 5]), op("read", [1, "validated"], 5)], None, "not linearizable"),
     ("register", [op("compare", [1, None, 5], True), op("compare", [1, None, 6], True)], None, "not linearizable"),
@@ -156,6 +159,7 @@ def test_every_workload_has_a_good_and_a_bad_history() -> None:
 def test_empty_run_is_reported_as_missing_coverage() -> None:
     finals: dict[str, Any] = {"bank": balances(), "counter": {"1": 0, "2": 0}, "append": {}}
     finals["append-deferred"] = {}
+    finals["two-databases"] = {"default": 0, "other": 0}
     finals["parents"] = {"parents": [], "children": []}
     for name, workload in WORKLOADS.items():
         found = workload.judge([], finals.get(name, []))

@@ -137,7 +137,15 @@ def test_run_with_lost_majority_must_include_an_uncertain_commit() -> None:
 
 
 def test_rerun_command_line_reproduces_the_plan(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = Plan(("bank", "set"), ("kill-leader",), 7, 1.5, clients=3)
+    plan = Plan(
+        ("bank", "set"),
+        ("kill-leader",),
+        7,
+        1.5,
+        clients=3,
+        previous_release="0.6",
+        keep_lock=("n1",),
+    )
     seen = []
 
     def run(plan: Plan, directory: Path) -> Report:

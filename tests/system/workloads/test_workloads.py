@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.harness import releases
-from tests.system.workloads.kinds import WORKLOADS
+from tests.system.workloads.kinds import DEFAULT_WORKLOADS
 from tests.system.workloads.runner import HISTORY, Plan, Report, narrate, run
 
 pytestmark = pytest.mark.cluster
@@ -26,11 +26,11 @@ FAULTS = (
 
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
-    plan = Plan(tuple(WORKLOADS), FAULTS, seed=random.randrange(1_000_000), seconds=10)
+    plan = Plan(DEFAULT_WORKLOADS, FAULTS, seed=random.randrange(1_000_000), seconds=10)
     return run(plan, tmp_path_factory.mktemp("workloads"))
 
 
-@pytest.mark.parametrize("name", WORKLOADS)
+@pytest.mark.parametrize("name", DEFAULT_WORKLOADS)
 def test_a_workload_shows_no_violation(report: Report, name: str) -> None:
     wrong = report.explain(name)
     assert not wrong, (
@@ -43,12 +43,21 @@ def test_every_requested_fault_was_injected(report: Report) -> None:
     assert {name for name, *_ in report.faults} == set(FAULTS)
 
 
+def test_many_threads_in_two_databases_neither_deadlock_nor_starve(tmp_path: Path) -> None:
+    seed = random.randrange(1_000_000)
+    plan = Plan(("two-databases",), ("kill-leader",), seed, seconds=0, clients=8, keep_lock=("n1",))
+    crowded = run(plan, tmp_path)
+    assert not crowded.wrong, f"{narrate(crowded)}\nRun it again: {plan.line()}"
+
+
 @pytest.mark.slow
 @pytest.mark.needs("git")
 @pytest.mark.parametrize("release", releases.SUPPORTED)
 def test_workloads_with_replicas_and_an_earlier_release(tmp_path: Path, release: str) -> None:
     faults = ("kill-leader", "pause-leader", "isolate-leader", "kill-source")
     seed = random.randrange(1_000_000)
-    plan = Plan(tuple(WORKLOADS), faults, seed, seconds=30, replicas=True, previous_release=release)
+    plan = Plan(
+        DEFAULT_WORKLOADS, faults, seed, seconds=30, replicas=True, previous_release=release
+    )
     mixed = run(plan, tmp_path)
     assert not mixed.wrong, f"{narrate(mixed)}\nRun it again: {plan.line()}"

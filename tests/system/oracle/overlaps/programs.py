@@ -12,11 +12,15 @@ from django.test import override_settings
 
 from raftdjango.consistency import last_write, linearizable
 from raftdjango.transaction import yield_lock
+from tests.system.oracle.liveness import run_in_threads
 from tests.system.oracle.overlaps.judge import ALIASES, KEYS, LOCKS
 from tests.system.oracle.overlaps.models import Cell, Receipt
 
 PAUSES_S = 0, 0, 0, 0.02, 0.3
 """The longest pause exceeds the time that a reader may be idle."""
+CROWDED_PAUSES_S = 0, 0, 0, 0.005
+CROWDED_KEYS = range(1, 101)
+"""With many threads, long pauses or few rows would cause legitimate lock timeouts."""
 
 
 def create():
@@ -24,7 +28,7 @@ def create():
         with connections[alias].schema_editor() as editor:
             editor.create_model(Cell)
             editor.create_model(Receipt)
-        Cell.objects.using(alias).bulk_create(Cell(pk=key) for key in KEYS)
+        Cell.objects.using(alias).bulk_create(Cell(pk=key) for key in CROWDED_KEYS)
 
 
 def cells():
@@ -42,48 +46,72 @@ def receipts():
         }
 
 
-def work(name, mode, with_row_locks, with_yields, extra_settings, until):
-    """Run programs until the machine's monotonic clock reaches `until`. Return their steps."""
+def work(name, mode, with_row_locks, with_yields, extra_settings, threads, until):
+    """Run programs until the monotonic clock reaches `until`.
+
+    Return the programs' steps, and the signs of deadlock or starvation.
+    """
     for alias in ALIASES:
         connections[alias].close()
         connections[alias].settings_dict["OPTIONS"]["transaction_mode"] = mode
     cells()
     programs = []
+
+    def run_program(seed):
+        programs.append(Program(seed, with_yields, is_crowded=threads > 1).run(with_row_locks))
+
     with override_settings(RAFTDJANGO=settings.RAFTDJANGO | extra_settings):
-        while not programs or time.monotonic() < until:
-            programs.append(Program(f"{name}/{len(programs)}", with_yields).run(with_row_locks))
-    return programs
+        findings = run_in_threads(run_program, name, threads, until)
+    return programs, findings
 
 
 class Program:
-    def __init__(self, name, with_yields):
+    def __init__(self, name, with_yields, *, is_crowded):
+        self.is_crowded = is_crowded
+        self.keys = CROWDED_KEYS if is_crowded else KEYS
+        self.pauses_s = CROWDED_PAUSES_S if is_crowded else PAUSES_S
         self.with_yields = with_yields
         self.name = name
         self.random = Random(name)
         self.steps = []
 
     def run(self, with_row_locks):
-        """Run the program.
-
-        It locks rows in only one database, so that the judge cannot attribute a failure in the
-        other database to row locks.
-        """
-        random = self.random
         error = ""
-        aliases = random.sample(ALIASES, random.choice((1, 2)))
-        locks = [random.choice([*LOCKS])] * 2 * (random.random() < 0.3)
         try:
-            with ExitStack() as blocks:
-                for number in range(random.randint(2, 5)):
-                    alias = random.choice(aliases)
-                    if not connections[alias].in_atomic_block:
-                        blocks.enter_context(self.block(alias))
-                    actions = ["read", "write"] * 2 + locks * (alias == with_row_locks)
-                    self.act(alias, random.choice(actions), random.choice(KEYS), number)
-                    time.sleep(random.choice(PAUSES_S))
+            if self.is_crowded and self.random.random() < 0.25:
+                self.write_in_autocommit(self.random.choice(ALIASES))
+            else:
+                self.run_blocks(with_row_locks)
         except Error as failure:
             error = f"{type(failure).__name__}: {failure}"
         return {"name": self.name, "steps": self.steps, "error": error}
+
+    def write_in_autocommit(self, alias):
+        """Write outside `atomic()`, and record the steps of the equivalent transaction."""
+        with self.step(alias, "begin"):
+            key = self.random.choice(self.keys)
+        with self.step(alias, "write", key) as step:
+            step["value"] = self.name
+            Cell.objects.using(alias).filter(pk=key).update(value=self.name)
+        self.steps.append(step | {"action": "commit", "key": None, "index": last_write(alias)})
+
+    def run_blocks(self, with_row_locks):
+        """Run a transaction in one database or in both.
+
+        The program locks rows in only one database, so that the judge cannot attribute a failure
+        in the other database to row locks.
+        """
+        random = self.random
+        aliases = random.sample(ALIASES, random.choice((1, 2)))
+        locks = [random.choice([*LOCKS])] * 2 * (random.random() < 0.3)
+        with ExitStack() as blocks:
+            for number in range(random.randint(2, 5)):
+                alias = random.choice(aliases)
+                if not connections[alias].in_atomic_block:
+                    blocks.enter_context(self.block(alias))
+                actions = ["read", "write"] * 2 + locks * (alias == with_row_locks)
+                self.act(alias, random.choice(actions), random.choice(self.keys), number)
+                time.sleep(random.choice(self.pauses_s))
 
     @contextmanager
     def block(self, alias):

@@ -22,11 +22,12 @@ MODES = [None, "DEFERRED", "IMMEDIATE", "KEEP_LOCK"]
 ROUND_S = 3
 ROUNDS_MAX = 60
 ROUNDS = int(os.environ.get("ORACLE_ROUNDS", len(MODES)))
+THREADS = int(os.environ.get("ORACLE_THREADS", 8))
 
 
 @pytest.fixture(scope="module")
 def play(tmp_path_factory):
-    """Run one round in six processes. Return the violations and the counts of outcomes."""
+    """Run one round. Return the violations and the counts of outcomes."""
     directory = tmp_path_factory.mktemp("overlaps")
     settings = "tests.system.oracle.overlaps.settings"
     with Cluster(directory, COMMIT_TIMEOUT_S=60, django_settings=settings, **STEADY) as cluster:
@@ -35,7 +36,7 @@ def play(tmp_path_factory):
         workers = [cluster.worker(name) for name in [*cluster.names] * 2]
         workers[0].call("create")
 
-        def play(mode, *, with_yields=False, **extra):
+        def play(mode, *, with_yields=False, threads=1, **extra):
             stock_mode = mode
             if mode == "KEEP_LOCK":
                 extra["KEEP_LOCK"] = True
@@ -44,18 +45,31 @@ def play(tmp_path_factory):
             seed = random.randrange(1_000_000)
             before = workers[0].call("cells")
             until = time.monotonic() + ROUND_S
-            for number, worker in enumerate(workers):
+            active = workers if threads == 1 else workers[:2]
+            for number, worker in enumerate(active):
                 worker.begin(
-                    "work", f"{seed}/{number}", mode, ALIASES[seed % 2], with_yields, extra, until
+                    "work",
+                    f"{seed}/{number}",
+                    mode,
+                    ALIASES[seed % 2],
+                    with_yields,
+                    extra,
+                    threads,
+                    until,
                 )
-            programs = [program for worker in workers for program in worker.result()]
+            programs = []
+            findings = []
+            for worker in active:
+                own_programs, own_findings = worker.result()
+                programs += own_programs
+                findings += own_findings
             after = workers[0].call("cells")
             arguments = directory / "stock.sqlite3", stock_mode, programs, before, after
             if with_yields:
                 judge = YieldJudge(*arguments, receipts=workers[0].call("receipts"))
             else:
                 judge = Judge(*arguments)
-            return list(judge.find_wrong()), judge.counts
+            return [*findings, *judge.find_wrong()], judge.counts
 
         yield play
 
@@ -81,6 +95,14 @@ def test_transactions_that_yield_in_two_databases_stay_serializable(play):
         if number >= ROUNDS / len(MODES) and counts["committed after yielding 2 locks"]:
             return
     pytest.fail(f"Too little has happened: {counts}")
+
+
+@pytest.mark.parametrize("with_yields", [False, True])
+def test_many_threads_neither_deadlock_nor_starve(play, with_yields):
+    modes = cycle(random.sample(MODES, len(MODES)))
+    for mode in islice(modes, max(ROUNDS // len(MODES), 1)):
+        wrong, _ = play(mode, with_yields=with_yields, threads=THREADS)
+        assert not wrong, f"With the mode {mode}:\n" + "\n".join(wrong)
 
 
 def test_oracle_detects_a_writer_that_yields_the_lock_too_early(play):

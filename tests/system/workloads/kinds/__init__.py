@@ -12,6 +12,7 @@ from tests.system.workloads.kinds.parents import Parents
 from tests.system.workloads.kinds.register import Registers
 from tests.system.workloads.kinds.sets import Sets
 from tests.system.workloads.kinds.skew import DeferredSkew, LockedSkew, Skew
+from tests.system.workloads.kinds.two_databases import TwoDatabases
 from tests.system.workloads.kinds.unique import UniqueNames
 
 WORKLOADS: dict[str, Workload] = {
@@ -30,5 +31,8 @@ WORKLOADS: dict[str, Workload] = {
         DeferredSkew,
         Counters,
         OwnWrites,
+        TwoDatabases,
     )
 }
+DEFAULT_WORKLOADS = tuple(name for name in WORKLOADS if name != TwoDatabases.name)
+"""The workloads that use only the default database, and therefore work with every fault."""

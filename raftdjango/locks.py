@@ -14,6 +14,7 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import math
 import os
 import threading
 import time
@@ -28,6 +29,7 @@ from django.db.models import CharField, Exists, F, OuterRef
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.client.own_writes import unrecorded
+from raftdjango.client.waits import waiting
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import LockLost, LockNotAcquired
 from raftdjango.models import LockPlace, NamedLock, State
@@ -52,6 +54,8 @@ LEASE_S = 15.0
 RENEWALS_PER_LEASE = 3
 """Number of renewals per lease period. With several renewals, one can be delayed without harm."""
 POLL_INTERVAL_S = 0.05
+HANDOVER_S = 0.02
+"""The typical time in which a lock passes to the next waiter, even if its holder does nothing."""
 
 FLOOR = "raftdjango: highest deleted token"
 OFFSET = "raftdjango: token offset"
@@ -88,6 +92,7 @@ class HeldLock:
         self.lost = False
         """Whether this process has released the lock or has detected that it lost the lock."""
         self._slot_id = 0
+        self._slots_ahead = 0
         self._grace_deadlines: dict[tuple[int, int], float] = {}
         """The end of the grace period for each slot of another process, by (pk, renewed_ms)."""
 
@@ -163,7 +168,12 @@ class HeldLock:
         queue = list(self._slots().filter(token__lte=self.token).order_by("token"))
         if not queue or queue[-1].pk != self._slot_id:
             self._raise_lost()
+        self._slots_ahead = len(queue) - 1
         return all(self._remove_if_expired(slot) for slot in queue[:-1])
+
+    def _poll_interval_s(self) -> float:
+        """Return the time until the next `is_first()`. A slot far from the front polls rarely."""
+        return max(POLL_INTERVAL_S, HANDOVER_S * self._slots_ahead)
 
     def is_taken(self) -> bool:
         """Return whether the local database shows an unexpired slot in the lock's queue."""
@@ -317,11 +327,13 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
 
     @untraced()
     def _wait(self, held: HeldLock) -> None:
-        deadline = None if self.timeout is None else time.monotonic() + self.timeout
-        while not held.is_first():
-            if deadline is not None and time.monotonic() >= deadline:
-                raise self._not_acquired_error()
-            time.sleep(POLL_INTERVAL_S)
+        deadline = math.inf if self.timeout is None else time.monotonic() + self.timeout
+        with waiting(held.using):
+            while not held.is_first():
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0:
+                    raise self._not_acquired_error()
+                time.sleep(min(held._poll_interval_s(), remaining_s))
 
     def _not_acquired_error(self) -> LockNotAcquired:
         return LockNotAcquired(

@@ -21,6 +21,7 @@ from django.db.transaction import TransactionManagementError
 
 from raftdjango.cache import tables
 from raftdjango.cache.failures import FailurePolicy
+from raftdjango.client.waits import waiting
 from raftdjango.exceptions import CommitUncertain
 
 if TYPE_CHECKING:
@@ -87,11 +88,12 @@ class CacheLock:
         own_token = _as_bytes(token or secrets.token_hex(16))
         if self._try_acquire(own_token):
             return True
-        while time.monotonic() + interval_s <= deadline:
-            time.sleep(interval_s)
-            # Poll the local database, so that waiting doesn't occupy the write lock.
-            if self._database.read(self.name) is None and self._try_acquire(own_token):
-                return True
+        with waiting(self._database.alias):
+            while time.monotonic() + interval_s <= deadline:
+                time.sleep(interval_s)
+                # Poll the local database, so that waiting doesn't occupy the write lock.
+                if self._database.read(self.name) is None and self._try_acquire(own_token):
+                    return True
         return False
 
     def _deadline(self, *, blocking: bool | None, timeout_s: float | None) -> float:

@@ -33,6 +33,14 @@ def join_queue(name: str = "report", lease_s: float = 15.0) -> HeldLock:
 
 
 class TestQueue(TransactionTestCase):
+    def test_a_waiter_far_from_the_front_polls_rarely(self) -> None:
+        for _ in range(25):
+            join_queue(lease_s=900)
+        clock = mock.Mock(monotonic=time.monotonic, **{"sleep.side_effect": InterruptedError})
+        with mock.patch.object(locks, "time", clock), pytest.raises(InterruptedError):
+            lock("report").__enter__()
+        clock.sleep.assert_called_once_with(25 * locks.HANDOVER_S)
+
     def test_lock_is_exclusive_and_fencing_tokens_increase(self) -> None:
         inside: list[int] = []
         tokens: list[int] = []

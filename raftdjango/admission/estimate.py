@@ -22,8 +22,8 @@ BURST_S = 2.0
 
 The requests that the proxy releases all at once after a cutover are therefore never rejected.
 """
-NEARLY_SERVED = 2
-"""The requests that are advancing in the leader's queue. Without them, an early rate would be 0."""
+SERVED_MIN = 2
+"""Assume that at least the requests in the leader's queue are about to be served."""
 SAMPLE_INTERVAL_S = 0.5
 SAMPLE_COUNT = 20
 
@@ -65,11 +65,16 @@ class WaitEstimate:
         """Return whether the backlog has made no progress for unusually long."""
         return now - self._progress_at > STALL_S + self._last_pause_s
 
+    @property
+    def is_known(self) -> bool:
+        """Whether the backlog has been served for long enough to estimate a wait."""
+        return self._working_s >= BURST_S
+
     def wait_s(self, backlog: int) -> float:
         """Return the time needed to serve this many requests, or 0 if that is not known yet."""
-        if self._working_s < BURST_S:
+        if not self.is_known:
             return 0.0
         oldest = self._samples[0]
-        served = max(self.served - oldest.served, 0) + NEARLY_SERVED
+        served = max(self.served - oldest.served + 1, SERVED_MIN)
         wait_s = backlog * (self._working_s - oldest.working_s) / served
         return wait_s - min(self._last_pause_s, STALL_ALLOWANCE_S_MAX)

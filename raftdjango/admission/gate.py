@@ -79,6 +79,8 @@ class Ticket(WaitObserver):
     arrived_at: float = field(init=False)
     queued_s: float = field(default=0.0, init=False)
     poll_interval_s: float = field(default=math.inf, init=False)
+    was_estimated: bool = field(default=False, init=False)
+    waiting_since: float = field(default=0.0, init=False)
     wait_count: int = field(default=0, init=False)
     was_served_in: WaitEstimate | None = field(default=None, init=False)
 
@@ -149,6 +151,7 @@ class RequestGate:
                 self._busy_lanes.append(lane)
             lane.queue.append(ticket)
             lane.join_backlog(ticket, now)
+            ticket.was_estimated = lane.has_estimate(now)
             self._requests[ticket.kind].add(ticket)
             self._queued_bytes += ticket.body_bytes
             self._start_views()
@@ -173,8 +176,9 @@ class RequestGate:
             self._start_views()
             if self.is_running(ticket):
                 return None
-            remaining_s = ticket.arrived_at + self._timeout_s - time.monotonic()
-            if remaining_s <= 0:
+            now = time.monotonic()
+            remaining_s = ticket.arrived_at + self._timeout_s - now
+            if remaining_s <= 0 or ticket.lane.is_overdue(ticket, now):
                 raise Overloaded
             return min(ticket.poll_interval_s, remaining_s)
 
@@ -212,7 +216,9 @@ class RequestGate:
             ticket.wait_count += 1
             if self.is_running(ticket):
                 self.awaited_alias = alias
-                self._waiting.add(ticket)
+                if ticket not in self._waiting:
+                    self._waiting.add(ticket)
+                    ticket.waiting_since = time.monotonic()
                 self._slots.pop(ticket, None)
                 ticket.lane.waits[ticket] += 1
                 ticket.lane.join_backlog(ticket, time.monotonic())

@@ -19,11 +19,16 @@ if TYPE_CHECKING:
     from raftdjango.admission.gate import Ticket
 
 ESTIMATED_WAIT_S_MAX = 15.0
+ACTUAL_WAIT_S_MAX = 20.0
+"""Time after which a queued request is rejected after all, because its estimate was too low."""
 EXPECTED_WAIT_LIFETIME_S = 3.0
 OVERLOAD_MEMORY_S = 5.0
 """A stall suspends the rejections, unless a request has been rejected within this time."""
 WAITING_WRITES_MAX = 6
 """Number of waiting views at which a write stays in its lane. They fit the connection pools."""
+SLOW_WAIT_S = 1.0
+SLOW_WRITES_MAX = 3
+"""The same limit after a wait of `SLOW_WAIT_S`. Further views would not commit any sooner."""
 STALLED_WRITES_MAX = 24
 """The same limit during a stall, because the next request may not need the stalled database."""
 WAITING_READS_MAX = 40
@@ -59,8 +64,10 @@ class Lane:
         """Return whether few enough of the lane's views are waiting for another one to start."""
         if self.kind is not Kind.WRITE:
             limit = WAITING_READS_MAX
-        elif self._estimate.is_stalled(now):
+        elif self._estimate.is_stalled(now) and not self._is_rejecting(now):
             limit = STALLED_WRITES_MAX
+        elif self.waits and now - next(iter(self.waits)).waiting_since > SLOW_WAIT_S:
+            limit = SLOW_WRITES_MAX
         else:
             limit = WAITING_WRITES_MAX
         return len(self.waits) < limit
@@ -72,12 +79,26 @@ class Lane:
         self._rejected_at = now
         return False
 
+    def has_estimate(self, now: float) -> bool:
+        """Return whether a new request is judged by an estimate, unlike in a stall or a burst."""
+        return self._is_rejecting(now) or (
+            self._estimate.is_known and not self._estimate.is_stalled(now)
+        )
+
+    def is_overdue(self, ticket: Ticket, now: float) -> bool:
+        """Return whether to reject a queued request, whose visitor may soon give up."""
+        waited_s = now - ticket.arrived_at
+        return ticket.was_estimated and waited_s > ACTUAL_WAIT_S_MAX and self._is_rejecting(now)
+
+    def _is_rejecting(self, now: float) -> bool:
+        return now - self._rejected_at <= OVERLOAD_MEMORY_S
+
     def _is_overloaded(self, now: float) -> bool:
         if self.kind is Kind.WRITE and now < self._lock_overloaded_until:
             return True
         if self.kind is Kind.READ and not self.queue:
             return False  # Unlike the waiting views, this request may only read.
-        if self._estimate.is_stalled(now) and now - self._rejected_at > OVERLOAD_MEMORY_S:
+        if not self.has_estimate(now):
             return False
         return self._estimate.wait_s(len(self._backlog)) > ESTIMATED_WAIT_S_MAX
 

@@ -61,6 +61,7 @@ class Site:
         try:
             delay_s = ticket.gate.poll(ticket)
         except Overloaded:
+            self.rejected += 1
             self.queued.remove(ticket)
             self.finish(ticket)
             return
@@ -130,6 +131,13 @@ def test_a_stall_rejects_nobody(clock, capacity, processes, stall_s):
     site.run(0.7, seconds=40)
     assert site.rejected == 0
     assert stall_s < max(site.latencies) < VISITOR_TIMEOUT_S
+
+
+def test_every_visitor_gets_an_answer_if_the_site_slows_down_in_a_rush(clock):
+    site = Site(clock, capacity=20, processes=12)
+    site.after(20, setattr, site, "capacity", 7)
+    site.run(2)
+    assert max(site.latencies) < VISITOR_TIMEOUT_S
 
 
 def test_the_backlog_of_a_cutover_is_served(clock):

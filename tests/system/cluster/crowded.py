@@ -15,6 +15,7 @@ from raftdjango.client.waits import current_observer
 from tests.support.waiting import wait_until
 
 lanes.WAITING_WRITES_MAX = 2
+lanes.SLOW_WRITES_MAX = 2
 lanes.STALLED_WRITES_MAX = 2
 gate.WRITE_SHARE = 5 / gate.REQUESTS_MAX
 lanes.ESTIMATED_WAIT_S_MAX = 900

@@ -40,6 +40,7 @@ SUBJECTS = {
             "How long does a large migration block writes?",
         ),
         Benchmark("deploys", "operations.deploys", "How long does a deploy take?"),
+        Benchmark("soak", "operations.soak.benchmark", "Does memory use reach a plateau?"),
     ],
     "Services": [
         Benchmark("cache", "services.cache", "How fast is the cache, compared with Redis?"),

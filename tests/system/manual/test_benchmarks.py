@@ -10,8 +10,8 @@ import pytest
 from benchmarks.__main__ import BENCHMARKS, main, parse
 from tests import ROOT
 
-TIMED_OPERATIONS = {"backups", "migrations", "deploys"}
-"""These benchmarks time single operations, so their rounds have no fixed duration."""
+TIMED_OPERATIONS = {"backups", "migrations", "deploys", "soak"}
+"""These benchmarks run a given number of operations, so their rounds have no fixed duration."""
 
 
 def test_every_benchmark_is_listed(capsys):

@@ -206,7 +206,7 @@ class RequestGate:
         """Give the later requests for a page their own lane, unless they already have one."""
         with self._changed:
             lanes = self._page_lanes[kind]
-            lanes[page] = lanes.pop(page, None) or Lane(kind)
+            lanes[page] = lanes.pop(page) if page in lanes else Lane(kind)
             if len(lanes) > PAGES_MAX:
                 del lanes[next(iter(lanes))]
 

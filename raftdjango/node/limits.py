@@ -14,6 +14,10 @@ LOG_QUEUE_BYTES_MAX = 128 * 1024 * 1024
 """Maximum total size of the entries queued for the log writer. Above this limit, a leader rejects
 proposals as busy and a follower drops the entries that it receives.
 """
+LOG_CACHE_BYTES_MAX = 2 * 1024 * 1024
+"""Maximum total size of the applied entries that each group keeps in memory. A leader reads older
+entries from its log if a follower needs them.
+"""
 APPLY_QUEUE_BYTES_MAX = 128 * 1024 * 1024
 """Maximum total size of the committed entries queued for the applier."""
 APPLY_BATCH_ENTRIES_MAX = 512

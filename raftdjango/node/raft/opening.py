@@ -35,6 +35,7 @@ from raftdjango.node.errors import (
     StartupError,
 )
 from raftdjango.node.guards.history import read_history
+from raftdjango.node.limits import LOG_CACHE_BYTES_MAX
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.stuck.record import RejectionRecord
@@ -269,6 +270,7 @@ def _make_core(
             # 20% of its CPU time.
             inflight_max=4,
             gather_ms=20,
+            cache_bytes_max=LOG_CACHE_BYTES_MAX,
             # The node, not the core, decides when to compact the log (see compaction.py).
             snapshots=True,
             snapshot_log_bytes=0,

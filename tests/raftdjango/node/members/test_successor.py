@@ -6,12 +6,10 @@ import errno
 import shutil
 import sqlite3
 from contextlib import closing
-from functools import partial
 from unittest import mock
 
 import pytest
 
-from raftcore import Config
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.errors import LogLost
 from raftdjango.node.errors import StartupError
@@ -113,7 +111,7 @@ def test_member_with_rolled_back_directory_is_detected_by_leader_and_heals(clust
 
 
 def test_leader_heals_after_reading_corrupt_old_entry(monkeypatch):
-    monkeypatch.setattr(startup, "Config", partial(Config, cache_bytes_max=2 * NOTE_BYTES))
+    monkeypatch.setattr(startup, "LOG_CACHE_BYTES_MAX", 2 * NOTE_BYTES)
     with Cluster(3) as cluster:
         notes = form_with_notes(cluster)
         victim = cluster.leader()

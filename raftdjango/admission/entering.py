@@ -88,6 +88,14 @@ async def respond_when_admitted(
         return rejection_response(request)
 
 
+def is_rejected_early(gate: RequestGate, method: str, path: str) -> bool:
+    """Decide whether to reject a request before Django has spent any time on it."""
+    if _is_exempt(method, path) or not gate.rejects_page(_kind_of(method, path), path):
+        return False
+    report_rejection(gate.awaited_alias)
+    return True
+
+
 async def _sleep(woken: asyncio.Event, delay_s: float) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(delay_s):

@@ -23,7 +23,7 @@ BURST_S = 2.0
 The requests that the proxy releases all at once after a cutover are therefore never rejected.
 """
 SERVED_MIN = 2
-"""Assume that at least the requests in the leader's queue are about to be served."""
+"""An early estimate assumes this many served requests, because the first may be nearly done."""
 SAMPLE_INTERVAL_S = 0.5
 SAMPLE_COUNT = 20
 

@@ -79,6 +79,7 @@ class Ticket(WaitObserver):
     arrived_at: float = field(init=False)
     queued_s: float = field(default=0.0, init=False)
     poll_interval_s: float = field(default=math.inf, init=False)
+    was_granted: bool = field(default=False, init=False)
     was_estimated: bool = field(default=False, init=False)
     waiting_since: float = field(default=0.0, init=False)
     wait_count: int = field(default=0, init=False)
@@ -99,7 +100,7 @@ class Ticket(WaitObserver):
         self.gate.record_progress(self, expected_wait_s)
 
     def on_granted(self) -> None:
-        self.gate.begin_priority(self)
+        self.was_granted = True
 
     def on_released(self) -> None:
         self.gate.end_priority(self)
@@ -140,9 +141,7 @@ class RequestGate:
         """Queue a request, or raise `Overloaded`. Then call `poll()`, and finally `leave()`."""
         with self._changed:
             now = time.monotonic()
-            page_lanes = self._page_lanes[ticket.kind]
-            page = find_page(ticket.path, page_lanes)
-            lane = page_lanes[page] if page else self._common_lanes[ticket.kind]
+            lane = self._page_lane(ticket.kind, ticket.path) or self._common_lanes[ticket.kind]
             if not lane.accepts_request(now) or self._is_full(ticket):
                 raise Overloaded
             ticket.lane = lane
@@ -155,6 +154,16 @@ class RequestGate:
             self._requests[ticket.kind].add(ticket)
             self._queued_bytes += ticket.body_bytes
             self._start_views()
+
+    def rejects_page(self, kind: Kind, path: str) -> bool:
+        """Decide early whether to reject a request for a page that has its own lane."""
+        with self._changed:
+            lane = self._page_lane(kind, path)
+            return lane is not None and not lane.accepts_request(time.monotonic())
+
+    def _page_lane(self, kind: Kind, path: str) -> Lane | None:
+        page = find_page(path, self._page_lanes[kind])
+        return self._page_lanes[kind][page] if page else None
 
     def _is_full(self, ticket: Ticket) -> bool:
         if ticket.body_bytes > SMALL_BODY_BYTES and self._queued_bytes >= QUEUED_BYTES_MAX:
@@ -214,6 +223,7 @@ class RequestGate:
         """Give the slot of a view that waits for the cluster to the next request."""
         with self._changed:
             ticket.wait_count += 1
+            ticket.was_granted = False
             if self.is_running(ticket):
                 self.awaited_alias = alias
                 if ticket not in self._waiting:
@@ -234,22 +244,19 @@ class RequestGate:
                 return
             ticket.lane.record_progress(ticket, time.monotonic())
             self._stop_waiting(ticket)
+            if ticket.was_granted:
+                # Wake no other request, which would only compete with the holder for the GIL.
+                self._slots[ticket] = Slot(threading.current_thread(), is_exclusive=True)
+                return
             if self._has_free_slot():
                 self._slots[ticket] = Slot(threading.current_thread())
             else:
                 self._release_slot(ticket)
-            # Start no view yet, because this view may be about to report a write lock.
-            self._schedule_polls()
+            self._start_views()
 
     def _stop_waiting(self, ticket: Ticket) -> None:
         self._waiting.discard(ticket)
         del ticket.lane.waits[ticket]
-
-    def begin_priority(self, ticket: Ticket) -> None:
-        """Start no other view while this holder of a write lock is running."""
-        with self._changed:
-            if self.is_running(ticket) and ticket not in self._waiting:
-                self._slots[ticket] = Slot(threading.current_thread(), is_exclusive=True)
 
     def end_priority(self, ticket: Ticket) -> None:
         """Let other views use the remaining slots again."""
@@ -277,10 +284,10 @@ class RequestGate:
         """Return whether a request's view has started and has not returned."""
         return ticket in self._started_at
 
-    def wait_until_free(self, timeout_s: float) -> bool:
-        """Wait until a read could start immediately. Return False if the timeout expires first."""
+    def wait_until_free(self, timeout_s: float) -> None:
+        """Wait until a read could start immediately, or until the timeout expires."""
         with self._changed:
-            return self._changed.wait_for(self._has_free_slot, timeout_s)
+            self._changed.wait_for(self._has_free_slot, timeout_s)
 
     def running_longer_than(self, duration_s: float) -> set[int]:
         """Return the ids of the threads whose views have run for more than `duration_s`."""

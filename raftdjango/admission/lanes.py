@@ -27,7 +27,7 @@ OVERLOAD_MEMORY_S = 5.0
 WAITING_WRITES_MAX = 6
 """Number of waiting views at which a write stays in its lane. They fit the connection pools."""
 SLOW_WAIT_S = 1.0
-SLOW_WRITES_MAX = 3
+SLOW_WRITES_MAX = 2
 """The same limit after a wait of `SLOW_WAIT_S`. Further views would not commit any sooner."""
 STALLED_WRITES_MAX = 24
 """The same limit during a stall, because the next request may not need the stalled database."""

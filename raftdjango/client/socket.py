@@ -291,6 +291,15 @@ class SocketClient:
         status: Status = json.loads(self._read_only_request(request, timeout_s).status.json)
         return status
 
+    def readiness(self) -> Status:
+        """Return at least the part of the status that a health check needs.
+
+        Make only one attempt, and wait for the response only for the grace period.
+        """
+        request = application_pb2.Request(get_status=application_pb2.GetStatus(readiness=True))
+        status: Status = json.loads(self._read_only_request(request, 0).status.json)
+        return status
+
     def activity(self, *, timeout_s: float) -> dict[str, Any]:
         """See `NodeClient.activity`."""
         request = application_pb2.Request(get_status=application_pb2.GetStatus(activity=True))

@@ -22,7 +22,7 @@ class WaitObserver:
         """Record that other writes have been committed, and how long a new one would wait."""
 
     def on_granted(self) -> None:
-        """Record that the request has acquired a write lock."""
+        """Record that the current wait is about to end with a write lock."""
 
     def on_released(self) -> None:
         """Record that the request has released a write lock."""

@@ -218,9 +218,7 @@ def _local_statuses(aliases: list[str]) -> list[Status] | None:
             return None
         try:
             with closing(SocketClient(alias, pooled=True)) as client:
-                # With a timeout of 0, the client makes one attempt, and waits for each response
-                # only for its grace period.
-                statuses[alias] = client.status(timeout_s=0)
+                statuses[alias] = client.readiness()
         except DatabaseError as error:
             logger.debug("The raftnode did not return the status of %r: %s", alias, error)
             return None

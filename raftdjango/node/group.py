@@ -219,6 +219,10 @@ class Group:
         self._reports.describe(status)
         return status
 
+    def readiness(self) -> Status:
+        """Return the part of the status that a health check needs, which is far cheaper."""
+        return self._readiness.status() | self._bootstrap.status()
+
     async def _handle_get_status(self, call: GetStatus, caller: object) -> Status:
         return self.status()
 

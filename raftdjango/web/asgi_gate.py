@@ -10,17 +10,22 @@ from __future__ import annotations
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
+from asgiref.compatibility import guarantee_single_callable
 from django.core.handlers.base import BaseHandler
 
 from raftdjango.admission.entering import (
     before_view,
+    is_rejected_early,
     queue_timeout_s,
     record_threads,
     respond_when_admitted,
 )
 from raftdjango.admission.gate import RequestGate
+from raftdjango.admission.rejections import rejection
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from django.http import HttpRequest
     from django.http.response import HttpResponseBase
 
@@ -28,9 +33,39 @@ SLOT_COUNT = 2
 """A request alternates between its thread and the event loop, so a single slot would leave gaps."""
 
 
-def install_gate() -> None:
-    """Route all of Django's HTTP requests in this process through one gate."""
-    gate = RequestGate(SLOT_COUNT, queue_timeout_s())
+class GatedApplication:
+    """Wraps an ASGI application, and routes all of Django's HTTP requests through one gate."""
+
+    def __init__(self, application: Callable[..., Any]) -> None:
+        self._application = guarantee_single_callable(application)  # type: ignore[no-untyped-call]
+        # The supervisor never uses the gate, so each worker inherits an empty copy.
+        self._gate = RequestGate(SLOT_COUNT, queue_timeout_s())
+        _patch_handler(self._gate)
+
+    async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
+        """Call the application, unless the request is for a page that is known to be overloaded.
+
+        Django would start a thread for the request, which costs far more than the rejection.
+        """
+        if scope["type"] == "http" and is_rejected_early(
+            self._gate, scope["method"], scope["path"]
+        ):
+            await _reject(scope, receive, send)
+        else:
+            await self._application(scope, receive, send)
+
+
+async def _reject(scope: dict[str, Any], receive: Any, send: Any) -> None:
+    # If a connection is closed with unread data, the proxy gets a reset instead of the response.
+    while (await receive()).get("more_body"):
+        pass
+    headers, body = rejection(dict(scope["headers"]).get(b"accept", b"").decode("latin-1"))
+    encoded = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
+    await send({"type": "http.response.start", "status": 503, "headers": encoded})
+    await send({"type": "http.response.body", "body": body})
+
+
+def _patch_handler(gate: RequestGate) -> None:
     # Monitoring agents patch the base class too. A patch of `ASGIHandler` would hide later ones.
     handler: Any = BaseHandler
     get_response = BaseHandler.get_response_async

@@ -14,17 +14,18 @@ import signal
 import socket
 import sys
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import uvicorn
 from django.utils.module_loading import import_string
 
 from raftdjango.admission.slots import SWITCH_INTERVAL_S
 from raftdjango.web.asgi import ProxiedApplication
-from raftdjango.web.asgi_gate import install_gate
+from raftdjango.web.asgi_gate import GatedApplication
 from raftdjango.web.uvicorn_worker import Worker
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from multiprocessing.process import BaseProcess
 
 logger = logging.getLogger("uvicorn.error")
@@ -74,7 +75,6 @@ class Supervisor:
         # Collecting the preloaded project's objects would copy their pages, and pause all views.
         gc.freeze()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
-        install_gate()
         worker = Worker(self._config, self._listener, self._timeout_s)
 
         def stop(*_: object) -> None:
@@ -126,7 +126,7 @@ def main() -> int:
     parser.add_argument("--port", type=int, help="listen here instead of on systemd's socket")
     options = parser.parse_args()
 
-    application = import_string(options.application)
+    application: Callable[..., Any] = GatedApplication(import_string(options.application))
     if options.port is None:
         application = ProxiedApplication(application)
         listener = socket.socket(fileno=SYSTEMD_SOCKET_FD)

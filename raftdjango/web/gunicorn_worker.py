@@ -39,10 +39,9 @@ SILENCE_S = 300.0
 """Time after which a transfer without progress is ended. The proxy relays slow ones in bursts."""
 BUSY_DELAY_S = 0.01
 """How long a busy worker leaves a connection to the others. It may be a health check."""
-WRITING_DELAY_S = 0.001
-"""The same for a worker whose views are waiting for the cluster, and will soon need the GIL."""
-ARRIVAL_S = 0.001
-"""The time in which a new connection reaches the gate, unless it is a slow upload."""
+SHORT_DELAY_S = 0.001
+"""The same for a worker that will soon be busy, with a new request or with a waiting write."""
+DELAY_PER_WRITE_S = 0.0002
 LONG_REQUEST_S = 1.0
 MAX_RESTART_DELAY_S = 600.0
 FORCED_RESTART_GRACE_S = 5.0
@@ -115,14 +114,15 @@ class Worker(SyncWorker):  # type: ignore[misc]
         if self._is_full():
             time.sleep(BUSY_DELAY_S)
             return
-        was_busy = self._is_catching_up or not self._defer_to_idle_workers()
+        if not self._is_catching_up:
+            self._defer_to_other_workers()
         try:
             connection, address = listener.accept()
         except (BlockingIOError, ConnectionAbortedError):
             return
-        # No other worker has taken the connection, so all are busy. Further delays would let a
+        # If this worker is crowded, so are the others. A delay for each connection would let a
         # flood fill the socket's queue, where health checks and reads cannot overtake it.
-        self._is_catching_up = was_busy and self._pool.is_crowded
+        self._is_catching_up = self._pool.is_crowded
         # Thousands of abandoned health checks collect in the socket while no server is running.
         if has_left(connection):
             connection.close()
@@ -138,13 +138,16 @@ class Worker(SyncWorker):  # type: ignore[misc]
                 "machine's free memory and the service's TasksMax limit."
             )
 
-    def _defer_to_idle_workers(self) -> bool:
-        """Give other workers time to accept a connection. Return whether this worker is free."""
-        if self._gate.write_count:
-            time.sleep(WRITING_DELAY_S)
-        elif self._pool.job_count and time.monotonic() - self._accepted_at < ARRIVAL_S:
-            time.sleep(ARRIVAL_S)
-        return self._gate.wait_until_free(BUSY_DELAY_S)
+    def _defer_to_other_workers(self) -> None:
+        """Give a less busy worker time to accept a connection.
+
+        The processes take turns at the write lock, so their backlogs must stay about equal.
+        """
+        write_count = self._gate.write_count
+        is_arriving = self._pool.job_count and time.monotonic() - self._accepted_at < SHORT_DELAY_S
+        if is_arriving or write_count:
+            time.sleep(min(SHORT_DELAY_S + DELAY_PER_WRITE_S * write_count, BUSY_DELAY_S))
+        self._gate.wait_until_free(BUSY_DELAY_S)
 
     def _is_full(self) -> bool:
         return bool(self._pool.job_count >= self.cfg.worker_connections)

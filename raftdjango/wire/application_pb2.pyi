@@ -110,12 +110,14 @@ class Refresh(_message.Message):
     def __init__(self, by_entry: bool = ...) -> None: ...
 
 class GetStatus(_message.Message):
-    __slots__ = ("activity", "of_member")
+    __slots__ = ("activity", "of_member", "readiness")
     ACTIVITY_FIELD_NUMBER: _ClassVar[int]
     OF_MEMBER_FIELD_NUMBER: _ClassVar[int]
+    READINESS_FIELD_NUMBER: _ClassVar[int]
     activity: bool
     of_member: bool
-    def __init__(self, activity: bool = ..., of_member: bool = ...) -> None: ...
+    readiness: bool
+    def __init__(self, activity: bool = ..., of_member: bool = ..., readiness: bool = ...) -> None: ...
 
 class LockRequest(_message.Message):
     __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock", "yields_promptly", "holds_yielded_rows", "queued_ms", "sleeper_count")

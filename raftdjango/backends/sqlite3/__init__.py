@@ -25,7 +25,7 @@ Locks and consistency:
 
 modes.py              the transaction modes
 write_lock.py         requests and releases the write lock and row locks
-lock_queue.py         lets a few threads ask for the write lock, while the others sleep
+lock_queue.py         lets one thread ask for the write lock, while the others sleep
 lock_hold.py          the phase and time limits of a granted write lock
 watchdog.py           the thread that makes an idle or slow lock holder yield
 voluntary_yields.py   releases the lock for `yield_lock()` and `authenticate()`

@@ -1,9 +1,9 @@
-"""Lets only a few threads of a process ask for the write lock, while the others sleep in order.
+"""Lets one thread of a process at a time ask for the write lock, while the others sleep in order.
 
 A request in the leader's queue is polled four times a second, through the application process, its
 raftnode and the leader. Hundreds of such requests would leave no CPU time for the lock's holder.
 
-A thread leaves this queue as soon as it has a response. The threads at the front therefore wait
+A thread leaves this queue as soon as it has a response. The thread at the front therefore waits
 only for the leader, and the holder always learns that the lock is wanted. A thread that others may
 be waiting for must not join the queue at all (see `WriteLock._may_block_others`).
 
@@ -24,8 +24,8 @@ from raftdjango.fileio.forks import PerProcess
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-REQUESTERS_MAX = 2
-"""Number of threads that may ask at once. The second is already queued when the first commits."""
+REQUESTERS_MAX = 1
+"""Number of threads that may ask at once. The next one asks while the first holds the lock."""
 
 
 class _Waiter:

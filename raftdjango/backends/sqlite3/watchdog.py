@@ -33,8 +33,10 @@ PRECISION_S = 0.003
 
 Django needs about a millisecond between two statements. A yield there would only cause a replay.
 """
-IDLE_CHECKS_MAX = 200
-"""Number of consecutive checks without a lock holder after which the thread exits."""
+IDLE_CHECKS_MAX = 2
+"""Number of consecutive checks without a lock holder after which the thread sleeps."""
+SLEEP_S_MAX = 5.0
+"""Time without a lock holder after which the sleeping thread exits."""
 
 # These collections are not protected by a lock, because a signal handler or a forked child could
 # deadlock on it. The threads are keyed by database alias.
@@ -48,7 +50,7 @@ def watch(hold: LockHold) -> None:
     thread = _thread_by_alias.get(hold.alias)
     if thread is None or not thread.is_alive():
         _start(hold.alias)
-    elif hold.idle_limit_s < CHECK_INTERVAL_S:
+    elif thread.is_asleep or hold.idle_limit_s < CHECK_INTERVAL_S:
         thread.wake()
 
 
@@ -78,6 +80,7 @@ class _Watchdog(threading.Thread):
     def __init__(self, alias: str) -> None:
         super().__init__(name="raftdjango-watchdog", daemon=True)
         self._alias = alias
+        self.is_asleep = False
         # Unlike setting an `Event`, releasing a lock cannot deadlock in a signal handler.
         self._alarm = threading.Lock()
 
@@ -89,7 +92,7 @@ class _Watchdog(threading.Thread):
     def run(self) -> None:
         alias = self._alias
         idle_checks = 0
-        while idle_checks < IDLE_CHECKS_MAX:
+        while idle_checks < IDLE_CHECKS_MAX or self._sleep_until_needed():
             delays_s = [_check_and_schedule(hold) for hold in _holds_for_alias(alias)]
             idle_checks = 0 if delays_s else idle_checks + 1
             self._alarm.acquire(timeout=min([CHECK_INTERVAL_S, *delays_s]))
@@ -97,6 +100,13 @@ class _Watchdog(threading.Thread):
         # A transaction may have acquired the lock just before this thread unregistered.
         if _holds_for_alias(alias):
             _start(alias)
+
+    def _sleep_until_needed(self) -> bool:
+        # Set the flag first, so that a new holder is either seen here or wakes this thread.
+        self.is_asleep = True
+        is_needed = bool(_holds_for_alias(self._alias)) or self._alarm.acquire(timeout=SLEEP_S_MAX)
+        self.is_asleep = False
+        return is_needed
 
 
 def _check_and_schedule(hold: LockHold) -> float:

@@ -111,6 +111,8 @@ class WriteLock:
         try:
             with observer.waiting(self._alias):
                 state = wait(request, timeout_s, deadline, is_query=is_query)
+                if state.granted:
+                    observer.on_granted()
         except ClusterUnavailable:
             if optional:
                 return False
@@ -118,7 +120,6 @@ class WriteLock:
         if state.granted:
             self._waited_s = 0.0
             self._start_hold(request, state, phase, limits)
-            observer.on_granted()
             return True
         self._waited_s = time.monotonic() - requested_at
         self._give_up(state, deadline, optional=optional)

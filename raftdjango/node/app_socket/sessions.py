@@ -62,6 +62,8 @@ class ServedGroup(HasStatus, Protocol):
     raft: RaftReplication
     activity: ActivityExchange
 
+    def readiness(self) -> Status: ...
+
 
 class AppSession:
     """Handles the requests of one connection. Use this class only on the event loop.
@@ -318,6 +320,8 @@ class AppSession:
         response = self._new_response(parsed.request.sequence)
         if parsed.request.get_status.activity:
             response.status.json = json.dumps(self._group.activity.to_json())
+        elif parsed.request.get_status.readiness:
+            response.status.json = json.dumps(self._group.readiness())
         else:
             response.status.json = json.dumps(self._group.status())
         self._send(response)

@@ -9,7 +9,7 @@ from raftdjango.admission import slots
 from raftdjango.admission.gate import Overloaded, RequestGate
 from raftdjango.admission.lanes import WAITING_READS_MAX, WAITING_WRITES_MAX, Kind
 from raftdjango.client.callers import current_caller
-from tests.raftdjango.admission.tickets import arrive, has_started, start_waiting
+from tests.raftdjango.admission.tickets import arrive, grant_lock, has_started, start_waiting
 
 
 @pytest.fixture
@@ -42,8 +42,7 @@ def test_a_view_gives_up_its_slot_as_soon_as_it_waits(clock, slot_count):
 def test_no_view_starts_while_the_lock_holder_runs(clock):
     gate = RequestGate(2, timeout_s=35)
     holder = start_waiting(gate)
-    gate.end_wait(holder)
-    holder.on_granted()
+    grant_lock(holder)
     read = arrive(gate, Kind.READ)
     assert not has_started(read)
     with holder.waiting("default"):
@@ -51,7 +50,7 @@ def test_no_view_starts_while_the_lock_holder_runs(clock):
 
 
 def test_a_lock_holder_that_sleeps_does_not_block_reads(gate, clock):
-    arrive(gate).on_granted()
+    grant_lock(start_waiting(gate))
     read = arrive(gate, Kind.READ)
     for _ in range(3):
         clock.now += gate.poll(read) or 0
@@ -165,8 +164,8 @@ def test_async_views_need_no_slot_and_have_no_limit(clock):
 
 def test_a_view_loses_its_priority_with_the_lock(clock):
     gate = RequestGate(2, timeout_s=35)
-    holder = arrive(gate)
-    holder.on_granted()
+    holder = start_waiting(gate)
+    grant_lock(holder)
     holder.on_released()
     assert has_started(arrive(gate, Kind.READ))
 
@@ -201,8 +200,7 @@ def test_a_request_times_out_only_before_its_view_starts(gate, clock):
 def test_a_thread_that_outlives_its_request_leaves_nothing_behind(gate):
     for ticket in fill(gate):
         gate.leave(ticket)
-        gate.end_wait(ticket)
-        ticket.on_granted()
+        grant_lock(ticket)
         gate.begin_wait(ticket, "default")
     assert gate.write_count == 0
     assert has_started(arrive(gate))

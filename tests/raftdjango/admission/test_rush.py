@@ -11,7 +11,7 @@ from raftdjango.admission.gate import Overloaded, RequestGate
 from raftdjango.backends.sqlite3.lock_queue import REQUESTERS_MAX
 from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
 from raftdjango.write_lock.node import RESEND_INTERVAL_S
-from tests.raftdjango.admission.tickets import arrive
+from tests.raftdjango.admission.tickets import arrive, grant_lock
 
 VISITOR_TIMEOUT_S = 30
 
@@ -86,8 +86,7 @@ class Site:
         self.waiters[gate].popleft()
         if len(self.waiters[gate]) >= REQUESTERS_MAX:
             self.leader_queue.append(self.waiters[gate][REQUESTERS_MAX - 1])
-        gate.end_wait(self.holder)
-        self.holder.on_granted()
+        grant_lock(self.holder)
         self.after(self.random.uniform(0.5, 1.5) / self.capacity + self.stall_s, self.commit)
         self.stall_s = 0
 

@@ -30,3 +30,8 @@ def start_waiting(gate, kind=Kind.WRITE, **options):
     assert has_started(ticket)
     gate.begin_wait(ticket, "default")
     return ticket
+
+
+def grant_lock(ticket):
+    ticket.on_granted()
+    ticket.gate.end_wait(ticket)

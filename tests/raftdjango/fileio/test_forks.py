@@ -219,6 +219,7 @@ EXPLAINED = {
         "management/migration_progress.py": 2,
         "management/terminal.py": 2,
         "ops/parallel.py": 2,
+        "patches/sessions.py": 1,
     },
     "The object belongs to a database connection, which a child discards.": {
         "backends/sqlite3/connection.py": 1,

@@ -199,7 +199,7 @@ def test_every_established_database_counts(nodes, monkeypatch):
             patches.enter_context(mock.patch.object(health, "replicated_aliases", lambda: "ab"))
             patches.enter_context(mock.patch.object(socket_client, "group_of", str))
             patches.enter_context(
-                mock.patch.object(SocketClient, "status", side_effect=[READY, second_status])
+                mock.patch.object(SocketClient, "readiness", side_effect=[READY, second_status])
             )
             return check()
 

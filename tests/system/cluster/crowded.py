@@ -1,5 +1,6 @@
 """A site that has room for a lock holder, two waiting views and two queued writes."""
 
+import math
 from pathlib import Path
 
 from django.apps import apps
@@ -15,7 +16,6 @@ from raftdjango.client.waits import current_observer
 from tests.support.waiting import wait_until
 
 lanes.WAITING_WRITES_MAX = 2
-lanes.SLOW_WRITES_MAX = 2
 lanes.STALLED_WRITES_MAX = 2
 gate.WRITE_SHARE = 5 / gate.REQUESTS_MAX
 lanes.ESTIMATED_WAIT_S_MAX = 900
@@ -42,10 +42,19 @@ async def async_writes(request):
     return HttpResponse(current_observer.get().gate.write_count)
 
 
+def report_overload(request):
+    """Act as if the raftnode had reported a long queue to a buyer."""
+    lane = current_observer.get().gate._page_lane(lanes.Kind.WRITE, "/buy/any")
+    lane.record_expected_wait(math.inf, now=math.inf)
+    return HttpResponse()
+
+
 urlpatterns = [
     path("async-writes", async_writes),
     path("admin/", admin.site.urls),
     path("buy/<name>", buy),
     path("count", count),
+    path("waiting", lambda request: HttpResponse(len(current_observer.get().gate._waiting))),
+    path("overload", report_overload),
     path("writes", lambda request: HttpResponse(current_observer.get().gate.write_count)),
 ]

@@ -63,14 +63,12 @@ def test_excess_writes_are_rejected_and_reported(running, shop, server):
         return running.await_status("n1")["counts"]["rejected_requests"]
 
     earlier_rejections = rejections()
+    # The first request shows the gate that this page writes.
     buyers = {"holder": shop.post("/buy/holder")}
     wait_until((shop.directory / "holder.locked").exists, "the lock holder")
     for count, name in enumerate(["first", "second"], start=1):
         buyers[name] = shop.post(f"/buy/{name}")
-        wait_until(
-            lambda count=count: running.await_status("n1")["turns"]["waiting"] == 1 + count,
-            "the lock request",
-        )
+        wait_until(lambda count=count: int(shop.fetch("/waiting")) == count, "the lock request")
     buyers |= {name: shop.post(f"/buy/{name}") for name in ["queued", "impatient"]}
     shop.await_writes(5)
 
@@ -95,7 +93,11 @@ def test_excess_writes_are_rejected_and_reported(running, shop, server):
     assert int(shop.fetch("/count")) == len(buyers)
     assert shop.response(shop.post("/buy/call")).status == 200
 
-    wait_until(lambda: rejections() == earlier_rejections + 2, "the web server's report")
+    shop.fetch("/overload")
+    assert shop.response(shop.post("/buy/late", bytes(3_000_000))).status == 503
+    assert shop.response(shop.post("/count")).status == 200
+
+    wait_until(lambda: rejections() == earlier_rejections + 3, "the web server's report")
     wait_until(lambda: running.await_status("n1")["load"]["lock_held_s"], "the node's report")
     wait_until(lambda: running.await_status("n1")["load"]["overloaded"], "the node's report")
     status = " ".join(running.raftctl("n1", "status", "--check").split())

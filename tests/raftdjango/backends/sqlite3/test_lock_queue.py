@@ -1,4 +1,4 @@
-"""Tests that only a few threads of a process ask for the write lock, and that the others sleep."""
+"""Tests that only one thread of a process asks for the write lock, and that the others sleep."""
 
 import threading
 import time
@@ -48,7 +48,7 @@ def sleeping_forbidden():
         yield
 
 
-def test_the_leader_sees_only_a_few_of_many_waiters():
+def test_the_leader_sees_only_one_of_many_waiters():
     with ExitStack() as threads, kept_open(lambda: create("holder")):
         for number in range(20):
             threads.enter_context(beside(lambda number=number: write(f"buyer {number}")))
@@ -57,8 +57,7 @@ def test_the_leader_sees_only_a_few_of_many_waiters():
     assert len(names()) == 21
 
 
-def test_sleepers_wake_in_the_order_of_their_arrival(monkeypatch):
-    monkeypatch.setattr(lock_queue, "REQUESTERS_MAX", 1)
+def test_sleepers_wake_in_the_order_of_their_arrival():
     with ExitStack() as threads, kept_open(lambda: create("a")):
         for sleepers, name in enumerate("bcdef"):
             threads.enter_context(beside(lambda name=name: write(name)))

@@ -9,7 +9,6 @@ import pytest
 
 from raftdjango.admission.gate import Overloaded, RequestGate
 from raftdjango.backends.sqlite3.lock_queue import REQUESTERS_MAX
-from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
 from raftdjango.write_lock.node import RESEND_INTERVAL_S
 from tests.raftdjango.admission.tickets import arrive, grant_lock
 
@@ -113,13 +112,20 @@ class Site:
 
 
 @pytest.mark.parametrize("load", [2, 5])
-@pytest.mark.parametrize(("capacity", "processes"), [(20, 12), (20, 1), (4, 12), (1, 12)])
+@pytest.mark.parametrize(("capacity", "processes"), [(20, 12), (20, 1), (4, 12), (1, 3)])
 def test_a_rush_uses_the_whole_capacity_and_answers_every_visitor(clock, capacity, processes, load):
     site = Site(clock, capacity=capacity, processes=processes)
     site.run(load)
     assert len(site.latencies) >= 60 * capacity
-    # With one commit per second, many visitors arrive before there is any estimate.
-    assert max(site.latencies) < (ACQUIRE_TIMEOUT_S if capacity == 1 else VISITOR_TIMEOUT_S)
+    assert max(site.latencies) < VISITOR_TIMEOUT_S
+
+
+def test_the_raftnodes_estimate_protects_a_site_whose_processes_see_few_commits(clock):
+    site = Site(clock, capacity=1, processes=12)
+    site.run(5)
+    # Half a minute of work can reach one process before two commits have revealed the pace.
+    too_late = [latency for latency in site.latencies if latency >= VISITOR_TIMEOUT_S]
+    assert len(too_late) < 0.05 * len(site.latencies)
 
 
 @pytest.mark.parametrize("stall_s", [0, 2, 6, 12])

@@ -39,8 +39,9 @@ if TYPE_CHECKING:
 
 REQUESTS_MAX = 1000
 """The default number of requests that a process can hold. This is gunicorn's default too."""
-# The shares of that number at which the gate rejects writes, then reads, and then the operator.
-# The rest is left for health checks and for responses that are being sent.
+# The shares of that number at which the gate rejects one page's writes, all writes, reads, and the
+# operator. The rest is left for health checks and for responses that are being sent.
+WRITE_LANE_SHARE = 0.45
 WRITE_SHARE = 0.5
 VISITOR_SHARE = 0.9
 OPERATOR_SHARE = 0.95
@@ -79,6 +80,7 @@ class Ticket(WaitObserver):
     arrived_at: float = field(init=False)
     queued_s: float = field(default=0.0, init=False)
     poll_interval_s: float = field(default=math.inf, init=False)
+    has_page: bool = field(default=False, init=False)
     was_granted: bool = field(default=False, init=False)
     was_estimated: bool = field(default=False, init=False)
     waiting_since: float = field(default=0.0, init=False)
@@ -87,7 +89,9 @@ class Ticket(WaitObserver):
 
     @contextmanager
     def waiting(self, alias: str) -> Iterator[None]:
-        if not self.wait_count and (match := getattr(current_caller.get(), "resolver_match", None)):
+        # Middleware may write before Django has resolved the path.
+        if not self.has_page and (match := getattr(current_caller.get(), "resolver_match", None)):
+            self.has_page = True
             page = page_of(self.path, [*match.args, *match.kwargs.values()])
             self.gate.add_lane(self.kind, page)
         self.gate.begin_wait(self, alias)
@@ -142,7 +146,7 @@ class RequestGate:
         with self._changed:
             now = time.monotonic()
             lane = self._page_lane(ticket.kind, ticket.path) or self._common_lanes[ticket.kind]
-            if not lane.accepts_request(now) or self._is_full(ticket):
+            if not lane.accepts_request(now) or self._is_full(ticket, lane):
                 raise Overloaded
             ticket.lane = lane
             ticket.arrived_at = now
@@ -165,7 +169,9 @@ class RequestGate:
         page = find_page(path, self._page_lanes[kind])
         return self._page_lanes[kind][page] if page else None
 
-    def _is_full(self, ticket: Ticket) -> bool:
+    def _is_full(self, ticket: Ticket, lane: Lane) -> bool:
+        if ticket.kind is Kind.WRITE and len(lane.queue) >= WRITE_LANE_SHARE * self._requests_max:
+            return True
         if ticket.body_bytes > SMALL_BODY_BYTES and self._queued_bytes >= QUEUED_BYTES_MAX:
             return True
         if ticket.kind is Kind.WRITE and self.write_count >= WRITE_SHARE * self._requests_max:
@@ -266,11 +272,12 @@ class RequestGate:
                 self._start_views()
 
     def record_progress(self, ticket: Ticket, expected_wait_s: float) -> None:
-        """Record that other writes are being committed while a view waits."""
+        """Record that other writes are being committed while a view waits for the write lock."""
         with self._changed:
             if ticket in self._waiting:
                 now = time.monotonic()
                 ticket.lane.record_progress(ticket, now)
+                ticket.lane.record_lock_wait(now - ticket.waiting_since, now)
                 ticket.lane.record_expected_wait(expected_wait_s, now)
 
     # -- The server's questions -------------------------------------------------------------------

@@ -21,14 +21,15 @@ if TYPE_CHECKING:
 ESTIMATED_WAIT_S_MAX = 15.0
 ACTUAL_WAIT_S_MAX = 20.0
 """Time after which a queued request is rejected after all, because its estimate was too low."""
-EXPECTED_WAIT_LIFETIME_S = 3.0
+LOCK_REPORT_LIFETIME_S = 3.0
+"""How long the lane relies on what a waiter has learned about the write lock's queue."""
 OVERLOAD_MEMORY_S = 5.0
 """A stall suspends the rejections, unless a request has been rejected within this time."""
 WAITING_WRITES_MAX = 6
 """Number of waiting views at which a write stays in its lane. They fit the connection pools."""
 SLOW_WAIT_S = 1.0
 SLOW_WRITES_MAX = 2
-"""The same limit after a wait of `SLOW_WAIT_S`. Further views would not commit any sooner."""
+"""The same limit if the write lock takes `SLOW_WAIT_S`. Further views would commit no sooner."""
 STALLED_WRITES_MAX = 24
 """The same limit during a stall, because the next request may not need the stalled database."""
 WAITING_READS_MAX = 40
@@ -58,6 +59,7 @@ class Lane:
         """The requests that are queued, have a slot, or wait for the cluster."""
         self._estimate = WaitEstimate(0.0)
         self._rejected_at = -math.inf
+        self._lock_slow_until = -math.inf
         self._lock_overloaded_until = -math.inf
 
     def is_open(self, now: float) -> bool:
@@ -66,7 +68,7 @@ class Lane:
             limit = WAITING_READS_MAX
         elif self._estimate.is_stalled(now) and not self._is_rejecting(now):
             limit = STALLED_WRITES_MAX
-        elif self.waits and now - next(iter(self.waits)).waiting_since > SLOW_WAIT_S:
+        elif now < self._lock_slow_until:
             limit = SLOW_WRITES_MAX
         else:
             limit = WAITING_WRITES_MAX
@@ -134,10 +136,15 @@ class Lane:
         if next(iter(self.waits), ticket) is ticket:
             self._estimate.record_progress(now)
 
+    def record_lock_wait(self, waited_s: float, now: float) -> None:
+        """Record a wait for the write lock. Unlike a wait for a row, it affects every write."""
+        if waited_s > SLOW_WAIT_S:
+            self._lock_slow_until = now + LOCK_REPORT_LIFETIME_S
+
     def record_expected_wait(self, wait_s: float, now: float) -> None:
         """Record the raftnode's estimate, which covers the waiting views of all machines.
 
         If each transaction takes a second, one process sees too few of them to notice a rush.
         """
         if wait_s > ESTIMATED_WAIT_S_MAX:
-            self._lock_overloaded_until = now + EXPECTED_WAIT_LIFETIME_S
+            self._lock_overloaded_until = now + LOCK_REPORT_LIFETIME_S

@@ -113,6 +113,8 @@ def test_overload_rejects_only_writes(gate, clock):
 def serve_once(gate, kind, path, **arguments):
     """Serve a request whose view receives these arguments and waits for the cluster."""
     ticket = arrive(gate, kind, path=path)
+    with ticket.waiting("cache"):
+        pass  # A rate limiter writes before the path has been resolved.
     token = current_caller.set(mock.Mock(resolver_match=mock.Mock(args=(), kwargs=arguments)))
     with ticket.waiting("default"):
         current_caller.reset(token)
@@ -133,6 +135,23 @@ def test_a_rush_on_one_page_does_not_hold_up_other_pages(gate, clock, kind, limi
         arrive(gate, kind, path="/shop/2/wheat/buy")
     for path in ("/login", "/shop/2/wheat/search", "/"):
         start_waiting(gate, kind, path=path)
+
+
+def test_a_burst_on_one_page_leaves_room_for_other_forms(clock):
+    gate = RequestGate(1, timeout_s=35, requests_max=100)
+    serve_once(gate, Kind.WRITE, "/buy")
+    with pytest.raises(Overloaded):
+        [arrive(gate, path="/buy") for _ in range(100)]
+    arrive(gate, path="/login")
+
+
+def test_a_few_waiters_for_one_name_do_not_hold_up_other_requests(gate, clock):
+    for waiter in [start_waiting(gate) for _ in range(4)]:
+        for _ in range(9):
+            clock.now += 0.5
+            gate.leave(start_waiting(gate))
+        gate.end_wait(waiter)
+        gate.leave(waiter)
 
 
 def test_long_imports_are_not_mistaken_for_overload(gate, clock):

@@ -28,6 +28,7 @@ from django.db.models import CharField, Exists, F, OuterRef
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
+from raftdjango.backends.sqlite3.write_lock import holding_lease
 from raftdjango.client.own_writes import unrecorded
 from raftdjango.client.waits import waiting
 from raftdjango.conf import get_settings, replicated_aliases
@@ -115,6 +116,7 @@ class HeldLock:
         self._renew()
 
     @unrecorded()
+    @holding_lease()
     def renew(self) -> None:
         """Renew the lease. Raise `LockLost` if another process may have acquired the lock."""
         with transaction.atomic(using=self.using):
@@ -181,6 +183,7 @@ class HeldLock:
         return any(_has_valid_lease(slot, now_ms) for slot in self._slots())
 
     @unrecorded()
+    @holding_lease()
     def leave(self) -> None:
         """Leave the queue, which releases the lock if this process holds it."""
         self.lost = True

@@ -221,7 +221,11 @@ class Group:
 
     def readiness(self) -> Status:
         """Return the part of the status that a health check needs, which is far cheaper."""
-        return self._readiness.status() | self._bootstrap.status()
+        status = self._readiness.status() | self._bootstrap.status()
+        # A new transaction would have to wait for the restart, so prefer another machine.
+        if self.state.process.drain.is_active(self.state.now()):
+            status["ready"] = False
+        return status
 
     async def _handle_get_status(self, call: GetStatus, caller: object) -> Status:
         return self.status()

@@ -9,7 +9,8 @@ import os
 import threading
 import time
 import weakref
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from django.conf import settings as django_settings
@@ -26,7 +27,7 @@ from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
 from raftdjango.wire.wording import sentence
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from raftdjango.backends.sqlite3.modes import Mode
     from raftdjango.client import NodeClient
@@ -52,6 +53,17 @@ _thread_id_by_row_requester: dict[bytes, int] = {}
 """The thread of each transaction that has requested row locks, keyed by token."""
 _thread_id_by_row_holder: dict[bytes, int] = {}
 """The thread of each transaction that has kept row locks through `yield_lock()`, keyed by token."""
+_holds_lease = ContextVar("raftdjango_holds_lease", default=False)
+
+
+@contextmanager
+def holding_lease() -> Iterator[None]:
+    """Treat the block's transactions as lock holders, because a lease expires if they are late."""
+    token = _holds_lease.set(True)
+    try:
+        yield
+    finally:
+        _holds_lease.reset(token)
 
 
 class WriteLock:
@@ -131,11 +143,17 @@ class WriteLock:
         The leader must see such a request at once. It could not detect a deadlock otherwise, and
         the threads in this process's queue may be waiting for this thread's rows.
         """
+        return self._has_held_lock or bool(self.locked_rows) or self._holds_other_locks()
+
+    def _holds_other_locks(self) -> bool:
+        """Return whether this thread holds a lease, a write lock, or rows in another database."""
         thread_id = threading.get_ident()
+        row_requesters = _thread_id_by_row_requester.copy()
+        row_requesters.pop(self.token, None)
         return (
-            self._has_held_lock
+            _holds_lease.get()
             or bool(watchdog.holds_for_thread(thread_id))
-            or thread_id in _thread_id_by_row_requester.copy().values()
+            or thread_id in row_requesters.values()
         )
 
     def _limits_for(self, mode: Mode, phase: HoldPhase, *, yield_timeout_s: float) -> HoldLimits:
@@ -156,6 +174,7 @@ class WriteLock:
                 min(limits.idle_s, HOLD_LIMIT_S) + REVOCATION_GRACE_PERIOD_S
             ),
             optional=optional,
+            holds_other_locks=self._holds_other_locks(),
             yields_promptly=limits.idle_s < PROMPT_YIELD_S,
             holder=f"process {os.getpid()} ({callers.program()})",
             caller=callers.current(),
@@ -364,6 +383,7 @@ class WriteLock:
             rows=encode_locked_rows(new_rows),
             wait_policy=wait_policy.value,
             skip_apply_wait=at_once,
+            holds_other_locks=self._holds_other_locks(),
             caller=callers.current(),
         )
         state = self._request_rows(request)

@@ -36,6 +36,7 @@ from django.db import Error, connections, transaction
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
+from raftdjango.backends.sqlite3.write_lock import holding_lease
 from raftdjango.celery import unit_status
 from raftdjango.celery.broker import notices, poison_check, queues
 from raftdjango.celery.broker.leases import Leases
@@ -309,7 +310,11 @@ class Holder:
         self._release_unconsumed()
         if not self._is_write_due():
             return False
-        with transaction_mode("IMMEDIATE", self.using), transaction.atomic(self.using):
+        with (
+            holding_lease(),
+            transaction_mode("IMMEDIATE", self.using),
+            transaction.atomic(self.using),
+        ):
             replication_of(connections[self.using]).transaction.acquire_write_lock()
             if self.gate is not None:
                 # More tasks may have finished while this thread was waiting for the lock.

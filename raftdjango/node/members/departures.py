@@ -17,6 +17,8 @@ from raftdjango.wire.peer_pb2 import LockMessage
 if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState
 
+SILENT_ROUNDS = 3
+"""After a DRAINING, this many messages must go unanswered, because a busy member may reply late."""
 NOTICE_LIFETIME_S = 6.0
 """A member returns to service this long after the last DRAIN, in case its removal was postponed."""
 
@@ -26,7 +28,7 @@ class _Departure:
     member: str
     started_at: float
     checked_at: float
-    may_hold_locks: bool = True
+    rounds_left: int = 1
 
 
 class Departures:
@@ -47,8 +49,8 @@ class Departures:
         ):
             departure = _Departure(member, started_at=now, checked_at=now)
             self._departure = departure
-        is_drained = not departure.may_hold_locks
-        departure.may_hold_locks = False
+        is_drained = departure.rounds_left <= 0
+        departure.rounds_left -= 1
         departure.checked_at = now
         self._send(member, LockMessage.DRAIN)
         return is_drained or now - departure.started_at >= LOCK_DRAIN_TIMEOUT_S
@@ -61,7 +63,7 @@ class Departures:
             if not drain.is_complete():
                 self._send(sender, LockMessage.DRAINING)
         elif self._departure is not None and self._departure.member == sender:
-            self._departure.may_hold_locks = True
+            self._departure.rounds_left = SILENT_ROUNDS
 
     def _send(self, to: str, kind: LockMessage.Kind) -> None:
         if to == self._state.node_id:

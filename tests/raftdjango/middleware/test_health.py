@@ -91,6 +91,12 @@ def test_both_checks_share_one_recent_status(monkeypatch):
     local_statuses.assert_called_once()
 
 
+def test_a_draining_raftnode_sends_visitors_to_another_machine(nodes):
+    assert check() == OK
+    with mock.patch("raftdjango.write_lock.drain.Drain.is_active", return_value=True):
+        assert check() == NOT_READY
+
+
 def test_response_has_a_content_length(test_mode):
     response = Client().get("/raft/health")
     assert int(response["Content-Length"]) == len(response.content)

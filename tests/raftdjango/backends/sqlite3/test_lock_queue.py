@@ -11,8 +11,10 @@ from django.db import connection, transaction
 from raftdjango.backends.sqlite3 import lock_queue, write_lock
 from raftdjango.backends.sqlite3.lock_queue import REQUESTERS_MAX, LockQueue, sleeper_count
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.locks import HeldLock
 from raftdjango.transaction import yield_lock
 from raftdjango.wire.application_pb2 import LockState
+from raftdjango.write_lock.drain import Drain
 from tests.support.backend.block_support import beside, create, keeper, kept_open, names
 from tests.support.backend.models import Account
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -94,6 +96,19 @@ def test_a_thread_with_another_write_lock_skips_the_queue():
         with sleeping_forbidden():
             write("ada")
     assert names() == ["ada"]
+
+
+def test_the_renewal_of_a_lease_skips_the_queue_and_is_served_in_a_drain():
+    drain = Drain()
+    drain.begin()
+    held = HeldLock("report", using="default", lease_s=900)
+    client = connection.replication.client
+    with mock.patch.object(client, "lock", wraps=client.lock) as lock:
+        held.join()
+        assert drain.rejects(lock.call_args.args[0], now=0)
+        with sleeping_forbidden():
+            held.renew()
+        assert not drain.rejects(lock.call_args.args[0], now=0)
 
 
 def test_a_sleeper_times_out_with_an_error_that_names_the_holder(monkeypatch):

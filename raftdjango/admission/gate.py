@@ -83,7 +83,6 @@ class Ticket(WaitObserver):
     has_page: bool = field(default=False, init=False)
     was_granted: bool = field(default=False, init=False)
     was_estimated: bool = field(default=False, init=False)
-    waiting_since: float = field(default=0.0, init=False)
     wait_count: int = field(default=0, init=False)
     was_served_in: WaitEstimate | None = field(default=None, init=False)
 
@@ -232,9 +231,7 @@ class RequestGate:
             ticket.was_granted = False
             if self.is_running(ticket):
                 self.awaited_alias = alias
-                if ticket not in self._waiting:
-                    self._waiting.add(ticket)
-                    ticket.waiting_since = time.monotonic()
+                self._waiting.add(ticket)
                 self._slots.pop(ticket, None)
                 ticket.lane.waits[ticket] += 1
                 ticket.lane.join_backlog(ticket, time.monotonic())
@@ -277,7 +274,6 @@ class RequestGate:
             if ticket in self._waiting:
                 now = time.monotonic()
                 ticket.lane.record_progress(ticket, now)
-                ticket.lane.record_lock_wait(now - ticket.waiting_since, now)
                 ticket.lane.record_expected_wait(expected_wait_s, now)
 
     # -- The server's questions -------------------------------------------------------------------

@@ -66,10 +66,10 @@ class Lane:
         """Return whether few enough of the lane's views are waiting for another one to start."""
         if self.kind is not Kind.WRITE:
             limit = WAITING_READS_MAX
-        elif self._estimate.is_stalled(now) and not self._is_rejecting(now):
-            limit = STALLED_WRITES_MAX
         elif now < self._lock_slow_until:
             limit = SLOW_WRITES_MAX
+        elif self._estimate.is_stalled(now) and not self._is_rejecting(now):
+            limit = STALLED_WRITES_MAX
         else:
             limit = WAITING_WRITES_MAX
         return len(self.waits) < limit
@@ -136,15 +136,12 @@ class Lane:
         if next(iter(self.waits), ticket) is ticket:
             self._estimate.record_progress(now)
 
-    def record_lock_wait(self, waited_s: float, now: float) -> None:
-        """Record a wait for the write lock. Unlike a wait for a row, it affects every write."""
-        if waited_s > SLOW_WAIT_S:
-            self._lock_slow_until = now + LOCK_REPORT_LIFETIME_S
-
     def record_expected_wait(self, wait_s: float, now: float) -> None:
         """Record the raftnode's estimate, which covers the waiting views of all machines.
 
         If each transaction takes a second, one process sees too few of them to notice a rush.
         """
+        if wait_s > SLOW_WAIT_S:
+            self._lock_slow_until = now + LOCK_REPORT_LIFETIME_S
         if wait_s > ESTIMATED_WAIT_S_MAX:
             self._lock_overloaded_until = now + LOCK_REPORT_LIFETIME_S

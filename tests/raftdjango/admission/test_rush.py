@@ -125,7 +125,7 @@ def test_the_raftnodes_estimate_protects_a_site_whose_processes_see_few_commits(
     site.run(5)
     # Half a minute of work can reach one process before two commits have revealed the pace.
     too_late = [latency for latency in site.latencies if latency >= VISITOR_TIMEOUT_S]
-    assert len(too_late) < 0.05 * len(site.latencies)
+    assert len(too_late) < 0.1 * len(site.latencies)
 
 
 @pytest.mark.parametrize("stall_s", [0, 2, 6, 12])

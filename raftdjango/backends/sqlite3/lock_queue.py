@@ -26,17 +26,24 @@ if TYPE_CHECKING:
 
 REQUESTERS_MAX = 1
 """Number of threads that may ask at once. The next one asks while the first holds the lock."""
+LONG_SLEEP_S = 3.0
+LATE_REQUESTERS_MAX = 4
+"""The same limit for threads that have slept for `LONG_SLEEP_S`.
+
+If transactions are slow, newer requests of other processes would keep overtaking those threads. The
+first thread may also be stuck, for example in a signal handler.
+"""
 
 
 class _Waiter:
     def __init__(self, deadline: float) -> None:
         self.deadline = deadline
+        self.requesters_max = REQUESTERS_MAX
         self._alarm = threading.Lock()
         self._alarm.acquire()
 
-    def sleep(self) -> None:
-        remaining_s = max(self.deadline - time.monotonic(), 0)
-        self._alarm.acquire(timeout=min(remaining_s, threading.TIMEOUT_MAX))
+    def sleep(self, timeout_s: float) -> None:
+        self._alarm.acquire(timeout=min(max(self.deadline - time.monotonic(), 0), timeout_s))
 
     def wake(self) -> None:
         with suppress(RuntimeError):  # The thread has already been woken.
@@ -53,7 +60,9 @@ class LockQueue:
     @property
     def sleeper_count(self) -> int:
         """The number of waiting threads that the raftnode does not know about."""
-        return max(len(self._waiters) - REQUESTERS_MAX, 0)
+        front = self._waiters[:LATE_REQUESTERS_MAX]
+        requesters = sum(position < waiter.requesters_max for position, waiter in enumerate(front))
+        return max(len(self._waiters) - requesters, 0)
 
     @contextmanager
     def turn(self, deadline: float) -> Iterator[None]:
@@ -66,7 +75,10 @@ class LockQueue:
         try:
             self._waiters.append(waiter)
             if waiter not in self._waiters[:REQUESTERS_MAX]:
-                waiter.sleep()
+                waiter.sleep(LONG_SLEEP_S)
+                waiter.requesters_max = LATE_REQUESTERS_MAX
+                if waiter not in self._waiters[:LATE_REQUESTERS_MAX]:
+                    waiter.sleep(threading.TIMEOUT_MAX)
             yield
         finally:
             self._remove(waiter)
@@ -74,8 +86,9 @@ class LockQueue:
     def _remove(self, waiter: _Waiter) -> None:
         with suppress(ValueError):
             self._waiters.remove(waiter)
-        for successor in self._waiters[:REQUESTERS_MAX]:
-            successor.wake()
+        for position, successor in enumerate(self._waiters[:LATE_REQUESTERS_MAX]):
+            if position < successor.requesters_max:
+                successor.wake()
 
     def record_outage(self, message: str) -> None:
         """Record that a request has failed because the raftnode or the leader is unavailable."""

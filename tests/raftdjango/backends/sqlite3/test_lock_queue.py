@@ -25,6 +25,7 @@ pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
 @pytest.fixture(autouse=True)
 def patient_holders(settings, monkeypatch):
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
+    monkeypatch.setattr(lock_queue, "LONG_SLEEP_S", 900)
     monkeypatch.setattr(write_lock, "_unreachable_aliases", set())
     monkeypatch.setattr(write_lock, "_absent_aliases", set())
 
@@ -50,12 +51,14 @@ def sleeping_forbidden():
         yield
 
 
-def test_the_leader_sees_only_one_of_many_waiters():
+@pytest.mark.parametrize(("long_sleep_s", "requesters"), [(900, 1), (0, 4)])
+def test_the_leader_sees_only_a_few_of_many_waiters(monkeypatch, long_sleep_s, requesters):
+    monkeypatch.setattr(lock_queue, "LONG_SLEEP_S", long_sleep_s)
     with ExitStack() as threads, kept_open(lambda: create("holder")):
         for number in range(20):
             threads.enter_context(beside(lambda number=number: write(f"buyer {number}")))
-        wait_until(lambda: sleeper_count("default") == 20 - REQUESTERS_MAX, "the sleepers")
-        wait_until(lambda: len(keeper()) == 1 + REQUESTERS_MAX, "the requests")
+        wait_until(lambda: sleeper_count("default") == 20 - requesters, "the sleepers")
+        wait_until(lambda: len(keeper()) == 1 + requesters, "the requests")
     assert len(names()) == 21
 
 

@@ -43,6 +43,7 @@ class Leader:
             transferring=False,
         )
         self._raft = mock.Mock(**{"compaction.update_unneeded_index.return_value": 0})
+        self._raft.locks.fairness.timer_delay_s = 0.0
         state.tasks.start(InfoExchange(state, self._raft).run())
         sleep(0)
 

@@ -52,11 +52,12 @@ def test_leader_sends_member_info_to_all_followers(loop) -> None:
     state.format_version = FORMAT_VERSION
     state.core.status.return_value = LEADER
     raft.compaction.update_unneeded_index.return_value = 7
-    raft.locks.fairness.timer_delay_s = 0.0
+    raft.locks.fairness.timer_delay_s = 0.25
     state.tasks.start(InfoExchange(state, raft).run())
     sleep(0)
     expected = build_member_info(LEADER)
     expected.held = 7
+    expected.timer_delay_s = 0.25
     expected.format_version = FORMAT_VERSION
     told = [call.args for call in state.transport.send.call_args_list]
     assert told == [("n2", expected), ("n3", expected)]

@@ -70,7 +70,7 @@ def default_plan(seconds: float) -> list[Rush]:
         *curve(CURRENT, "wsgi", 0, 2),
         *curve(CURRENT, "wsgi", 20, 5),
         *faults(CURRENT, seconds),
-        *(Rush(CURRENT, "wsgi", 20, seconds / 5, 2, page=page) for page in list(PAGES)[1:]),
+        *(Rush(CURRENT, "wsgi", 20, seconds / 3, 2, page=page) for page in list(PAGES)[1:]),
         Rush(BASELINE, "asgi", 0, seconds, 2),
         *curve(BASELINE, "wsgi", 0, 2),
         *curve(BASELINE, "wsgi", 20, 5),

@@ -82,7 +82,12 @@ def test_waiting_request_sends_its_rows_only_once(cluster, n2, n3):
     n3.take(b"two", *range(100))
     said = overhear(cluster)
     cluster.pass_time(3)
-    assert {item.kind for item in said} == {LockMessage.HOLD}
+    # The leader acknowledges the request in one sweep, which may already have happened.
+    assert [item.kind for item in said if item.kind != LockMessage.HOLD] in (
+        [],
+        [LockMessage.WAITING],
+    )
+    assert said[-1].kind == LockMessage.HOLD
 
 
 def test_a_holder_that_yields_keeps_its_rows(n2, n3):

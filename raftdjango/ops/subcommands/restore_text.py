@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.node.problems import sentence
-from raftdjango.ops.restore.plan import MissingRowsPlan, NewClusterPlan, ReplacementPlan
+from raftdjango.ops.restore.plan import (
+    AwaitClusterPlan,
+    MissingRowsPlan,
+    NewClusterPlan,
+    ReplacementPlan,
+)
 from raftdjango.ops.restore.preview import describe_conflicts
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
 from raftdjango.ops.subcommands import backup_text
@@ -131,39 +136,43 @@ class RestorePrinter(SourcePrinter):
 
     # Confirmation
 
-    def confirm_plan(self, plan: RestorePlan) -> None:
-        """Ask for confirmation if the plan requires it. Raise `OperationAborted` if declined."""
+    def preview_plan(self, plan: RestorePlan) -> None:
+        """Print the rest of the preview, which planning began. This method asks no question."""
         match plan:
-            case ReplacementPlan():
-                self._confirm_replacement(plan)
+            case ReplacementPlan() if plan.file_storage_aliases:
+                self._dialog.say(
+                    f"The uploaded files in {', '.join(plan.file_storage_aliases)} will not be "
+                    "restored, so restored rows may refer to files that have since been deleted or "
+                    "replaced. Use restore --all to restore the files too."
+                )
             case MissingRowsPlan():
-                self._confirm_missing_rows(plan)
+                self._preview_missing_rows(plan)
+            case AwaitClusterPlan():
+                self._dialog.say(
+                    f"Only {plan.first_node_id} reads the backup or the archive, so a preview of "
+                    "the data is available only on that machine."
+                )
+
+    def confirm_plan(self, plan: RestorePlan) -> None:
+        """Preview the plan and ask for confirmation. Raise `OperationAborted` if it is declined."""
+        self.preview_plan(plan)
+        match plan:
+            case ReplacementPlan(overwrites_rows=True, all_databases=True):
+                self._dialog.confirm("Replace these databases on all nodes?")
+            case ReplacementPlan(overwrites_rows=True):
+                source_name = plan.replacements[0].preview.source_name
+                self._dialog.confirm(f"Replace the database on all nodes with {source_name}?")
+            case MissingRowsPlan(has_rows=True):
+                self._dialog.confirm("Restore these rows?")
             case NewClusterPlan():
                 self._dialog.confirm(
                     f"No cluster is running. Create a new cluster on {plan.node_id} with this data?"
                 )
 
-    def _confirm_replacement(self, plan: ReplacementPlan) -> None:
-        if plan.file_storage_aliases:
-            self._dialog.say(
-                f"The uploaded files in {', '.join(plan.file_storage_aliases)} will not be "
-                "restored, so restored rows may refer to files that have since been deleted or "
-                "replaced. Use restore --all to restore the files too."
-            )
-        if not plan.overwrites_rows:
-            return
-        if plan.all_databases:
-            self._dialog.confirm("Replace these databases on all nodes?")
-        else:
-            source_name = plan.replacements[0].preview.source_name
-            self._dialog.confirm(f"Replace the database on all nodes with {source_name}?")
-
-    def _confirm_missing_rows(self, plan: MissingRowsPlan) -> None:
+    def _preview_missing_rows(self, plan: MissingRowsPlan) -> None:
         if plan.rows.conflicts:
             self._dialog.say(describe_conflicts(plan.rows))
-        if plan.has_rows:
-            self._dialog.confirm("Restore these rows?")
-        else:
+        if not plan.has_rows:
             self._dialog.say("There are no rows to restore. Nothing was changed.")
 
     # Execution

@@ -125,18 +125,20 @@ def _find_covering_segments(
 def prune(
     timeline: Timeline,
     is_expired: Callable[[ArchiveFile], bool],
+    is_intact: Callable[[ArchiveFile], bool],
     check_stop: Callable[[], object],
 ) -> ArchiveFile | None:
     """Find the newest base backup that is both expired and intact, and delete all earlier files.
 
-    Return that base backup, or None if there is no such backup.
+    Return that base backup, or None if there is no such backup. The newest two base backups are
+    always kept, so that a restore can fall back to the older backup if the newer is corrupt.
     """
     # Base backups are deleted first, because each depends on the segments that follow it.
     all_files = [*timeline.bases, *timeline.segments, *timeline.unusable]
-    expired_bases = [base for base in reversed(timeline.bases) if is_expired(base)]
+    expired_bases = [base for base in reversed(timeline.bases[:-1]) if is_expired(base)]
     for base in expired_bases:
         obsolete_files = [file for file in all_files if file.last < base.last]
-        if obsolete_files and not timeline.is_intact(base):
+        if obsolete_files and not is_intact(base):
             continue
         for file in obsolete_files:
             check_stop()

@@ -31,9 +31,14 @@ def _major_minor(release: str) -> tuple[int, int]:
     return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
+def is_at_least(release: str, oldest: str) -> bool:
+    """Return whether `release` is `oldest` or later. Return False if it cannot be parsed."""
+    return _major_minor(release) >= _major_minor(oldest)
+
+
 def is_supported(release: str) -> bool:
     """Return whether this release is compatible with a process that runs `release`."""
-    return _major_minor(release) >= _major_minor(OLDEST_SUPPORTED)
+    return is_at_least(release, OLDEST_SUPPORTED)
 
 
 def describe_old_release(subject: str, release: str = "") -> str:

@@ -116,6 +116,8 @@ class ArchiveStatus(TypedDict):
     index: int | None
     writer: str | None
     lag_s: float
+    deferred_entries: NotRequired[int]
+    """The number of heartbeat entries that are waiting. Releases before 0.7 omit this key."""
     oldest_time: float | None
     complete_since: float | None
     clock_ahead_s: int

@@ -8,6 +8,9 @@ unlike those of `offload()`, because storage backends such as S3 keep one connec
 Nodes do not elect a writer. The node that wrote the newest segment keeps writing, and another node
 takes over when entries have remained unarchived for too long. Each node uses a different takeover
 delay, so that they don't all take over at once. See `Archiver._should_write()`.
+
+Only entries that are *due* cause a segment, lag or a takeover. `heartbeats.py` describes the
+entries that may wait.
 """
 
 from __future__ import annotations
@@ -27,14 +30,16 @@ from raftdjango.entries import RESTORE_FORMAT_VERSION, Barrier, member_name
 from raftdjango.fileio.locations import DirectoryLocation
 from raftdjango.fileio.privacy import open_private_location
 from raftdjango.fileio.space import describe_shortage
-from raftdjango.node.archiving import maintenance
+from raftdjango.node.archiving import heartbeats, maintenance
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.archiving.base_backups import BaseBackupStaging
+from raftdjango.node.archiving.base_schedule import DAY_MS
 from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.archiving.site_mark import mark_site
 from raftdjango.node.context import Component
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
+from raftdjango.node.members.versions import PACKAGE
 from raftdjango.node.problems import (
     DIVERGED_KINDS,
     Blocks,
@@ -44,6 +49,7 @@ from raftdjango.node.problems import (
     with_reason,
 )
 from raftdjango.node.tasks import Stopped, offload, post_to_loop, run_periodically
+from raftdjango.wire.releases import is_at_least
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -99,7 +105,7 @@ class _Failure(NamedTuple):
 
 
 class _PendingEntries(NamedTuple):
-    """A range of applied entries that are not yet known to be archived."""
+    """A range of entries that are due, but are not yet known to be archived."""
 
     since: float
     last_index: int
@@ -138,6 +144,10 @@ class Archiver(Component):
         self._writer: SegmentWriter | None = None
         self._maintenance: maintenance.TimelineMaintenance | None = None
         self._pending: deque[_PendingEntries] = deque()
+        self._due_entries = heartbeats.DueEntries(state.opened.store)
+        self._is_deferring = False
+        self._due_index = 0
+        """Index of the last entry that has been recorded as pending, or is already archived."""
         self._takeover_rank = 0
         now = state.now()
         self._polled_at = now
@@ -185,33 +195,54 @@ class Archiver(Component):
 
     def _tick(self) -> None:
         now = self._state.now()
+        self._update_due_index()
         self._track_pending_entries(now)
         self._update_takeover_rank()
         self._report_other_writers()
         if not self._needs_base:
             self._last_had_base_at = now
         elif self._is_stalled(now):
-            # Only unarchived entries trigger a takeover. An idle cluster produces no entries, so
-            # propose a barrier. A node will then take over as writer and take the missing base
-            # backup.
+            # Only entries that are due trigger a segment or a takeover. An idle cluster produces
+            # none, so propose a barrier. The writer will then archive the entries that this node
+            # is missing, or a node will take over and take the missing base backup.
             self._barrier_proposed_at = now
             self._proposals.submit_internal(Barrier())
 
+    def _update_due_index(self) -> None:
+        state = self._state
+        self._due_entries.update(state.applied_index, state.cluster_time_ms())
+        self._is_deferring = self._may_defer()
+        due_index = self._due_entries.last_index if self._is_deferring else state.applied_index
+        self._due_index = max(self._due_index, due_index)
+
+    def _may_defer(self) -> bool:
+        """Return whether heartbeat entries may wait."""
+        state = self._state
+        # A command flushes the deferred entries by committing a barrier, which requires a leader.
+        if state.leader is None:
+            return False
+        for row in state.roster.members.values():
+            if row.node_id != state.node_id:
+                versions = state.peers[row.node_id].versions or {}
+                if not is_at_least(versions.get(PACKAGE, ""), heartbeats.FIRST_RELEASE):
+                    return False
+        return True
+
     def _track_pending_entries(self, now: float) -> None:
-        """Record newly applied entries as pending, and discard the ranges that are now archived."""
+        """Record newly due entries as pending, and discard the ranges that are now archived."""
         pending = self._pending
         archived_index = self._writer.index if self._writer else self._feed.first_index - 1
         while pending and pending[0].last_index <= archived_index:
             pending.popleft()
         tracked_index = pending[-1].last_index if pending else archived_index
-        if self._state.applied_index <= tracked_index:
+        if self._due_index <= tracked_index:
             return
         # To keep the queue short during a long outage, extend the newest range if its age is less
         # than 1% of the total lag.
         since = now
         if len(pending) > 1 and 100 * (now - pending[-1].since) < now - pending[0].since:
             since = pending.pop().since
-        pending.append(_PendingEntries(since, self._state.applied_index))
+        pending.append(_PendingEntries(since, self._due_index))
 
     def _update_takeover_rank(self) -> None:
         """Compute this node's position in the order in which nodes take over as writer."""
@@ -250,7 +281,7 @@ class Archiver(Component):
         writer = self._writer
         if writer is None or self._failure_by_job or self._is_blocked():
             return False
-        if self._pending and self._feed.first_index <= self._state.applied_index:
+        if self._pending and self._feed.first_index <= self._due_entries.last_index:
             return False
         if writer.is_writer and not writer.would_leave_gap:
             return False
@@ -284,12 +315,17 @@ class Archiver(Component):
             "index": index,
             "writer": writer_name,
             "lag_s": round(lag_s, 1),
+            "deferred_entries": self._count_deferred_entries(),
             "oldest_time": spans[0].first_ms / 1000 if spans else None,
             "complete_since": spans[-1].first_ms / 1000 if spans and has_base else None,
             "clock_ahead_s": round(self._feed.clock.ahead_ms() / 1000),
             "error": failure.message,
             "problem": problem or "",
         }
+
+    def _count_deferred_entries(self) -> int:
+        archived_index = self._writer.index if self._writer else 0
+        return max(self._due_entries.examined_index - max(self._due_index, archived_index), 0)
 
     def _estimate_lag_s(self, now: float) -> float:
         # If the last poll is recent and succeeded, assume that the writer has kept up since then.
@@ -388,10 +424,17 @@ class Archiver(Component):
         ):
             self._needs_maintenance.set()
 
+    def _last_due_index(self) -> int:
+        """Return the index of the feed's last entry that is due."""
+        last_index = self._feed.last_index
+        if not self._is_deferring or self._is_stopping.is_set():
+            return last_index
+        # Search again, so that a write does not have to wait for the event loop's next tick.
+        return min(max(self._due_entries.find_last(last_index), self._due_index), last_index)
+
     def _write_if_due(self, writer: SegmentWriter) -> None:
-        feed = self._feed
-        has_new_entries = feed.last_index > max(writer.index, feed.first_index - 1)
-        if not has_new_entries or not self._should_write(writer):
+        has_due_entries = self._last_due_index() > max(writer.index, self._feed.first_index - 1)
+        if not has_due_entries or not self._should_write(writer):
             return
         may_need_base = writer.would_leave_gap or not writer.is_writer
         previous_restore_count = writer.restore_count
@@ -406,7 +449,8 @@ class Archiver(Component):
 
     def _is_poll_due(self, writer: SegmentWriter) -> bool:
         elapsed_s = self._state.now() - self._polled_at
-        if writer.is_up_to_date and _SEGMENTS_JOB not in self._failure_by_job:
+        is_up_to_date = writer.is_up_to_date(self._last_due_index())
+        if is_up_to_date and _SEGMENTS_JOB not in self._failure_by_job:
             return elapsed_s >= IDLE_POLL_INTERVAL_S
         return elapsed_s >= 1.5 * WRITE_INTERVAL_S or self._should_write(writer)
 
@@ -491,7 +535,21 @@ class Archiver(Component):
         for _ in range(check_count):
             if self._needs_maintenance.wait(interval_s / check_count):
                 return
-            self._run_job(_OTHER_TIMELINES_JOB, self._check_other_timelines)
+            if self._should_watch_other_timelines():
+                self._run_job(_OTHER_TIMELINES_JOB, self._check_other_timelines)
+
+    def _should_watch_other_timelines(self) -> bool:
+        """Return whether to check the other timelines between maintenance runs.
+
+        The writer's warnings reach the status of every member. A standby node therefore saves the
+        requests, unless it has a warning to withdraw or has not marked its timeline yet.
+        """
+        writer = self._writer
+        others = self._other_timelines
+        if writer is None or others is None or _OTHER_TIMELINES_JOB in self._failure_by_job:
+            return True
+        has_warning = bool(others.active_names or others.empty_cluster_problem)
+        return writer.is_writer or has_warning or self._marked_timeline != writer.timeline.name
 
     def _check_other_timelines(self) -> None:
         """Inspect the archive's other timelines, and mark this timeline with its site."""
@@ -524,13 +582,19 @@ class Archiver(Component):
         self._maintenance.run(
             is_writer=writer.is_writer,
             is_trusted=not self._is_blocked(),
-            cluster_ms=self._opened.applier.state.time_ms,
+            cluster_ms=self._maintenance_time_ms(),
             base_required_after=self._comparer.suspected_at_index,
         )
 
+    def _maintenance_time_ms(self) -> int:
+        """Return the cluster time by which files age. No file expires during an outage."""
+        if self._state.leader is None:
+            return self._opened.applier.state.time_ms
+        return self._state.cluster_time_ms()
+
     @property
     def _retention_ms(self) -> int:
-        return int(self._state.settings.archive_days * 24 * maintenance.HOUR_MS)
+        return int(self._state.settings.archive_days * DAY_MS)
 
     # -- Shared by both threads ----------------------------------------------------------------
 

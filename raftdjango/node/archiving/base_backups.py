@@ -98,6 +98,10 @@ class BaseBackupStaging:
         """Delete the staged file for the restore at a log index, if it exists."""
         durable.remove(self.restore_path(index))
 
+    def database_bytes(self) -> int:
+        """Return the size of the live database's file."""
+        return self._database.stat().st_size
+
     def check_space(self, size: int) -> None:
         """Raise `ArchiveError` if staging `size` bytes would leave too little space for writes."""
         durable.make_directory(self.directory)
@@ -113,7 +117,7 @@ class BaseBackupStaging:
         Verification is necessary because this node's database may have diverged undetected, in
         which case every restore from the base backup would contain the wrong data.
         """
-        self.check_space(2 * self._database.stat().st_size)
+        self.check_space(2 * self.database_bytes())
         path = self.directory / layout.BASE_BACKUP
         try:
             index, connection, is_equal = self._request_snapshot(check_stop)

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import logging
 import time
+from bisect import bisect_right
 from collections import deque
 from functools import partial
+from itertools import groupby
 from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
@@ -18,6 +20,7 @@ from raftdjango.archive.writing import write_base
 from raftdjango.client.local_database import local_state
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.fileio.locations import DirectoryLocation
+from raftdjango.node.archiving.base_schedule import DAY_MS, BaseSchedule
 from raftdjango.node.archiving.clock import unix_ms
 
 if TYPE_CHECKING:
@@ -29,13 +32,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-HOUR_MS = 3_600_000
-BASE_INTERVAL_MS = 24 * HOUR_MS
-EARLY_BASE_ENTRIES = 1_000_000
-"""Number of entries that triggers an early base backup, which keeps restores fast.
-
-Early base backups are taken at most once an hour.
-"""
 MERGE_COUNT = 150
 """Number of recent segments that triggers a merge. A busy site writes this many in five minutes."""
 POLL_INTERVAL_S = 0.5
@@ -78,6 +74,9 @@ class TimelineMaintenance:
         self._unlisted_files: list[ArchiveFile] = []
         """Files that this node has written but that may not appear in storage listings yet."""
         self._restore_seen_at: dict[int, float] = {}
+        self._schedule: BaseSchedule | None = None
+        self._last_verified: tuple[ArchiveFile, int] | None = None
+        """The base backup that pruning last found intact, and the day of that check."""
         self.spans: list[Span] = []
         self.needs_base = True
         """Whether the timeline lacks a base backup from which its last entry can be reached."""
@@ -110,6 +109,8 @@ class TimelineMaintenance:
             tasks.append(partial(self._prune, cluster_ms))
             tasks.append(partial(self._take_base_if_due, cluster_ms, base_required_after))
             tasks.append(self._merge_if_due)
+        else:
+            self._schedule = None  # The writer makes the daily checks in the meantime.
         self._run_tasks(tasks)
 
     def _run_tasks(self, tasks: list[Callable[[], None]]) -> None:
@@ -183,11 +184,14 @@ class TimelineMaintenance:
         newest_base = self.timeline.bases[-1]
         if newest_base.last <= base_required_after:
             return True
-        entry_count = self.spans[-1].last - newest_base.last
-        age_ms = cluster_ms - newest_base.cluster_ms
-        if entry_count >= EARLY_BASE_ENTRIES and age_ms >= HOUR_MS:
-            return True
-        return entry_count > 0 and age_ms >= min(BASE_INTERVAL_MS, self._retention_ms // 2)
+        if self._schedule is None or self._schedule.base != newest_base:
+            self._schedule = BaseSchedule(
+                self.timeline,
+                cluster_ms=cluster_ms,
+                retention_ms=self._retention_ms,
+                check_stop=self._check_stop,
+            )
+        return self._schedule.is_due(cluster_ms, self._staging.database_bytes())
 
     def _wait_for_archived_entry(self, index: int) -> FeedEntry:
         """Wait until an entry has been archived, and return it.
@@ -262,10 +266,13 @@ class TimelineMaintenance:
         if len(unmerged) < MERGE_COUNT:
             return
         self._check_space(0)  # Require only the minimum free space.
-        for segment in retention.merge(
-            self.timeline, deque(unmerged), machine=self._machine, check_stop=self._check_stop
-        ):
-            self._add_file(segment)
+        # A file is pruned as a whole, so merging across a base backup would retain expired entries.
+        base_indexes = [base.last for base in self.timeline.bases]
+        for _, sources in groupby(unmerged, lambda file: bisect_right(base_indexes, file.last)):
+            for segment in retention.merge(
+                self.timeline, deque(sources), machine=self._machine, check_stop=self._check_stop
+            ):
+                self._add_file(segment)
 
     def _prune(self, cluster_ms: int) -> None:
         def is_expired(base: ArchiveFile) -> bool:
@@ -274,9 +281,17 @@ class TimelineMaintenance:
             age_ms = min(cluster_ms - base.cluster_ms, unix_ms() - base.latest_ms)
             return age_ms >= self._retention_ms
 
+        def is_intact(base: ArchiveFile) -> bool:
+            # If the storage denies deletions, don't download the base backup again at every retry.
+            check = (base, cluster_ms // DAY_MS)
+            if check != self._last_verified and not self.timeline.is_intact(base):
+                return False
+            self._last_verified = check
+            return True
+
         location = self.timeline.location
         if isinstance(location, DirectoryLocation):
             location.remove_abandoned(self.timeline.path)
         # Other timelines are never pruned, because there is no way to tell whether their site has
         # been shut down or is merely idle.
-        retention.prune(self.timeline, is_expired, self._check_stop)
+        retention.prune(self.timeline, is_expired, is_intact, self._check_stop)

@@ -103,10 +103,11 @@ class SegmentWriter:
         """Whether the next entry that the timeline needs is no longer available on this node."""
         return self.index + 1 < self._feed.first_index
 
-    @property
-    def is_up_to_date(self) -> bool:
-        """Whether the timeline ends with this node's last entry."""
-        return self._feed.last_index == self.index and not (self.end and self._is_foreign(self.end))
+    def is_up_to_date(self, due_index: int) -> bool:
+        """Return whether the timeline ends with an entry of this node, at `due_index` or later."""
+        if self.end and self._is_foreign(self.end):
+            return False
+        return due_index <= self.index <= self._feed.last_index
 
     def poll(self) -> None:
         """Find the end of the timeline, forking first if the timeline contains foreign entries."""

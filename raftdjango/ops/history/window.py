@@ -64,8 +64,15 @@ def find_window(
     """Return the requested window. `around`, `since` and `until` can be times or log indexes."""
     resolver = TimelineResolver(Scope.DATABASE, timeline_name=timeline_name)
     timelines = resolver.timelines(alias, archive)
+
+    def point_at_index(index: int) -> PointInTime:
+        newest = timelines.timelines[-1]
+        if index > newest.end.last:
+            is_archive_behind(alias, newest)  # This waits for the entry, which may be deferred.
+        return timelines.at_index(index)
+
     clock = local_clock(alias)
-    bounds = _parse_bounds(timelines.at_index, clock.now_ms, around, since, until)
+    bounds = _parse_bounds(point_at_index, clock.now_ms, around, since, until)
     _check_order(bounds, since, until)
     if end_point := bounds.points_by_argument.get(until or around):
         timeline = end_point.timeline

@@ -15,13 +15,16 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from django.db import Error, connections
 from django.utils.translation import gettext
 
 from raftdjango.archive import PointInTimeUnreachable
 from raftdjango.archive.reader import describe_timelines
+from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
+from raftdjango.entries import Barrier
 from raftdjango.exceptions import ReplicationError
 from raftdjango.fileio.locations import open_location
 from raftdjango.fileio.unix import IS_UNIX
@@ -189,6 +192,25 @@ def _ends_before(timeline: Timeline, index: int, cluster_ms: int) -> bool:
 # Waiting for the archive to catch up
 
 
+class _Flusher:
+    """Makes the nodes archive the heartbeat entries that they have deferred."""
+
+    def __init__(self) -> None:
+        self._flushed_aliases: set[str] = set()
+
+    def flush(self, alias: str, status: ArchiveStatus | None) -> None:
+        """Commit a barrier if entries are waiting, but only once for each database.
+
+        A barrier is never deferred, and it reaches whichever node writes the archive.
+        """
+        if alias in self._flushed_aliases or not status or not status.get("deferred_entries"):
+            return
+        with suppress(Error):  # If the cluster has lost its leader, the nodes stop deferring.
+            proposer = replication_of(connections[alias]).proposer
+            proposer.propose(Barrier(), timeout_s=STATUS_TIMEOUT_S)
+            self._flushed_aliases.add(alias)
+
+
 def is_archive_behind(alias: str, timeline: Timeline) -> bool:
     """Wait for `timeline` to catch up with the local database. Return whether it is still behind.
 
@@ -211,9 +233,11 @@ def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -
         state = local_state(database_path(alias))
         index = state.applied_index if state else 0
     deadline = time.monotonic() + CATCH_UP_TIMEOUT_S
+    flusher = _Flusher()
     while not timeline.bases_for(index):
-        if time.monotonic() > deadline or not archive_status(alias):
+        if time.monotonic() > deadline or not (status := archive_status(alias)):
             return False
+        flusher.flush(alias, status)
         time.sleep(POLL_INTERVAL_S)
         timeline.refresh()
     return True
@@ -222,6 +246,7 @@ def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -
 def wait_for_all_archives(archives: Mapping[str, Archive], main_alias: str) -> bool:
     """Wait until all locally applied entries are archived. Return False if the wait fails."""
     awaited_indexes_by_alias = _indexes_to_await(archives)
+    flusher = _Flusher()
     for _ in polling(CATCH_UP_TIMEOUT_S, POLL_INTERVAL_S):
         for alias, index in list(awaited_indexes_by_alias.items()):
             own = own_timeline(alias, archives[alias])
@@ -229,6 +254,8 @@ def wait_for_all_archives(archives: Mapping[str, Archive], main_alias: str) -> b
                 del awaited_indexes_by_alias[alias]
         if not awaited_indexes_by_alias or not archive_status(main_alias):
             break
+        for alias in awaited_indexes_by_alias:
+            flusher.flush(alias, archive_status(alias))
     return not awaited_indexes_by_alias
 
 

@@ -9,14 +9,15 @@ from contextlib import closing, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from raftdjango.archive import ArchiveError, files, retention
 from raftdjango.archive.writing import write_segment
-from raftdjango.entries import Barrier
+from raftdjango.entries import Barrier, Pins, Statement, WriteSet
 from raftdjango.fileio.locations import StorageLocation
-from raftdjango.node.archiving import maintenance
+from raftdjango.node.archiving import base_schedule, maintenance
 from raftdjango.sql.schema import database_path
 from tests.raftdjango.archive.sample_archives import add, at, flip_a_bit
 from tests.support.archive.storages import SlowListing
@@ -78,7 +79,10 @@ def make_maintenance(source, *, kept_s=10**6):
         source.archive,
         source.timeline.name,
         staging=SimpleNamespace(
-            restore_indexes=list, verified_snapshot=verified_snapshot, directory=directory
+            restore_indexes=list,
+            verified_snapshot=verified_snapshot,
+            directory=directory,
+            database_bytes=lambda: 100_000,
         ),
         machine="n1",
         retention_ms=1000 * kept_s,
@@ -88,12 +92,12 @@ def make_maintenance(source, *, kept_s=10**6):
     return maintainer, snapshots
 
 
-def run(maintainer, source, cluster_ms=None):
+def run(maintainer, source, cluster_ms=None, base_required_after=0):
     maintainer.run(
         is_writer=True,
         is_trusted=True,
         cluster_ms=cluster_ms or source.last.cluster_ms,
-        base_required_after=0,
+        base_required_after=base_required_after,
     )
 
 
@@ -131,7 +135,9 @@ def test_pruning_can_be_interrupted_anywhere(source):
         (timeline,) = source.archive.timelines()
         allowed = iter(range(min(steps, 1)))
         try:
-            retention.prune(timeline, lambda base: base.last <= 15, allowed.__next__)
+            retention.prune(
+                timeline, lambda base: base.last <= 15, timeline.is_intact, allowed.__next__
+            )
             break
         except StopIteration:
             assert source.archive.timelines()[0].bases_for(15)
@@ -143,13 +149,16 @@ def test_pruning_can_be_interrupted_anywhere(source):
 def test_pruning_does_not_rely_on_a_corrupt_base_backup(source, directory):
     timeline = source.timeline
     flip_a_bit(directory / timeline.bases[2].name)
-    assert retention.prune(timeline, lambda base: base.last <= 15, lambda: None).last == 8
+    oldest = retention.prune(
+        timeline, lambda base: base.last <= 15, timeline.is_intact, lambda: None
+    )
+    assert oldest.last == 8
     assert source.archive.timelines()[0].fetch_base(15, directory / "fetched") == 8
 
 
 @pytest.mark.parametrize(
     ("clock_s", "cluster_s", "oldest"),
-    [(18, 0, 8), (10**8, 0, 8), (-(10**8), 0, 2), (18, 10**8, 8), (10**8, 10**8, 20)],
+    [(18, 0, 8), (10**8, 0, 8), (-(10**8), 0, 2), (18, 10**8, 8), (10**8, 10**8, 14)],
 )
 def test_base_backup_expires_only_if_old_by_both_clocks(
     source, monkeypatch, clock_s, cluster_s, oldest
@@ -166,6 +175,7 @@ def test_another_cluster_is_never_pruned_however_long_it_is_quiet(
     monkeypatch.setattr(maintenance, "unix_ms", lambda: at(1000))
     later = ArchivedDatabase(directory, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
     with closing(later):
+        later.flush()
         maintainer, _ = make_maintenance(later, kept_s=10)
         run(maintainer, later, 10**6)
         assert source.archive.timelines()[0].spans()[0][:2] == (2, 20)
@@ -192,7 +202,7 @@ def test_no_base_is_stored_under_the_entry_of_another_history(source):
     write_segment(source.timeline, [theirs], after_ms=source._after_ms, machine="n1")
     maintainer, _ = make_maintenance(source)
     with pytest.raises(ArchiveError, match=r"entry 21 of .* was not written by this cluster"):
-        run(maintainer, source, 2 * maintenance.BASE_INTERVAL_MS)
+        run(maintainer, source, base_required_after=20)
     assert source.archive.timelines()[0].bases[-1].last == 20
 
 
@@ -217,11 +227,14 @@ def test_a_slow_listing_causes_no_gap_and_no_work_twice(tmp_path, monkeypatch):
         storage.settle()
         maintainer, snapshots = make_maintenance(source)
         for _ in range(3):
-            run(maintainer, source, 2 * maintenance.BASE_INTERVAL_MS)
+            run(maintainer, source, base_required_after=20)
             assert len(list(source.archive.timelines()[0].entries(1, 21))) == 21
         storage.settle()
         run(maintainer, source)
-        assert (ranges(source.timeline), len(snapshots)) == ([(1, 21), (21, 21)], 1)
+        assert (ranges(source.timeline), len(snapshots)) == (
+            [(1, 6), (7, 12), (13, 18), (19, 20), (21, 21), (21, 21)],
+            1,
+        )
 
 
 def test_a_storage_that_deletes_nothing_still_gets_bases(source, monkeypatch):
@@ -233,8 +246,20 @@ def test_a_storage_that_deletes_nothing_still_gets_bases(source, monkeypatch):
     monkeypatch.setattr(source.archive.location, "_delete", deny)
     maintainer, snapshots = make_maintenance(source, kept_s=10)
     with pytest.raises(ArchiveError, match=r"Cannot delete .*: Access denied"):
-        run(maintainer, source, 10**6)
+        run(maintainer, source, 10**6, base_required_after=20)
     assert len(snapshots) == 1
+
+
+def test_denied_deletions_do_not_download_the_base_backup_at_every_retry(source, monkeypatch):
+    location = source.archive.location
+    monkeypatch.setattr(maintenance, "unix_ms", lambda: at(1000))
+    monkeypatch.setattr(location, "_delete", mock.Mock(side_effect=PermissionError))
+    monkeypatch.setattr(location, "read", mock.Mock(wraps=location.read))
+    maintainer, _ = make_maintenance(source, kept_s=10)
+    for _ in range(3):
+        with pytest.raises(ArchiveError, match="Cannot delete"):
+            run(maintainer, source, 10**6)
+    assert sum(call.args[0].endswith(".base") for call in location.read.mock_calls) == 1
 
 
 def test_merging_continues_after_a_corrupt_first_segment(source, directory):
@@ -273,7 +298,7 @@ def test_base_backup_is_not_stored_before_its_entry(source, monkeypatch):
     source.apply(Barrier())
     maintainer, _ = make_maintenance(source)
     with pytest.raises(ArchiveError, match="entry 22 has not been archived"):
-        run(maintainer, source, 2 * maintenance.BASE_INTERVAL_MS)
+        run(maintainer, source, base_required_after=20)
     assert source.archive.timelines()[0].bases[-1].last == 20
 
 
@@ -290,3 +315,78 @@ def test_base_backup_that_the_storage_corrupts_is_deleted(source, directory, mon
     with pytest.raises(ArchiveError, match="checksum does not match"):
         source.base()
     assert source.archive.timelines()[0].bases[-1].last == 20
+
+
+class TestBaseSchedule:
+    DAY_S = 86_400
+
+    @pytest.fixture(autouse=True)
+    def start(self, source, monkeypatch):
+        monkeypatch.setattr(maintenance, "unix_ms", lambda: source.last.time_ms)
+        self.source = source
+        self.restart()
+
+    def restart(self):
+        self.maintainer, self.snapshots = make_maintenance(self.source, kept_s=7 * self.DAY_S)
+        run(self.maintainer, self.source)
+
+    def write(self, size):
+        sql = f"CREATE TABLE t{self.source.last.index} (a DEFAULT '{'x' * size}')"
+        statement = Statement(sql, (), Pins(bytes(16), "2027-01-01 00:00:00.000"))
+        schema_version = self.source.applier.state.schema_version
+        assert self.source.apply(WriteSet(schema_version, (statement,))).is_applied
+        return self.source.flush()[0]
+
+    def days_with_a_base(self, days, daily_bytes=0):
+        """Let the days pass, and check that the last week can be restored on each of them."""
+        found = []
+        for day in range(1, days + 1):
+            if daily_bytes:
+                self.write(daily_bytes)
+            self.source.idle(self.DAY_S)
+            add(self.source, 1)
+            self.snapshots.clear()
+            run(self.maintainer, self.source)
+            run(self.maintainer, self.source)  # This run prunes what a new base has made obsolete.
+            if self.snapshots:
+                found.append(day)
+            assert len(self.maintainer.timeline.bases) >= 2
+            assert self.retained_days() >= min(day, 7)
+        return found
+
+    def retained_days(self):
+        return (self.source.last.time_ms - self.maintainer.spans[0].first_ms) // (1000 * self.DAY_S)
+
+    def test_small_changes_cause_one_base_per_retention_period(self):
+        assert self.days_with_a_base(20, daily_bytes=100) == [7, 14]
+        assert (self.retained_days(), len(self.maintainer.spans)) == (13, 1)
+        assert self.days_with_a_base(1) == [1]
+        assert self.retained_days() == 7
+
+    @pytest.mark.parametrize(("daily_bytes", "days"), [(20_000, [3]), (60_000, [1, 2, 3, 4])])
+    def test_large_log_causes_a_base(self, daily_bytes, days):
+        assert self.days_with_a_base(4, daily_bytes) == days
+
+    def test_many_entries_cause_a_base_after_an_hour(self, monkeypatch):
+        monkeypatch.setattr(base_schedule, "LARGE_LOG_ENTRIES", 5)
+        add(self.source, 5)
+        run(self.maintainer, self.source)
+        assert not self.snapshots
+        run(self.maintainer, self.source, self.source.last.cluster_ms + base_schedule.HOUR_MS)
+        assert self.snapshots
+
+    def test_bases_stop_when_the_data_before_the_last_write_has_expired(self):
+        segment = self.write(1)
+        assert self.days_with_a_base(30) == [7, 14]
+        assert self.maintainer.timeline.start.first > segment.last
+        assert self.days_with_a_base(1, daily_bytes=1) == [1]
+
+    def test_corrupt_segment_causes_a_base_within_a_day(self, directory):
+        flip_a_bit(directory / self.write(1).name)
+        assert self.days_with_a_base(2) == [1]
+
+    def test_restart_downloads_nothing_and_does_not_postpone_the_base(self):
+        assert self.days_with_a_base(2, 20_000) == []
+        with mock.patch.object(self.source.archive.location, "read", side_effect=AssertionError):
+            self.restart()
+        assert self.days_with_a_base(1, 20_000) == [1]

@@ -211,6 +211,8 @@ def test_the_archive_is_written_merged_pruned_and_backed_up(
             shop.timeline, [shop.last], after_ms=shop.last.cluster_ms - 1000, machine="n1"
         )
     base = shop.base()
+    shop.order()
+    newest_base = shop.base()
     index = shop.order()
     shop.flush()
 
@@ -220,9 +222,9 @@ def test_the_archive_is_written_merged_pruned_and_backed_up(
     assert list(retention.merge(timeline, waiting, machine="n1", check_stop=lambda: None))
     timeline.refresh()
     retention.delete_merged(timeline, lambda: None)
-    assert retention.prune(timeline, lambda file: True, lambda: None) == base
+    assert retention.prune(timeline, lambda file: True, timeline.is_intact, lambda: None) == base
     timeline.refresh()
-    assert (timeline.bases, len(timeline.segments)) == ([base], 2)
+    assert (timeline.bases, len(timeline.segments)) == ([base, newest_base], 2)
     assert not timeline.is_intact(base._replace(name=f"{base.name}-gone"))
 
     assert back_up("--as-of", "latest")["index"] == index

@@ -39,6 +39,7 @@ SUBJECTS = {
             "operations.migrating.benchmark",
             "How long does a large migration block writes?",
         ),
+        Benchmark("bucket", "operations.bucket.benchmark", "How much traffic do backups cause?"),
         Benchmark("deploys", "operations.deploys", "How long does a deploy take?"),
         Benchmark("soak", "operations.soak.benchmark", "Does memory use reach a plateau?"),
     ],

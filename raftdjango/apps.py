@@ -5,12 +5,18 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.apps import AppConfig, apps
+from django.core.exceptions import ImproperlyConfigured
 from django.db.models.signals import post_save
 
+from raftdjango.conf import database_path, get_settings, replicated_aliases
+from raftdjango.fileio import temporary
 from raftdjango.management.isolation import isolation
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 class RaftDjangoConfig(AppConfig):
@@ -50,6 +56,7 @@ class RaftDjangoConfig(AppConfig):
         from raftdjango.testing.runs import start_if_testing
 
         start_if_testing()
+        temporary.data_directories = _data_directories
         patch_django()
         if apps.is_installed("django.contrib.sessions"):
             from raftdjango.patches.sessions import on_session_saved
@@ -69,3 +76,16 @@ class RaftDjangoConfig(AppConfig):
                 from raftdjango.cache.cachalot import postpone_invalidations
 
                 postpone_invalidations()
+
+
+def _data_directories() -> list[Path]:
+    """Return `DATA_DIR` and the databases' directories, unless the process does not use them."""
+    from raftdjango.testing import runs
+
+    aliases = replicated_aliases()
+    if not aliases or runs.has_started():
+        return []
+    try:
+        return [get_settings().data_dir, *(database_path(alias).parent for alias in aliases)]
+    except (ImproperlyConfigured, TypeError, ValueError):  # The system checks report these errors.
+        return []

@@ -7,8 +7,8 @@ placeholder. Fill it in with `format()`, or use `format("*")` to get a glob patt
 
 These names must never change, because existing installations contain the files. Temporary files
 that accompany a listed file are omitted: SQLite's `-wal`, `-shm` and `-journal` files, and the
-`.new` file that `write_atomically()` creates. The locations of the databases themselves are set in
-`DATABASES`.
+`.new` file that `write_atomically()` creates. So are the scratch directories and uploads that
+`fileio/scratch.py` names. The locations of the databases themselves are set in `DATABASES`.
 """
 
 import sys

@@ -9,7 +9,7 @@ import hashlib
 import os
 import posixpath
 from abc import ABC, abstractmethod
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 from uuid import uuid4
@@ -20,6 +20,13 @@ from django.core.files.storage import FileSystemStorage, storages
 
 from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.progress import no_progress
+from raftdjango.fileio.space import FULL_ERRNOS
+from raftdjango.fileio.temporary import (
+    DiskFull,
+    check_space,
+    redirecting_libraries,
+    upload_directory,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -103,6 +110,11 @@ class Location(ABC):
                         bytes_read += len(data)
                         progress(bytes_read, size)
             except Exception as error:
+                if isinstance(error, OSError) and error.errno in FULL_ERRNOS:
+                    raise LocationError(
+                        f"This machine has no room for a copy of {name}. "
+                        + (str(error) if isinstance(error, DiskFull) else "The disk is full.")
+                    ) from error
                 if self._exists(name):
                     raise
                 raise FileMissing(f"{name} is missing.") from error
@@ -256,7 +268,19 @@ class StorageLocation(Location):
         return self._storage.save(name, file)
 
     def _open(self, name: str) -> IO[bytes]:
-        return self._storage.open(name)
+        # A remote storage downloads the whole file to a temporary file, either in `open()` or when
+        # the `file` property is first used.
+        with redirecting_libraries(), ExitStack() as on_failure:
+            file = on_failure.enter_context(self._storage.open(name))
+            if isinstance(getattr(type(file), "file", None), property):
+                # Azure's file objects cannot report their size without downloading the file.
+                is_azure = hasattr(self._storage, "azure_container")
+                size = self._storage.size(name) if is_azure else file.size
+                if size > CHUNK_BYTES:
+                    check_space(upload_directory(), size)
+                _ = file.file
+            on_failure.pop_all()
+        return file
 
     def _exists(self, name: str) -> bool:
         return self._storage.exists(name)

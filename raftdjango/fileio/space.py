@@ -13,8 +13,6 @@ import sqlite3
 from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
-from raftcore.storage.wal import SEGMENT_BYTES
-
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
@@ -32,6 +30,9 @@ def bytes_needed_to_resume(command_bytes_max: int) -> int:
     There must be room for the next log segment, and for writing the largest possible entry to both
     the log and the database.
     """
+    # Application processes import this module, and must not import raftcore.
+    from raftcore.storage.wal import SEGMENT_BYTES
+
     return SEGMENT_BYTES + 2 * command_bytes_max
 
 

@@ -16,6 +16,7 @@ from raftdjango.data_dir.database_lock import check_not_in_use
 from raftdjango.data_dir.known_addresses import BEING_CLONED, clone_reason
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.data_dir.set_aside_marker import SetAsideMarker
+from raftdjango.fileio.scratch import remove_leftovers
 from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
 from raftdjango.node.context import Process
 from raftdjango.node.errors import StartupError
@@ -65,6 +66,7 @@ class Node(Process, ABC, Generic[LifeCycleT]):
             self._lock_data_dir()
             if owns_process:
                 set_sqlite_temp_directory(settings.data_dir)
+                remove_leftovers(settings.data_dir)
             await self._check_identity()
             await self.http.start()
             self._prepare_data_dir()

@@ -7,5 +7,9 @@ class OperationAborted(Exception):
     """An operation was rejected or has failed. The message gives the reason and the next step."""
 
 
+class OutOfSpace(OperationAborted):
+    """An operation failed because a disk is full, so another backup or option would not help."""
+
+
 class UsageError(Exception):
     """An operation was not started because its arguments are incompatible with each other."""

@@ -41,6 +41,7 @@ from raftdjango.patches import (
     requests,
     shards,
     testcases,
+    uploads,
 )
 from raftdjango.testing import runs
 
@@ -356,6 +357,16 @@ FEATURES = (
             "core.cache.backends.db:DatabaseCache._base_set": database_cache.best_effort,
         },
         condition=database_cache.is_replicated,
+    ),
+    Feature(
+        "store large uploads on the data disk while they arrive",
+        patches={
+            "core.files.uploadedfile:TemporaryUploadedFile.__init__": uploads.relocate_upload,
+            "core.files.uploadhandler:TemporaryFileUploadHandler.receive_data_chunk": (
+                uploads.check_upload_space
+            ),
+            "core.handlers.asgi:ASGIHandler.read_body": uploads.relocate_body,
+        },
     ),
     # Admin site
     Feature(

@@ -9,11 +9,12 @@ import os
 import shutil
 import weakref
 from contextlib import ExitStack, nullcontext, suppress
-from tempfile import TemporaryFile
-from typing import IO, TYPE_CHECKING, Any, Self
+from typing import IO, TYPE_CHECKING, Self
 
 from django.core.exceptions import SynchronousOnlyOperation
 from django.core.files import File
+
+from raftdjango.fileio.temporary import RawTemporaryFile
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -82,8 +83,7 @@ class Draft(io.BufferedRandom):
     """
 
     def __init__(self, name: str, mode: str, save: Callable[[IO[bytes]], object]) -> None:
-        raw: Any = TemporaryFile(mode, buffering=0)  # noqa: SIM115 - closed by `close()`
-        super().__init__(raw)
+        super().__init__(RawTemporaryFile(mode=mode))
         self._name = name
         self._save = save
         self._pid = os.getpid()

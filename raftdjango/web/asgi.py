@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from asgiref.compatibility import guarantee_single_callable
 
+from raftdjango.fileio.temporary import DiskFull
+from raftdjango.web import full_disk
 from raftdjango.web.downloads import ASGIDownload
 from raftdjango.web.visitors import Balancers, is_https, server_address
 
@@ -39,8 +41,14 @@ class ProxiedApplication:
                 "server": server_address(_header(scope, b"host"), is_secure=is_secure),
             }
         if scope["type"] == "http":
-            with closing(ASGIDownload(scope["method"], scope["path"], send)) as download:
-                await self._application(scope, receive, download.send)
+            try:
+                with closing(ASGIDownload(scope["method"], scope["path"], send)) as download:
+                    await self._application(scope, receive, download.send)
+            except DiskFull as error:
+                full_disk.log_rejection(scope["path"], error)
+                headers = [(b"content-type", b"text/plain")]
+                await send({"type": "http.response.start", "status": 507, "headers": headers})
+                await send({"type": "http.response.body", "body": full_disk.BODY})
         else:
             await self._application(scope, receive, send)
 

@@ -14,10 +14,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from tempfile import SpooledTemporaryFile
 from typing import IO, TYPE_CHECKING, Any
 
-from django.conf import settings
+from raftdjango.fileio.temporary import SpooledBody
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -36,7 +35,7 @@ MEMORY_BYTES = 256 * 1024
 
 def temporary_file() -> IO[bytes]:
     """Return a file for the body of a request or response. A small body stays in memory."""
-    return SpooledTemporaryFile(MEMORY_BYTES, dir=settings.FILE_UPLOAD_TEMP_DIR)
+    return SpooledBody(MEMORY_BYTES)
 
 
 def _needs_length(method: str, status: str, headers: Headers) -> bool:

@@ -7,12 +7,14 @@ inside a transaction would hold the write lock for as long as the upload takes.
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import IO, TYPE_CHECKING
 
 from raftdjango.admission.entering import admit
 from raftdjango.admission.gate import Overloaded
 from raftdjango.admission.rejections import rejection
+from raftdjango.fileio.temporary import DiskFull
+from raftdjango.web import full_disk
 from raftdjango.web.downloads import CHUNK_BYTES, MEMORY_BYTES, WSGIDownload, temporary_file
 from raftdjango.web.visitors import Balancers, has_left, is_https, server_address
 
@@ -49,6 +51,12 @@ class ProxiedApplication:
             except IncompleteRequest:
                 start_response("400 Bad Request", [("Content-Type", "text/plain")])
                 return [b"The request was not received completely. Send it again.\n"]
+            except DiskFull as error:
+                full_disk.log_rejection(environ["PATH_INFO"], error)
+                cleanup.close()
+                _discard_body(environ)
+                start_response("507 Insufficient Storage", [("Content-Type", "text/plain")])
+                return [full_disk.BODY]
             except Overloaded:
                 headers, body = rejection(environ.get("HTTP_ACCEPT", ""))
                 start_response("503 Service Unavailable", list(headers.items()))
@@ -111,6 +119,13 @@ def _receive_body(environ: WSGIEnvironment, file: IO[bytes]) -> None:
     environ.pop("HTTP_TRANSFER_ENCODING", None)
     environ["wsgi.input"] = file
     file.seek(0)
+
+
+def _discard_body(environ: WSGIEnvironment) -> None:
+    # If a connection is closed with unread data, the proxy gets a reset instead of the response.
+    with suppress(IncompleteRequest):
+        while _read_chunk(environ["wsgi.input"]):
+            pass
 
 
 def _read_chunk(body: IO[bytes]) -> bytes:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 import pickle
-import tempfile
 import weakref
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.fileio.temporary import RawTemporaryFile
 from raftdjango.sql.tokenizer import TokenKind, tokenize
 from raftdjango.sql.values import STORAGE_TYPES, adapt_row, size_of
 
@@ -98,8 +98,8 @@ class SpillBuffer:
         try:
             data = pickle.dumps(batch)
             if self._file is None:
-                # Disable buffering, so that closing the file in a forked child writes nothing.
-                self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
+                # The file is unbuffered, so closing it in a forked child writes nothing.
+                self._file = RawTemporaryFile()
                 weakref.finalize(self, self._file.close)
             start = self._file.seek(0, os.SEEK_END)
             is_stored = self._file.write(data) == len(data)

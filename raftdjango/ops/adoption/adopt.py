@@ -26,15 +26,17 @@ from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import IncrementalFlusher
 from raftdjango.fileio.progress import split_copy_and_check_progress
 from raftdjango.fileio.space import describe_shortage
+from raftdjango.fileio.temporary import checking_space
 from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.ops.backups.database_mark import check_source_database, unmark
 from raftdjango.ops.backups.file_kinds import check_file_type, unpack
+from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.plain_sqlite import (
     CorruptCopy,
     check_and_make_ordinary,
     rewrite_triggers,
 )
-from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.errors import OperationAborted, OutOfSpace
 from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
@@ -73,7 +75,7 @@ def prepare_file(
     list of all the problems.
     """
     describe_space_shortage = partial(describe_restore_shortage, path.parent, database_path(alias))
-    with _abort_on_file_error(source):
+    with _abort_on_file_error(source), reporting_full_disk(path.parent):
         _copy(source, path, describe_space_shortage, progress, is_open=is_open)
         check_source_database(alias, path)
         with open_for_editing(path) as copy:
@@ -93,7 +95,7 @@ def copy_file(source: Path, path: Path, progress: ProgressCallback) -> None:
         # This copy never replaces the node's database, so only the copy itself needs space.
         return describe_shortage([path.parent], remaining, fraction=1)
 
-    with _abort_on_file_error(source):
+    with _abort_on_file_error(source), reporting_full_disk(path.parent):
         _copy(source, path, describe_space_shortage, progress)
 
 
@@ -107,7 +109,7 @@ def _copy(
 ) -> None:
     def check_space(size: int, remaining: int) -> None:
         if reason := describe_space_shortage(size, remaining):
-            raise OperationAborted(
+            raise OutOfSpace(
                 gettext("There is not enough free space to prepare the file. %(reason)s")
                 % {"reason": reason}
             )
@@ -118,6 +120,7 @@ def _copy(
     remove_database(path)
     unsynced.touch(path)
     copy_progress, check_progress = split_copy_and_check_progress(progress)
+    copy_progress = checking_space(path.parent, copy_progress)
     if is_compressed:
         flusher = IncrementalFlusher()
         with unsynced.open_file(path, "wb") as file:

@@ -24,7 +24,8 @@ from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import replacing
 from raftdjango.fileio.modes import copy_permissions
 from raftdjango.fileio.progress import no_progress, split_copy_and_check_progress
-from raftdjango.fileio.space import describe_shortage
+from raftdjango.fileio.temporary import check_space, checking_space
+from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy, check_and_make_ordinary, make_ordinary
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status
@@ -84,7 +85,7 @@ def write_backup(
                 )
                 % {"path": database}
             )
-        copy_database(source, partial_path, progress=copy_progress)
+        copy_database(source, partial_path, progress=checking_space(target.parent, copy_progress))
     return state.applied_index
 
 
@@ -101,13 +102,6 @@ def writing_backup(
     """
     _check_target(target)
     unsynced.remove_abandoned(target.parent)
-    if reason := describe_shortage([target.parent], size + FREE_SPACE_MARGIN_BYTES, fraction=1):
-        raise OperationAborted(
-            gettext(
-                "There is not enough free space for a backup. %(reason)s Choose another directory."
-            )
-            % {"reason": reason}
-        )
     # Include the node id, because other machines may be writing the same backup to a shared
     # directory at the same time.
     partial_path = target.with_name(
@@ -115,7 +109,11 @@ def writing_backup(
     )
     remove_database(partial_path)
     try:
-        with replacing(target, partial_path):
+        with (
+            replacing(target, partial_path),
+            reporting_full_disk(target.parent, is_destination=True),
+        ):
+            check_space(target.parent, size + FREE_SPACE_MARGIN_BYTES)
             unsynced.open_file(partial_path, "xb").close()
             yield partial_path
             if check_progress is not None:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
-from pathlib import Path
-from tempfile import TemporaryDirectory
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
+
+from raftdjango.fileio.scratch import locked_directory, remove_leftovers
+from raftdjango.fileio.temporary import temporary_directory
+from raftdjango.ops.backups.full_disk import reporting_full_disk
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
 
 def database_backup_path(directory: Path, alias: str) -> Path:
@@ -18,6 +21,14 @@ def database_backup_path(directory: Path, alias: str) -> Path:
 
 @contextmanager
 def scratch_directory() -> Iterator[Path]:
-    """Yield a private temporary directory."""
-    with TemporaryDirectory(prefix="raftctl-") as directory:
-        yield Path(directory)
+    """Yield a private temporary directory for large files, by default on the data disk.
+
+    Code that writes there must use `checking_space()` or `check_space()` to leave room for the
+    databases. If this process is killed, the next call deletes the directory.
+    """
+    remove_leftovers()
+    parent = temporary_directory()
+    with ExitStack() as cleanup:
+        with reporting_full_disk(parent):
+            directory = cleanup.enter_context(locked_directory(parent))
+        yield directory

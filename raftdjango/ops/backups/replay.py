@@ -6,7 +6,7 @@ with the result recorded in the archive.
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
@@ -15,7 +15,9 @@ from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, LogEntry, o
 from raftdjango.archive import ArchiveError
 from raftdjango.entries import decode_apply_result
 from raftdjango.fileio.progress import no_progress
+from raftdjango.fileio.temporary import check_space, checking_space
 from raftdjango.ops.backups.backup import writing_backup
+from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import format_time
@@ -42,14 +44,19 @@ class Replay:
     """Applies the archive's entries to a scratch copy of a node's database."""
 
     def __init__(self, path: Path) -> None:
-        self.connection = open_database(path)
+        self._directory = path.parent
+        with ExitStack() as on_failure, reporting_full_disk(self._directory):
+            self.connection = on_failure.enter_context(closing(open_database(path)))
+            self._prepare()
+            on_failure.pop_all()
+
+    def _prepare(self) -> None:
         try:
             self.connection.execute("PRAGMA synchronous = OFF")
             self._applier = Applier(self.connection)
             self._applier.prepare()
             self._applier.rebuild_indexes()
         except EnvironmentFault as fault:
-            self.connection.close()
             raise ReplayFailed(
                 gettext("The archive's base backup cannot be used on this machine: %(error)s")
                 % {"error": fault}
@@ -59,6 +66,11 @@ class Replay:
         """Finish any checkpoint in progress and close the database."""
         self._applier.finish_checkpoint()
         self.connection.close()
+
+    def checkpoint(self) -> None:
+        """Write all changes to the database file. `close()` does too, but it ignores errors."""
+        self._applier.finish_checkpoint()
+        self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
     def current_index(self) -> int:
         """Return the index of the entry that is being applied, or 0 if there is none."""
@@ -76,6 +88,11 @@ class Replay:
 
     def apply(self, entries: Sequence[FeedEntry]) -> None:
         """Apply a batch. Raise `ReplayFailed` if an entry fails or produces a different result."""
+        with reporting_full_disk(self._directory):
+            check_space(self._directory)
+            self._apply(entries)
+
+    def _apply(self, entries: Sequence[FeedEntry]) -> None:
         applier = self._applier
         applier.gate = ApplyGate(
             {entry.index: entry.rejection for entry in entries if entry.rejection}
@@ -121,9 +138,12 @@ def replay_to(
     on_applied: ProgressCallback = no_progress,
 ) -> int:
     """Write a node's database as of `index` to `path`, and return the base backup's log index."""
-    base = timeline.fetch_base(index, path, on_fetched)
+    with reporting_full_disk(path.parent):
+        base = timeline.fetch_base(index, path, checking_space(path.parent, on_fetched))
     with closing(Replay(path)) as replay:
         replay.advance(timeline, index, on_applied)
+        with reporting_full_disk(path.parent):
+            replay.checkpoint()
     return base
 
 

@@ -13,8 +13,6 @@ import hashlib
 import io
 import mimetypes
 from contextlib import contextmanager, suppress
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from django.conf import settings
@@ -25,11 +23,16 @@ from raftdjango.fileio import unsynced
 from raftdjango.fileio.locations import CHUNK_BYTES, LocationError, get_storage, open_storage
 from raftdjango.fileio.privacy import PUBLIC_STORAGES, exposure_reason, privacy_advice
 from raftdjango.fileio.progress import no_progress
+from raftdjango.fileio.space import FULL_ERRNOS, is_full
+from raftdjango.fileio.temporary import check_space, checking_space
 from raftdjango.fileio.transfer import digest_of
-from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.backups.full_disk import reporting_full_disk
+from raftdjango.ops.backups.paths import scratch_directory
+from raftdjango.ops.errors import OperationAborted, OutOfSpace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from raftdjango.fileio.locations import StorageLocation
     from raftdjango.fileio.progress import ProgressCallback
@@ -233,6 +236,14 @@ def _verify_upload(
             if location.read(name, header, progress, size) == expected_digest:
                 return True
         except LocationError as error:
+            if is_full(error, path.parent):
+                raise OutOfSpace(
+                    gettext(
+                        "The backup was uploaded but could not be verified. %(error)s Free some "
+                        "space, and run the command again with a different name."
+                    )
+                    % {"error": error}
+                ) from error
             if attempt == READ_ATTEMPTS_MAX:
                 # Keep the file. It may be intact, and another machine may be relying on it.
                 raise OperationAborted(
@@ -278,23 +289,33 @@ def check_sealed(
     Raise `NameAlreadyExists` if the file is not an intact backup of `subject`.
     """
     for _ in range(READ_ATTEMPTS_MAX):
-        with suppress(OperationAborted), downloaded(location, name, progress) as path:
-            if _read_header(path)[SEAL_FIELD] == _compute_seal(path, subject):
-                return path.stat().st_size
+        try:
+            with downloaded(location, name, progress) as path:
+                if _read_header(path)[SEAL_FIELD] == _compute_seal(path, subject):
+                    return path.stat().st_size
+        except OutOfSpace:
+            raise
+        except OperationAborted:
+            continue
     raise NameAlreadyExists(name)
 
 
 @contextmanager
 def downloaded(location: StorageLocation, name: str, progress: ProgressCallback) -> Iterator[Path]:
-    """Download a file to a temporary directory in `TMPDIR`. Delete the directory on exit."""
+    """Download a file to a scratch directory. Delete the directory on exit."""
     size = 0
     # The S3 storage cannot report the size of a file encrypted with a customer-provided key.
     with suppress(LocationError):
         size = location.size(name)
-    with TemporaryDirectory(prefix="raftctl-") as directory:
-        path = Path(directory) / "file"
-        with _translate_storage_errors(name), unsynced.open_file(path, "wb") as file:
-            location.read(name, file, progress, size)
+    with scratch_directory() as directory:
+        path = directory / "file"
+        with (
+            _translate_storage_errors(name),
+            reporting_full_disk(directory),
+            unsynced.open_file(path, "wb") as file,
+        ):
+            check_space(directory, size)
+            location.read(name, file, checking_space(directory, progress), size)
         yield path
 
 
@@ -307,6 +328,14 @@ def _translate_storage_errors(name: str) -> Iterator[None]:
         raise
     except Exception as error:
         cause = error.__cause__ if isinstance(error, LocationError) else error
+        if isinstance(cause, OSError) and cause.errno in FULL_ERRNOS:
+            raise OutOfSpace(
+                gettext(
+                    "%(name)s could not be written, because the storage's disk is full. Free some "
+                    "space there, and try again."
+                )
+                % {"name": name}
+            ) from error
         raise OperationAborted(
             gettext("The storage reported an error for %(name)s: %(error)s. Nothing was changed.")
             % {"name": name, "error": f"{cause}".rstrip(".") or type(cause).__name__}

@@ -7,12 +7,13 @@ import secrets
 import sqlite3
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from django import db
 
 from raftdjango.fileio import durable, unsynced
+from raftdjango.fileio.scratch import locked_directory, remove_leftovers
+from raftdjango.fileio.temporary import configured_directory, is_usable, temporary_directory
 from raftdjango.ops.conversion.differences import describe_differences
 from raftdjango.ops.conversion.migrating import build_schema
 from raftdjango.ops.conversion.report import Report, count_of, describe_error
@@ -42,8 +43,13 @@ def inspect_source(alias: str, say: Say = lambda message: None) -> Report:
     Only a copy finds all violations of unique constraints and foreign keys. Raise
     `OperationAborted` if the database cannot be reached.
     """
-    with TemporaryDirectory(prefix="raftdjango-inspection-") as directory:
-        path = Path(directory, "trial.sqlite3")
+    # The project has no data disk yet, and /tmp may be in memory.
+    parent = Path.cwd()
+    if configured_directory() or not is_usable(parent):
+        parent = temporary_directory()
+    remove_leftovers(parent)
+    with locked_directory(parent) as directory:
+        path = directory / "trial.sqlite3"
         with _abort_on_error(alias, path):
             return _convert(alias, path, say, keep_rows=False)
 

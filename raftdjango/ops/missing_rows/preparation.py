@@ -10,8 +10,10 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import copy_database, open_for_editing, open_snapshot
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.fileio.temporary import checking_space
 from raftdjango.ops.adoption.adopt import copy_file
 from raftdjango.ops.backups.database_mark import check_source_database
+from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.shard_files import check_source_shard
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.files import file_notes
@@ -55,8 +57,11 @@ def plan_missing_rows(
     replication_of(live).refresh()
     try:
         effects = migrate_file(live.alias, old_path, confirm_migrations)
-        with closing(open_snapshot(database_path(live.connection))) as snapshot:
-            copy_database(snapshot, current_path, progress=progress)
+        with (
+            closing(open_snapshot(database_path(live.connection))) as snapshot,
+            reporting_full_disk(directory),
+        ):
+            copy_database(snapshot, current_path, progress=checking_space(directory, progress))
         with open_for_editing(current_path) as scratch:
             scratch.execute("PRAGMA synchronous = OFF")
             scratch.execute("ATTACH ? AS old", (str(old_path),))

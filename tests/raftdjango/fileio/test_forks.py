@@ -229,6 +229,7 @@ EXPLAINED = {
         "client/socket.py": 1,
     },
     "The object's owner is replaced in a child, by `PerProcess` or by a fork hook.": {
+        "fileio/temporary.py": 1,
         "admission/gate.py": 1,
         "admission/rejections.py": 2,
         "applier/regexp.py": 1,

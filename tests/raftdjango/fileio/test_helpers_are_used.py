@@ -25,6 +25,7 @@ EXCEPTIONS = {
     "raftdjango/node/database/integrity_check.py:lower_priority": "Writes to /proc.",
     "raftdjango/node/raft/watermarks.py:__init__": "Wraps a descriptor from `unsynced.py`.",
     "raftdjango/admin/site_backup.py": "Writes only to a temporary file.",
+    "raftdjango/patches/uploads.py": "Writes only to a temporary file.",
     "raftdjango/archive/writing.py:write_base": "Wraps a temporary file.",
     "raftdjango/init/requirements/wheels.py:_pack": "Writes to memory.",
     "raftdjango/ops/deploy/remote/bundle.py:pack": "Writes to memory.",

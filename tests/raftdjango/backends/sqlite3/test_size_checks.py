@@ -20,6 +20,7 @@ from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
 from raftdjango.entries import Command, encode_command
 from raftdjango.exceptions import TransactionConflict, TransactionTooLarge
+from raftdjango.fileio.temporary import DIRECTORY_VARIABLES
 from raftdjango.testing.cluster import InProcessClient
 from tests.support.backend.blind_support import committed
 from tests.support.backend.block_support import INSERT, create, meanwhile, names
@@ -306,6 +307,8 @@ def test_a_large_executemany_keeps_its_parameters_in_a_file(monkeypatch):
 @pytest.mark.parametrize("has_room", [True, False])
 def test_large_executemany_can_be_replayed(monkeypatch, tmp_path, has_room):
     monkeypatch.setattr(parameters, "IN_MEMORY_BYTES_MAX", 1000)
+    for variable in DIRECTORY_VARIABLES:
+        monkeypatch.delenv(variable, raising=False)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path if has_room else tmp_path / "missing"))
     with transaction.atomic():
         assert connection.cursor().executemany(INSERT, ([n] for n in range(99))).rowcount == 99

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
@@ -143,7 +144,8 @@ def test_backup_errors_explain_the_cause(database: Path, tmp_path: Path) -> None
 def test_backup_fails_early_without_enough_free_space(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup, "describe_shortage", lambda *_, **__: "9 MiB are free in /backup")
+    disk = shutil.disk_usage(tmp_path)._replace(free=9 << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     with pytest.raises(OperationAborted, match=r"9 MiB are free.*another directory"):
         back_up(database, tmp_path / "copy", quiet)
 

@@ -39,7 +39,8 @@ def rehearse() -> dict[str, int]:
     check_can_import(OPERATIONS_MODULE)
     from raftdjango.ops import maintenance
 
-    return maintenance.rehearse()
+    headers = rehearse.request.headers or {}
+    return maintenance.rehearse(is_scheduled="periodic_task_name" in headers)
 
 
 @shared_task

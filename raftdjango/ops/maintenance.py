@@ -8,6 +8,7 @@ from pathlib import Path
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.autobackup.daily import back_up_site, backups_of_other_series, local_series
+from raftdjango.ops.autobackup.weekly import is_timer_rehearsing
 from raftdjango.ops.repair.verify import begin_verify, compare_members
 from raftdjango.ops.restore import rehearsal
 
@@ -35,12 +36,15 @@ def back_up(folder: str, keep: int) -> list[str]:
     return back_up_site(directory, keep, asked_by="the nightly maintenance", series=series)
 
 
-def rehearse() -> dict[str, int]:
+def rehearse(*, is_scheduled: bool = False) -> dict[str, int]:
     """Rehearse a restore from the archive, if one is configured.
 
-    Return a mapping of each database alias to the log index that was restored.
+    Return a mapping of each database alias to the log index that was restored. Skip a scheduled
+    rehearsal if the backup timer has taken over.
     """
-    return rehearsal.rehearse_all() if get_settings().archive else {}
+    if not get_settings().archive or (is_scheduled and is_timer_rehearsing()):
+        return {}
+    return rehearsal.rehearse_all()
 
 
 def verify() -> tuple[dict[str, int], list[str]]:

@@ -438,6 +438,7 @@ class InProcessClient:
             "members": [member],
             "last_backup": None,
             "last_alert": None,
+            "last_rehearsal": None,
             "last_comparison": None,
             "health": healthy_status("The cluster runs on one machine, inside the test process."),
         }

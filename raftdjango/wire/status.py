@@ -132,6 +132,10 @@ class EventStatus(TypedDict):
     text: str
 
 
+class RehearsalStatus(EventStatus):
+    failed: bool
+
+
 class AlertStatus(TypedDict):
     """The newest `alert` event in the audit trail. See ops/alerts/monitor.py."""
 
@@ -262,6 +266,7 @@ class Status(TypedDict, total=False):
     last_backup: EventStatus | None
     last_alert: AlertStatus | None
     last_comparison: EventStatus | None
+    last_rehearsal: RehearsalStatus | None
     archive: ArchiveStatus | None
     # Values that are exported as metrics.
     queues: dict[str, int]

@@ -48,6 +48,7 @@ from raftdjango.node.problems import (
     sentence,
     with_reason,
 )
+from raftdjango.node.status.audit_trail.rehearsals import failed_base_index
 from raftdjango.node.tasks import Stopped, offload, post_to_loop, run_periodically
 from raftdjango.wire.releases import is_at_least
 
@@ -583,7 +584,10 @@ class Archiver(Component):
             is_writer=writer.is_writer,
             is_trusted=not self._is_blocked(),
             cluster_ms=self._maintenance_time_ms(),
-            base_required_after=self._comparer.suspected_at_index,
+            base_required_after=max(
+                self._comparer.suspected_at_index,
+                failed_base_index(self._opened.group_dir, writer.timeline.name),
+            ),
         )
 
     def _maintenance_time_ms(self) -> int:

@@ -282,6 +282,12 @@ class ProblemKind(Enum):
         next_step="Start the machine's raftnode. If the machine is no longer needed, run "
         f"'{MANAGE} raftctl remove {{peer}}'.",
     )
+    FAILED_REHEARSAL = Row(
+        Severity.NOTICE,
+        text=_DETAIL_ONLY,
+        next_step="Fix the cause on {peer}. If the archive's files are at fault, wait until the "
+        f"nodes have written a new base backup. Then run '{MANAGE} raftctl autobackup --rehearse'.",
+    )
 
     # -- Notes. `ops/health/status.py` derives them from the status. ----------------------------
 

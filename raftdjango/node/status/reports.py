@@ -16,6 +16,7 @@ from raftdjango.node.context import Component
 from raftdjango.node.members.versions import version_warnings
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.audit_trail.files import sanitize_text, wall_time
+from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal
 from raftdjango.node.status.clocks import ROUND_TRIP_S_MAX, describe_wrong_clock
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay, evaluate_condition
 from raftdjango.node.status.readiness import readiness_problem
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
     from raftdjango.node.status.machine import MachineInfo
-    from raftdjango.wire.status import MemberStatus, Status
+    from raftdjango.wire.status import MemberStatus, RehearsalStatus, Status
     from raftdjango.write_lock.fairness import LockFairness
 
 logger = logging.getLogger("raftdjango.node")
@@ -192,7 +193,20 @@ class MemberReports(Component):
             status["last_backup"] = None
         status["last_alert"] = self._audit_trail.latest_alert()
         status["last_comparison"] = self._audit_trail.latest("comparison")
+        status["last_rehearsal"] = self._describe_rehearsal()
         status["health"] = summarize(status)
+
+    def _describe_rehearsal(self) -> RehearsalStatus | None:
+        last = last_rehearsal(self._audit_trail.events)
+        # Without an archive, no later rehearsal could clear a failure.
+        if last is None or not self._state.settings.archive:
+            return None
+        return {
+            "time": round(last.time),
+            "node": last.node,
+            "text": last.text,
+            "failed": last.has_failed,
+        }
 
     def _describe_clock(self) -> str:
         ahead_s_by_peer = {}

@@ -29,12 +29,24 @@ from raftdjango.ops.alerts.policy import (
 from raftdjango.ops.alerts.proxy_messages import compose_proxy_email
 from raftdjango.ops.alerts.proxy_probes import State
 from raftdjango.ops.alerts.proxy_watch import ProxyWatch, find_targets
-from raftdjango.ops.alerts.service_watch import JOB_EVENT, TASK_EVENT, WEB_EVENT, ServiceWatch
+from raftdjango.ops.alerts.service_watch import (
+    JOB_EVENT,
+    REHEARSAL_EVENT,
+    TASK_EVENT,
+    WEB_EVENT,
+    ServiceWatch,
+)
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.health.overview import Overview, get_overview, run_concurrently
-from raftdjango.ops.health.services import check_job, check_tasks, check_web_server, declared_jobs
-from raftdjango.ops.health.site_view import build_site_view
+from raftdjango.ops.health.services import (
+    check_job,
+    check_rehearsals,
+    check_tasks,
+    check_web_server,
+    declared_jobs,
+)
+from raftdjango.ops.health.site_view import build_site_view, without_rehearsals
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
@@ -71,6 +83,7 @@ class Monitor:
         """The newest known event. It is kept in memory too, because the disk may be full."""
         self._web_server = ServiceWatch(WEB_EVENT)
         self._tasks = ServiceWatch(TASK_EVENT)
+        self._rehearsals = ServiceWatch(REHEARSAL_EVENT)
         self._jobs = {job: ServiceWatch(JOB_EVENT, job) for job in declared_jobs()}
         self._next_task_check_at = 0.0
         self._proxies: list[ProxyWatch] = []
@@ -83,7 +96,7 @@ class Monitor:
         """Observe the site once, and send an email if one is due."""
         overviews = run_concurrently((_fetch_overview, alias) for alias in replicated_aliases())
         site = build_site_view(overviews)
-        self._poll_cluster(site, overviews)
+        self._poll_cluster(without_rehearsals(site), overviews)
         if self._proxies:
             # Without its raftnode, this machine cannot learn what the others have reported.
             self._poll_proxies(_running_machines(site) if overviews[0].is_local else set())
@@ -91,8 +104,9 @@ class Monitor:
 
     def _poll_services(self, site: SiteView) -> None:
         self._web_server.observe(check_web_server(), time.monotonic())
+        self._rehearsals.observe(check_rehearsals(site), time.monotonic())
         events = read_audit_trail(self._alias)
-        for watch in (self._web_server, self._tasks, *self._jobs.values()):
+        for watch in (self._web_server, self._tasks, self._rehearsals, *self._jobs.values()):
             watch.read_reports(events)
             if watch.is_due and (watch.is_urgent or self.schedule.may_act(wall_time())):
                 self._report_service(watch)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 WEB_EVENT = "web-alert"
 TASK_EVENT = "task-alert"
 JOB_EVENT = "job-alert"
+REHEARSAL_EVENT = "rehearsal-alert"
 OK = "ok"
 SUBJECTS = {
     ProblemKind.MAINTENANCE.code: "A deploy has left the maintenance page on {node}",
@@ -33,16 +34,18 @@ SUBJECTS = {
     ProblemKind.WEB_SERVER.code: "The web server is not running on {node}",
     ProblemKind.UNTAKEN_TASKS.code: "No worker is taking tasks",
     ProblemKind.FAILED_JOB.code: "The job {job} has failed",
+    ProblemKind.FAILED_REHEARSAL.code: "The restore rehearsal has failed",
 }
 RECOVERY_SUBJECTS = {
     WEB_EVENT: "The web server has recovered on {node}",
     TASK_EVENT: "Tasks are no longer waiting for a worker",
     JOB_EVENT: "The job {job} has succeeded again",
+    REHEARSAL_EVENT: "The restore rehearsal is no longer failing",
 }
 
 
 class ServiceWatch:
-    """This machine's view of its web server, the tasks or one job, depending on `event_kind`."""
+    """This machine's view of its web server, the tasks, the restore rehearsals or one job."""
 
     def __init__(self, event_kind: str, job: str = "") -> None:
         self._recovery_subject = RECOVERY_SUBJECTS[event_kind]

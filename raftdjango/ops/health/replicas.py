@@ -20,6 +20,7 @@ CLUSTER_KEYS = (
     "leader",
     "last_backup",
     "last_comparison",
+    "last_rehearsal",
     "archive",
     "load",
 )

@@ -173,6 +173,13 @@ def declared_jobs() -> list[str]:
     return sorted(deploy.get("JOBS") or ())
 
 
+def check_rehearsals(site: SiteView) -> Findings:
+    """Return the failed restore rehearsals. Raftnodes list them only while writes work."""
+    if not _can_write(site):
+        return None
+    return [problem for problem in site.problems if problem.kind is ProblemKind.FAILED_REHEARSAL]
+
+
 def check_job(site: SiteView, job: str) -> Findings:
     """Return a problem if the last run of a job that has an exit status was unsuccessful."""
     if not _can_write(site):

@@ -21,7 +21,7 @@ from django.utils.translation import gettext
 from raftdjango.node.problems import Problem, ProblemKind, Severity
 from raftdjango.node.status.summary import join_names
 from raftdjango.ops.health.status import collect_notes
-from raftdjango.wire.status import Health
+from raftdjango.wire.status import Health, healthy_status
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator, Sequence
@@ -110,6 +110,25 @@ def build_site_view(overviews: Sequence[Overview]) -> SiteView:
         expected=_expected_machines(reported_overviews),
         databases=databases,
     )
+
+
+def without_rehearsals(site: SiteView) -> SiteView:
+    """Return the view that the databases would have if no restore rehearsal had failed.
+
+    Such a failure can last for days. It must neither hold up a script that waits for the cluster
+    between restarts, nor suppress the alert about a machine that fails in the meantime.
+    """
+    return build_site_view([_without_rehearsal(overview) for overview in site.databases])
+
+
+def _without_rehearsal(overview: Overview) -> Overview:
+    health = overview.status["health"].copy()
+    code = ProblemKind.FAILED_REHEARSAL.code
+    others = [problem for problem in health["problems"] if problem["code"] != code]
+    if health["problems"] and not others:
+        health = healthy_status("All members are in sync.", health["survives"])
+    health["problems"] = others
+    return overview._replace(status={**overview.status, "health": health})
 
 
 def describe_scope(aliases: Sequence[str]) -> str:

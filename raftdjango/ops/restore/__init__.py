@@ -24,6 +24,6 @@ These modules are used during execution:
     undo.py             creates the undo point
     caches.py           empties the caches that are in other databases
 
-`rehearsal.py` is the nightly test of a restore. `ops/missing_rows/` finds and writes the rows for
+`rehearsal.py` is the regular test of a restore. `ops/missing_rows/` finds and writes the rows for
 `--missing-rows`.
 """

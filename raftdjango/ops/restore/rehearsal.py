@@ -1,25 +1,42 @@
-"""Rehearses a restore from the archive, to detect problems before the archive is needed."""
+"""Rehearses a restore from the archive, to detect problems before the archive is needed.
+
+A rehearsal rebuilds the latest restore point from the newest base backup. If that base backup is
+new since the previous rehearsal, it is also compared with a replay from its predecessor. A
+rehearsal therefore downloads one or two copies of the database.
+
+The result is recorded in the audit trail. A failure makes the cluster degraded, and makes the
+archiver take a new base backup. Nobody can repair the log that precedes that base backup, so the
+rehearsal after a failure omits the comparison.
+"""
 
 from __future__ import annotations
 
-from contextlib import closing
-from pathlib import Path
-from tempfile import TemporaryDirectory
+from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import open_database, remove_database
 from raftdjango.applier.digests import project_tables, tables_digest
 from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.conf import backed_up_aliases, group_of
+from raftdjango.conf import backed_up_aliases, database_path, get_settings, group_of
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.fileio.progress import no_progress
+from raftdjango.fileio.space import describe_shortage
+from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
+from raftdjango.node.status.audit_trail.files import submit_event
+from raftdjango.node.status.audit_trail.rehearsals import Rehearsal, last_rehearsal
 from raftdjango.ops.adoption.adopt import prepare_file
-from raftdjango.ops.backups.replay import Replay, back_up_as_of, describe_skipped_files, replay_to
+from raftdjango.ops.backups.paths import scratch_directory
+from raftdjango.ops.backups.replay import Replay, describe_skipped_files, replay_to
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.timelines.local_cluster import own_timeline, wait_for_archive
 from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
-    from raftdjango.archive import Archive, Timeline
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from raftdjango.archive import Timeline
 
 
 def rehearse_all() -> dict[str, int]:
@@ -31,57 +48,113 @@ def rehearse_all() -> dict[str, int]:
     failures = []
     for alias in backed_up_aliases():
         try:
-            indexes[alias] = rehearse(alias, open_archive(group_of(alias)))
-        except (ArchiveError, OperationAborted) as error:
-            failures.append(
-                gettext("The restore rehearsal for the database %(alias)s failed: %(error)s")
-                % {"alias": alias, "error": error}
-            )
+            indexes[alias] = rehearse(alias, prepare(alias))
+        except OperationAborted as error:
+            failures.append(str(error))
     if failures:
         raise OperationAborted("\n".join(failures))
     return indexes
 
 
-def rehearse(alias: str, archive: Archive) -> int:
+def prepare(alias: str) -> Timeline:
+    """Run the checks that need no base backup, and return the timeline for `rehearse()`.
+
+    If a check fails, record the failure and raise `OperationAborted`.
+    """
+    with _recording_failure(alias):
+        timeline = own_timeline(alias, open_archive(group_of(alias)))
+        if timeline is None or not wait_for_archive(alias, timeline):
+            raise OperationAborted(
+                gettext(
+                    "The archive is missing entries that this machine has applied. To find out "
+                    "why, run: manage.py raftctl status"
+                )
+            )
+        _check_space(alias)
+        return timeline
+
+
+def rehearse(alias: str, timeline: Timeline) -> int:
     """Run the local steps of `restore --as-of now`, and return the log index that was reached.
 
-    Also replay the entries between the last two base backups, and compare the result with the
-    later base backup. Raise `OperationAborted` or `ArchiveError` if any step fails.
+    Record the result, and raise `OperationAborted` if any step fails.
     """
-    timeline = own_timeline(alias, archive)
-    if timeline is None or not wait_for_archive(alias, timeline):
-        raise OperationAborted(
-            gettext(
-                "The archive is missing entries that this machine has applied. To find out why, "
-                "run: manage.py raftctl status"
-            )
-        )
     index = timeline.spans()[-1].last
-    with TemporaryDirectory(prefix="raftctl-") as name:
-        directory = Path(name)
-        base_index = back_up_as_of(timeline, index, directory / "latest")
-        prepare_file(directory / "latest", directory / "prepared", alias, no_progress)
-        remove_database(directory / "latest")
+    base_index = timeline.bases[-1].last
+    with _recording_failure(alias, timeline.name, base_index), scratch_directory() as directory:
+        path = directory / "replayed"
+        replay_to(timeline, base_index, path)
+        _check_nothing_was_skipped(timeline)
+        base_digests = _table_digests(path) if _needs_comparison(alias, timeline) else None
+        with closing(Replay(path)) as replay:
+            replay.advance(timeline, index)
+        prepare_file(path, directory / "prepared", alias, no_progress)
+        remove_database(path)
         remove_database(directory / "prepared")
-        _check_replay_matches_base(timeline, base_index, directory / "replayed")
-    if errors := describe_skipped_files(timeline):
-        raise OperationAborted(" ".join(errors))
+        if base_digests is not None:
+            _check_replay_matches_base(timeline, base_index, base_digests, path)
+        _check_nothing_was_skipped(timeline)
+    _record(alias, describe_success(alias, index), timeline.name, base_index, has_failed=False)
     return index
 
 
-def _check_replay_matches_base(timeline: Timeline, base_index: int, path: Path) -> None:
-    """Check that replaying the log up to `base_index` reproduces the base backup at that index."""
-    if base_index == timeline.bases[0].last:
+def describe_success(alias: str, index: int) -> str:
+    """Return the message for a rehearsal that has reached the given log index."""
+    return f"The restore rehearsal for the database {alias} succeeded at log index {index:,}."
+
+
+@contextmanager
+def _recording_failure(alias: str, timeline: str = "", base_index: int = 0) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # An unexpected error would make a real restore fail too.
+        reason = str(error) if isinstance(error, ArchiveError | OperationAborted) else f"{error!r}."
+        text = f"The restore rehearsal for the database {alias} failed: {reason}"
+        _record(alias, text, timeline, base_index, has_failed=True)
+        raise OperationAborted(text) from error
+
+
+def _record(alias: str, text: str, timeline: str, base_index: int, *, has_failed: bool) -> None:
+    settings = get_settings()
+    if is_replica(settings.data_dir):  # Only members store the audit trail.
         return
+    result = Rehearsal(settings.node_id, text, has_failed, timeline, base_index)
+    event = result.to_event(previous=last_rehearsal(read_audit_trail(alias)))
+    with suppress(OSError):  # The raftnode itself reports a full disk.
+        submit_event(settings.group_dir(group_of(alias)), event)
+
+
+def _check_space(alias: str) -> None:
+    """Raise `OperationAborted` if the temporary files would leave too little space for writes."""
+    size = 2 * database_path(alias).stat().st_size + LOG_RETAINED_BYTES_MAX
+    with scratch_directory() as directory:
+        if reason := describe_shortage([directory], size, fraction=1):
+            raise OperationAborted(f"The rehearsal needs {size >> 20:,} MiB of space. {reason}")
+
+
+def _check_nothing_was_skipped(timeline: Timeline) -> None:
+    if errors := describe_skipped_files(timeline):
+        raise OperationAborted(" ".join(errors))
+
+
+def _needs_comparison(alias: str, timeline: Timeline) -> bool:
+    base_index = timeline.bases[-1].last
+    if base_index == timeline.bases[0].last:
+        return False
+    previous = last_rehearsal(read_audit_trail(alias))
+    return previous is None or (not previous.has_failed and previous.base_index != base_index)
+
+
+def _check_replay_matches_base(
+    timeline: Timeline, base_index: int, base_digests: dict[str, bytes], path: Path
+) -> None:
+    """Check that replaying the log up to `base_index` reproduces the base backup at that index."""
     replay_to(timeline, base_index - 1, path)
     if all(usable.last == base_index for usable in timeline.bases_for(base_index)):
         return  # This base backup was created by a restore, so a replay cannot reproduce it.
     with closing(Replay(path)) as replay:
         replay.advance(timeline, base_index)
     replayed_digests = _table_digests(path)
-    remove_database(path)
-    timeline.fetch_base(base_index, path)
-    base_digests = _table_digests(path)
     if tables := sorted({name for name, _ in replayed_digests.items() ^ base_digests.items()}):
         raise OperationAborted(
             gettext(

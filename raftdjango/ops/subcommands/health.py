@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.node.problems import ProblemKind
+from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.overview import get_command_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, replica_problem
 from raftdjango.ops.health.services import check_tasks, check_web_server, with_problems
-from raftdjango.ops.health.site_view import build_site_view
+from raftdjango.ops.health.site_view import build_site_view, without_rehearsals
 from raftdjango.ops.health.status import Unreachable, wait_until_open
 from raftdjango.ops.subcommands.operation import (
     INCOMPATIBLE_WITH_ALL,
@@ -60,12 +60,13 @@ class ShowStatus(Operation):
         unreachable_reason = self._find_unreachable_reason(overviews)
         self._report_json(overviews, is_reachable=unreachable_reason is None)
         site = build_site_view(list(overviews.values()))
-        site = self._add_service_problems(site)
-        self._print_site(site, is_reachable=unreachable_reason is None)
+        service_problems = self._find_service_problems(site)
+        shown_site = with_problems(site, service_problems)
+        self._print_site(shown_site, is_reachable=unreachable_reason is None)
         if unreachable_reason is not None:
             raise Unreachable(unreachable_reason)
         if self.options.check:
-            _check_healthy(site)
+            _check_healthy(with_problems(without_rehearsals(site), service_problems))
 
     @property
     def _shows_all_databases(self) -> bool:
@@ -81,11 +82,11 @@ class ShowStatus(Operation):
         overviews = run_concurrently((fetch, alias) for alias in aliases)
         return dict(zip(aliases, overviews, strict=True))
 
-    def _add_service_problems(self, site: SiteView) -> SiteView:
+    def _find_service_problems(self, site: SiteView) -> list[Problem]:
         # The JSON output is the raftnode's own status, and `--database` asks about one database.
         if self.options.database or (self.options.json and not self.options.check):
-            return site
-        return with_problems(site, [*(check_web_server() or ()), *(check_tasks(site) or ())])
+            return []
+        return [*(check_web_server() or ()), *(check_tasks(site) or ())]
 
     def _find_unreachable_reason(self, overviews: dict[str, Overview]) -> str | None:
         """Return an error message if the local raftnode gave no status for a required database.

@@ -25,10 +25,12 @@ from raftdjango.ops.autobackup.daily import (
     open_destination,
 )
 from raftdjango.ops.autobackup.retry import ASKED_BY, BACKUP_JOB, DECLINED_EVENT, Retry
+from raftdjango.ops.autobackup.weekly import rehearse_if_due
 from raftdjango.ops.backups.backup import backup_order, check_not_diverged
 from raftdjango.ops.cron.jobs import Job, JobNotRun, lock_name
-from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
+from raftdjango.ops.restore import rehearsal
 from raftdjango.ops.subcommands.operation import DATABASE_OPTION, Argument, Operation
 from raftdjango.wire.advice import MANAGE
 
@@ -89,7 +91,8 @@ class AutoBackup(Operation):
     help = "Back up all databases to the BACKUPS location, and delete old backups."
     description = (
         "Backs up all databases to RAFTDJANGO['BACKUPS'] and deletes old backups. If several "
-        "machines run this command within ten minutes, only the first makes a backup."
+        "machines run this command within ten minutes, only the first makes a backup. Once a week, "
+        "that machine also rehearses a restore from the archive."
     )
     arguments = (
         Argument(
@@ -103,6 +106,11 @@ class AutoBackup(Operation):
             help="Back up only the databases whose last daily backup failed or was missed.",
         ),
         Argument(
+            "--rehearse",
+            action="store_true",
+            help="Only rehearse a restore from the archive. This does not change the site's data.",
+        ),
+        Argument(
             "--test",
             action="store_true",
             help="Only check that the BACKUPS and ARCHIVE locations accept a file.",
@@ -110,12 +118,37 @@ class AutoBackup(Operation):
     )
     unsupported_options = (DATABASE_OPTION,)
     interrupt_message = "Some databases may not have been backed up."
+    _has_claimed_run = False
 
     def run(self) -> None:
-        if self.options.test:
+        if self.options.rehearse:
+            self._rehearse()
+        elif self.options.test:
             self._test_locations()
         else:
+            self._back_up_and_rehearse()
+
+    def _rehearse(self) -> None:
+        if self.options.test or self.options.force or self.options.retry:
+            raise UsageError("--rehearse cannot be combined with --test, --force or --retry.")
+        if not get_settings().archive:
+            raise OperationAborted("There is nothing to rehearse. Set RAFTDJANGO['ARCHIVE'] first.")
+        indexes = rehearsal.rehearse_all()
+        self.dialog.report({"rehearsed": indexes})
+        for alias, index in indexes.items():
+            self.dialog.say(rehearsal.describe_success(alias, index))
+
+    def _back_up_and_rehearse(self) -> None:
+        try:
             self._back_up()
+        except OperationAborted:
+            self._rehearse_if_due()  # The archive matters all the more while backups are failing.
+            raise
+        self._rehearse_if_due()
+
+    def _rehearse_if_due(self) -> None:
+        if self._has_claimed_run and get_settings().archive:
+            rehearse_if_due(self.dialog)
 
     def _test_locations(self) -> None:
         settings = get_settings()
@@ -209,6 +242,7 @@ class AutoBackup(Operation):
         failures: list[OperationAborted] = []
 
         def work() -> int:
+            self._has_claimed_run = True
             try:
                 back_up()
             except OperationAborted as error:

@@ -56,6 +56,7 @@ CASES = {}
 ELSEWHERE = (
     "tests.system.archive.test_accidents",
     "tests.system.archive.test_nodes",
+    "tests.system.archive.test_rehearsal",
     "tests.raftdjango.node.database.test_stale_indexes",
     "tests.raftdjango.node.raft.test_faults",
     "tests.raftdjango.write_lock.test_slow_machines",

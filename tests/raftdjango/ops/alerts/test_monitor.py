@@ -98,6 +98,19 @@ def test_error_while_reading_the_status_is_reported(site):
     assert "The directory is missing" in site.emails[0][1]
 
 
+def test_failed_rehearsal_does_not_suppress_the_alert_about_a_machine(site):
+    problems = [Problem.create(ProblemKind.FAILED_REHEARSAL, "It failed.").to_health_json()]
+    site.status |= {"ready": True, "health": HEALTHY | {"state": "degraded", "problems": problems}}
+    assert site.run_new_service() == ["The restore rehearsal has failed"]
+    assert "autobackup --rehearse" in site.emails[0][1]
+    problems.insert(0, Problem.create(ProblemKind.DOWN, machine="n2").to_health_json())
+    assert site.run_new_service() == ["The cluster is degraded"]
+    del problems[0]
+    assert site.run_new_service() == ["The cluster has recovered"]
+    site.status["health"] = HEALTHY
+    assert site.run_new_service() == ["The restore rehearsal is no longer failing"]
+
+
 def test_missing_and_overdue_backups_are_reported(site, settings):
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"BACKUPS": "/backup"}
     assert site.run_new_service() == []

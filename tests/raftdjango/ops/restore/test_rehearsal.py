@@ -1,17 +1,36 @@
-"""The nightly rehearsal finds the faults that would make a restore fail."""
+"""The rehearsal finds the faults that would make a restore fail, and downloads little."""
 
 from __future__ import annotations
 
+from pathlib import Path
+from unittest import mock
+
 import pytest
 
-from raftdjango.archive import ArchiveError, open_archive
+from raftdjango.archive import Timeline
+from raftdjango.celery import tasks
+from raftdjango.conf import get_settings
+from raftdjango.ops.autobackup import weekly
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import rehearsal
 from tests.raftdjango.ops.archives import Shop, corrupt
 
 
+@pytest.fixture
+def downloads(shop, on_a_node, monkeypatch):
+    """A spy on the downloads of base backups, on a member that has one database."""
+    get_settings().group_dir("default").mkdir(parents=True)
+    monkeypatch.setattr(rehearsal, "database_path", lambda alias: Path(__file__))
+    for module in (rehearsal, weekly):
+        monkeypatch.setattr(module, "backed_up_aliases", lambda: ["default"])
+    fetch = Timeline.fetch_base
+    with mock.patch.object(Timeline, "fetch_base", autospec=True, side_effect=fetch) as spy:
+        yield spy
+
+
 @pytest.mark.django_db
-@pytest.mark.usefixtures("on_a_node")
+@pytest.mark.usefixtures("downloads")
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [
@@ -38,10 +57,69 @@ def test_rehearsal_detects_faults_that_would_break_a_restore(
     if fault == "base":
         corrupt(shop, base)
     if not fault:
-        assert rehearsal.rehearse("default", open_archive("default")) == last
+        assert rehearsal.rehearse_all() == {"default": last}
         return
-    with pytest.raises((ArchiveError, OperationAborted), match=reason):
-        rehearsal.rehearse("default", open_archive("default"))
+    with pytest.raises(OperationAborted, match=reason):
+        rehearsal.rehearse_all()
+
+    shop.flush()
+    shop.base()
+    for _ in range(2):
+        assert rehearsal.rehearse_all() == {"default": last}
+
+
+def run_timer(day, monkeypatch):
+    monkeypatch.setattr(weekly, "wall_time", lambda: 1_800_000_000 + day * weekly.DAY_S)
+    dialog = Dialog()
+    weekly.rehearse_if_due(dialog)
+    return " ".join(dialog.messages)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(("case", "copies"), [("changing", 10), ("unchanged", 5), ("failing", 5)])
+def test_downloads_in_a_month(shop, downloads, monkeypatch, case, copies):
+    if case == "failing":
+        monkeypatch.setattr(rehearsal, "prepare_file", mock.Mock(side_effect=MemoryError))
+    shop.flush()
+    days = []
+    for day in range(30):
+        if case != "unchanged" and day % 7 == 0:
+            shop.order()
+            shop.flush()
+            shop.base()
+        if output := run_timer(day, monkeypatch):
+            assert ("failed: MemoryError" if case == "failing" else "succeeded") in output
+            days.append(day)
+    assert days == [0, 7, 14, 21, 28]
+    assert downloads.call_count == copies
+
+
+@pytest.mark.django_db(transaction=True)
+def test_rehearsal_that_cannot_start_is_repeated_the_next_day(shop, downloads, monkeypatch):
+    shop.order()
+    assert "is missing entries" in run_timer(0, monkeypatch)
+    shop.flush()
+    with mock.patch.object(rehearsal, "LOG_RETAINED_BYTES_MAX", 2**60):
+        assert "disk is nearly full" in run_timer(1, monkeypatch)
+    downloads.assert_not_called()
+    assert "succeeded" in run_timer(2, monkeypatch)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_timer_replaces_only_the_scheduled_task_and_only_while_it_runs(
+    shop, downloads, monkeypatch
+):
+    def run_scheduled_task():
+        return tasks.rehearse.apply(headers={"periodic_task_name": "rehearse"}).get()
+
+    shop.flush()
+    assert run_scheduled_task()
+    run_timer(0, monkeypatch)
+    assert run_scheduled_task() == {}
+    assert tasks.rehearse()
+    later = weekly.wall_time() + 9 * weekly.DAY_S
+    monkeypatch.setattr(weekly, "wall_time", lambda: later)
+    assert run_scheduled_task()
 
 
 @pytest.mark.usefixtures("shop")

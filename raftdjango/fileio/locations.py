@@ -20,6 +20,7 @@ from django.core.files.storage import FileSystemStorage, storages
 
 from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.progress import no_progress
+from raftdjango.fileio.s3_checksums import omit_optional_checksums
 from raftdjango.fileio.space import FULL_ERRNOS
 from raftdjango.fileio.temporary import (
     DiskFull,
@@ -375,6 +376,7 @@ def open_storage(alias: str) -> StorageLocation:
     # By default, django-storages downloads a whole file into memory.
     if getattr(storage, "max_memory_size", None) == 0:
         storage.max_memory_size = CHUNK_BYTES  # type: ignore[attr-defined]
+    omit_optional_checksums(storage)
     return StorageLocation(label, storage)
 
 

@@ -23,11 +23,32 @@ if TYPE_CHECKING:
 
 RETIRED_TABLE = "raft_retired_release"
 CUTOVER_TABLE = "raft_cutover"
+CREATE_RETIRED_TABLE = (
+    f"CREATE TABLE IF NOT EXISTS {RETIRED_TABLE} "
+    "(id TEXT NOT NULL PRIMARY KEY, cutover TEXT NOT NULL)"
+)
+CREATE_CUTOVER_TABLE = (
+    f"CREATE TABLE IF NOT EXISTS {CUTOVER_TABLE} "
+    "(id TEXT NOT NULL PRIMARY KEY, result TEXT NOT NULL)"
+)
+
+_exempt_release: str | None = None
 
 
 def current_release() -> str | None:
     """Return the id of the release that this process runs, if a deploy has installed it."""
     return os.environ.get(RELEASE_VARIABLE) or None
+
+
+def exempt_this_process() -> None:
+    """Let this process and its children write even if their release is retired."""
+    global _exempt_release
+    _exempt_release = os.environ.pop(RELEASE_VARIABLE, None) or None
+
+
+def installed_release() -> str | None:
+    """Return the id of this process's release, even if the process is exempt from retirement."""
+    return current_release() or _exempt_release
 
 
 def check_can_write(release: str, query: Query) -> None:

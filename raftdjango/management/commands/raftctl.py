@@ -8,7 +8,6 @@ invalid or the raftnode is unreachable. Error messages should tell the operator 
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from argparse import ArgumentTypeError
 from contextlib import suppress
@@ -17,7 +16,8 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from raftdjango.archive import ArchiveError
-from raftdjango.conf import ENGINE, RELEASE_VARIABLE, main_alias, replicated_aliases
+from raftdjango.client import retirement
+from raftdjango.conf import ENGINE, main_alias, replicated_aliases
 from raftdjango.exceptions import ReplicationError
 from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
 from raftdjango.fileio.temporary import temporary_directory
@@ -74,7 +74,7 @@ class Command(CommandWithSubcommands):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Run the command, which must back up and restore even if its release is retired."""
-        os.environ.pop(RELEASE_VARIABLE, None)
+        retirement.exempt_this_process()
         with suppress(OSError, sqlite3.Error):  # Most subcommands need no temporary files.
             set_sqlite_temp_directory(temporary_directory())
         super().run_from_argv(argv)

@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING
 from django.db import connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE
+from raftdjango.client.retirement import (
+    CREATE_CUTOVER_TABLE,
+    CREATE_RETIRED_TABLE,
+    CUTOVER_TABLE,
+    RETIRED_TABLE,
+)
 from raftdjango.conf import main_alias
 from raftdjango.transaction import atomic_retry
 
@@ -23,15 +28,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftdjango.ops.deploy.remote.cutover_command import CutoverResult
-
-CREATE_RETIRED_TABLE = (
-    f"CREATE TABLE IF NOT EXISTS {RETIRED_TABLE} "
-    "(id TEXT NOT NULL PRIMARY KEY, cutover TEXT NOT NULL)"
-)
-CREATE_CUTOVER_TABLE = (
-    f"CREATE TABLE IF NOT EXISTS {CUTOVER_TABLE} "
-    "(id TEXT NOT NULL PRIMARY KEY, result TEXT NOT NULL)"
-)
 
 
 def read_result(cutover: str) -> CutoverResult | None:

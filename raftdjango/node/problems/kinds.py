@@ -313,6 +313,11 @@ class ProblemKind(Enum):
         text="The web server on {machine} is stopped or keeps crashing.",
         next_step=_DETAIL_ONLY,
     )
+    UNFIT_RELEASE = Row(
+        Severity.NOTE,
+        text="The release on {machine} does not fit the data, so its requests may fail.",
+        next_step=_DETAIL_ONLY,
+    )
     UNTAKEN_TASKS = Row(
         Severity.NOTE,
         text=_DETAIL_ONLY,

@@ -32,6 +32,7 @@ from raftdjango.ops.alerts.proxy_watch import ProxyWatch, find_targets
 from raftdjango.ops.alerts.service_watch import (
     JOB_EVENT,
     REHEARSAL_EVENT,
+    RELEASE_EVENT,
     TASK_EVENT,
     WEB_EVENT,
     ServiceWatch,
@@ -42,6 +43,7 @@ from raftdjango.ops.health.overview import Overview, get_overview, run_concurren
 from raftdjango.ops.health.services import (
     check_job,
     check_rehearsals,
+    check_release,
     check_tasks,
     check_web_server,
     declared_jobs,
@@ -82,6 +84,7 @@ class Monitor:
         self._last_alert: AlertStatus = {"time": 0.0, "key": ""}
         """The newest known event. It is kept in memory too, because the disk may be full."""
         self._web_server = ServiceWatch(WEB_EVENT)
+        self._release = ServiceWatch(RELEASE_EVENT)
         self._tasks = ServiceWatch(TASK_EVENT)
         self._rehearsals = ServiceWatch(REHEARSAL_EVENT)
         self._jobs = {job: ServiceWatch(JOB_EVENT, job) for job in declared_jobs()}
@@ -104,9 +107,11 @@ class Monitor:
 
     def _poll_services(self, site: SiteView) -> None:
         self._web_server.observe(check_web_server(), time.monotonic())
+        self._release.observe(check_release(site), time.monotonic())
         self._rehearsals.observe(check_rehearsals(site), time.monotonic())
         events = read_audit_trail(self._alias)
-        for watch in (self._web_server, self._tasks, self._rehearsals, *self._jobs.values()):
+        watches = (self._web_server, self._release, self._tasks, self._rehearsals)
+        for watch in (*watches, *self._jobs.values()):
             watch.read_reports(events)
             if watch.is_due and (watch.is_urgent or self.schedule.may_act(wall_time())):
                 self._report_service(watch)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.health.services import Findings
 
 WEB_EVENT = "web-alert"
+RELEASE_EVENT = "release-alert"
 TASK_EVENT = "task-alert"
 JOB_EVENT = "job-alert"
 REHEARSAL_EVENT = "rehearsal-alert"
@@ -32,12 +33,14 @@ SUBJECTS = {
     ProblemKind.MAINTENANCE.code: "A deploy has left the maintenance page on {node}",
     ProblemKind.CUTOVER.code: "A deploy is still showing the maintenance page on {node}",
     ProblemKind.WEB_SERVER.code: "The web server is not running on {node}",
+    ProblemKind.UNFIT_RELEASE.code: "The release on {node} does not fit the data",
     ProblemKind.UNTAKEN_TASKS.code: "No worker is taking tasks",
     ProblemKind.FAILED_JOB.code: "The job {job} has failed",
     ProblemKind.FAILED_REHEARSAL.code: "The restore rehearsal has failed",
 }
 RECOVERY_SUBJECTS = {
     WEB_EVENT: "The web server has recovered on {node}",
+    RELEASE_EVENT: "The release on {node} fits the data again",
     TASK_EVENT: "Tasks are no longer waiting for a worker",
     JOB_EVENT: "The job {job} has succeeded again",
     REHEARSAL_EVENT: "The restore rehearsal is no longer failing",
@@ -45,7 +48,7 @@ RECOVERY_SUBJECTS = {
 
 
 class ServiceWatch:
-    """This machine's view of its web server, the tasks, the restore rehearsals or one job."""
+    """This machine's view of the service, job or other subject that `event_kind` selects."""
 
     def __init__(self, event_kind: str, job: str = "") -> None:
         self._recovery_subject = RECOVERY_SUBJECTS[event_kind]
@@ -95,7 +98,7 @@ class ServiceWatch:
     def read_reports(self, events: Iterable[Event]) -> None:
         """Learn what the administrators were last told."""
         for event in events:
-            is_relevant = event.kind != WEB_EVENT or event.node == self._node
+            is_relevant = event.kind not in {WEB_EVENT, RELEASE_EVENT} or event.node == self._node
             if event.kind == self._event_kind and is_relevant and event.time > self._report[0]:
                 self._report = (event.time, event.key.partition(".")[2])
                 self._since = None  # Earlier observations must not contradict a newer report.

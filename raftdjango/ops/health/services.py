@@ -21,6 +21,7 @@ from raftdjango.models import JobRun
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS
 from raftdjango.ops.health.queues import format_age
+from raftdjango.ops.health.release_fit import find_release_problems
 from raftdjango.ops.health.untaken_tasks import find_untaken_tasks
 from raftdjango.wire.status import Health
 
@@ -102,6 +103,14 @@ def check_web_server() -> Findings:
         f"'sudo systemctl restart {name}' there."
     )
     return [Problem.create(ProblemKind.WEB_SERVER, advice, machine=node)]
+
+
+def check_release(site: SiteView) -> Findings:
+    """Return a problem if this machine's release does not fit the data, as after a restore."""
+    # A cutover reports its own state, and a machine that is catching up may not have migrated yet.
+    if _read_maintenance_file() is not None or not _can_write(site):
+        return None
+    return find_release_problems()
 
 
 def _is_stable(unit: dict[str, str]) -> bool:

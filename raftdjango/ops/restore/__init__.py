@@ -16,6 +16,7 @@ These modules check and preview the restore during planning:
 
     empty_machine.py    decides whether this machine may start a new cluster
     preview.py          counts the rows that would change
+    releases.py         decides whether the deployed release may run on the restored data
     tasks.py            determines the effect on Celery tasks
 
 These modules are used during execution:

@@ -44,6 +44,7 @@ from raftdjango.ops.restore.preview import (
     preview,
     translate_read_errors,
 )
+from raftdjango.ops.restore.releases import prepare_for_release
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.restore.tasks import prepare_tasks
 from raftdjango.ops.timelines.resolver import Scope, scope_for_one_database
@@ -90,6 +91,8 @@ class ReplacementPlan:
     """Whether any affected table currently contains rows. If so, the operator must confirm."""
     file_storage_aliases: tuple[str, ...] = ()
     """Other databases that store uploaded files for the restored rows. They are not restored."""
+    release_warning: str | None = None
+    """What to deploy after the restore, if the deployed release does not fit the data."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,6 +123,8 @@ class NewClusterPlan:
     databases: Mapping[str, Path]
     """The new database files by alias."""
     has_other_nodes: bool
+    release_warning: str | None = None
+    """What to deploy after the restore, if the deployed release does not fit the data."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -178,6 +183,7 @@ def _plan_one_database(
         all_databases=False,
         overwrites_rows=replacement.preview.overwrites_rows,
         file_storage_aliases=tuple(find_file_storage_aliases(alias, pending.path)),
+        release_warning=prepare_for_release({alias: pending.path}),
     )
 
 
@@ -206,8 +212,12 @@ def _plan_all_databases(
                 check_shard_keys_preserved(pending.path)
                 listener.shard_keys_planned(are_replaced=True)
             replacements.append(replacement)
+    files = {replacement.alias: replacement.pending.path for replacement in replacements}
     return ReplacementPlan(
-        replacements=tuple(replacements), all_databases=True, overwrites_rows=overwrites_rows
+        replacements=tuple(replacements),
+        all_databases=True,
+        overwrites_rows=overwrites_rows,
+        release_warning=prepare_for_release(files),
     )
 
 
@@ -343,5 +353,8 @@ def _plan_new_cluster(
         listener.new_database_previewed(contents)
         databases[alias] = new_path
     return NewClusterPlan(
-        node_id=settings.node_id, databases=databases, has_other_nodes=len(settings.nodes) > 1
+        node_id=settings.node_id,
+        databases=databases,
+        has_other_nodes=len(settings.nodes) > 1,
+        release_warning=prepare_for_release(databases, is_new_cluster=True),
     )

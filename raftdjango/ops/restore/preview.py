@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
+from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE
 from raftdjango.conf import raftctl
 from raftdjango.ops.backups.comparison import (
     TableChange,
@@ -51,7 +52,9 @@ def describe_conflicts(rows: RowPlan) -> str:
 def preview(database: Path, new_path: Path) -> list[TableChange]:
     """Compare `new_path` with the local database. Raise `OperationAborted` if reading fails."""
     with translate_read_errors(database):
-        return table_changes(database, new_path)
+        changes = table_changes(database, new_path)
+    # `releases.py` rewrites these tables later, and reports the effect itself.
+    return [table for table in changes if table.name not in {RETIRED_TABLE, CUTOVER_TABLE}]
 
 
 @contextmanager

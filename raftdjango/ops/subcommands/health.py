@@ -9,7 +9,12 @@ from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.overview import get_command_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, replica_problem
-from raftdjango.ops.health.services import check_tasks, check_web_server, with_problems
+from raftdjango.ops.health.services import (
+    check_release,
+    check_tasks,
+    check_web_server,
+    with_problems,
+)
 from raftdjango.ops.health.site_view import build_site_view, without_rehearsals
 from raftdjango.ops.health.status import Unreachable, wait_until_open
 from raftdjango.ops.subcommands.operation import (
@@ -61,7 +66,7 @@ class ShowStatus(Operation):
         self._report_json(overviews, is_reachable=unreachable_reason is None)
         site = build_site_view(list(overviews.values()))
         service_problems = self._find_service_problems(site)
-        shown_site = with_problems(site, service_problems)
+        shown_site = with_problems(site, [*service_problems, *self._find_release_problems(site)])
         self._print_site(shown_site, is_reachable=unreachable_reason is None)
         if unreachable_reason is not None:
             raise Unreachable(unreachable_reason)
@@ -87,6 +92,10 @@ class ShowStatus(Operation):
         if self.options.database or (self.options.json and not self.options.check):
             return []
         return [*(check_web_server() or ()), *(check_tasks(site) or ())]
+
+    def _find_release_problems(self, site: SiteView) -> list[Problem]:
+        # These problems never affect `--check`, on which deploy scripts wait between restarts.
+        return [] if self.options.json else check_release(site) or []
 
     def _find_unreachable_reason(self, overviews: dict[str, Overview]) -> str | None:
         """Return an error message if the local raftnode gave no status for a required database.

@@ -152,6 +152,8 @@ class RestorePrinter(SourcePrinter):
                     f"Only {plan.first_node_id} reads the backup or the archive, so a preview of "
                     "the data is available only on that machine."
                 )
+        if isinstance(plan, ReplacementPlan | NewClusterPlan) and plan.release_warning:
+            self._dialog.warn(plan.release_warning)
 
     def confirm_plan(self, plan: RestorePlan) -> None:
         """Preview the plan and ask for confirmation. Raise `OperationAborted` if it is declined."""
@@ -243,6 +245,8 @@ class RestorePrinter(SourcePrinter):
 
     def print_next_steps(self, plan: RestorePlan) -> None:
         """Print the steps that the operator must take after the plan has been executed."""
+        if isinstance(plan, ReplacementPlan) and plan.release_warning:
+            self._dialog.say(plan.release_warning)
         if not isinstance(plan, NewClusterPlan):
             return
         self._dialog.say(

@@ -4,6 +4,7 @@ import json
 import secrets
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 
@@ -165,6 +166,43 @@ def test_a_cutover_without_migrations_ends_maintenance(cluster):
     assert worker.call("prices") == [[500], [500]]
     assert_retired(cluster, failed["release"])
     assert_in_service(cluster, earlier)
+
+
+def raftctl_as(release, cluster, *arguments):
+    with mock.patch.dict("os.environ", RAFTDJANGO_RELEASE=release):
+        return cluster.raftctl("n1", *arguments)
+
+
+def test_a_backup_from_before_a_rollback_does_not_retire_a_release_that_fits(cluster, tmp_path):
+    worker = cluster.worker("n1")
+    job = new_job()
+    (old,) = job["retired"]
+    worker.call("raftcutover", "migrate", job)
+    cluster.raftctl("n1", "backup", str(tmp_path), "--all")
+    worker.call("raftcutover", "reinstate", old)
+
+    assert "deploy" not in raftctl_as(old, cluster, "restore", str(tmp_path), "--all", "--yes")
+
+    assert_in_service(cluster, old)
+
+
+def test_a_backup_from_before_a_cutover_stops_the_release_until_it_is_deployed(cluster, tmp_path):
+    worker = cluster.worker("n1")
+    cluster.raftctl("n1", "backup", str(tmp_path), "--all")
+    job = new_job()
+    new = job["release"]
+    worker.call("raftcutover", "migrate", job)
+    advice = "prices.0002_cents. To apply them, run 'raftctl deploy'"
+
+    assert advice in raftctl_as(new, cluster, "restore", str(tmp_path), "--all", "--yes")
+
+    assert_retired(cluster, new)
+    cluster.settle()
+    assert advice in raftctl_as(new, cluster, "status", "--check")
+    worker.call("raftcutover", "migrate", new_job(release=new))
+    assert "does not fit" not in raftctl_as(new, cluster, "status")
+    assert worker.call("prices") == [[500], [500]]
+    assert_in_service(cluster, new)
 
 
 def test_a_concluded_cutover_can_migrate_nothing(cluster):

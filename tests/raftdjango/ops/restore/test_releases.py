@@ -1,0 +1,101 @@
+"""A restore lets the deployed release, A, run only on data that it fits."""
+
+import json
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from raftdjango.client import retirement
+from raftdjango.ops.health import release_fit
+from raftdjango.ops.restore import releases
+
+ALIASES = ["default", "other"]
+
+
+class Site:
+    def __init__(self, directory):
+        self.directory = directory
+
+    def write(self, name, migrations, retired=None, results=None):
+        """Create a database. Each character of `migrations` is the name of a migration."""
+        with closing(sqlite3.connect(self.directory / name)) as database, database:
+            database.execute("CREATE TABLE django_migrations (app, name)")
+            database.executemany("INSERT INTO django_migrations VALUES ('shop', ?)", migrations)
+            for table, create, rows in [
+                (retirement.RETIRED_TABLE, retirement.CREATE_RETIRED_TABLE, retired),
+                (retirement.CUTOVER_TABLE, retirement.CREATE_CUTOVER_TABLE, results),
+            ]:
+                if rows:
+                    database.execute(create)
+                    database.executemany(f"INSERT INTO {table} VALUES (?, ?)", rows.items())
+
+    def restore(self, **options):
+        files = {path.stem: path for path in self.directory.glob("*.backup")}
+        warning = releases.prepare_for_release(files, **options)
+        for alias, path in files.items():
+            path.replace(self.directory / alias)
+        return warning
+
+    def retired(self):
+        return set(release_fit.read_records(self.directory / "default").retired)
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAFTDJANGO_RELEASE", "A")
+    # The migration 1 is a squash of x and y.
+    code = {("shop", "1"): {("shop", "x"), ("shop", "y")}, ("shop", "2"): {("shop", "2")}}
+    monkeypatch.setattr(release_fit, "code_migrations", lambda: code)
+    monkeypatch.setattr(release_fit, "_migrated_aliases", lambda: ALIASES)
+    for module in (release_fit, releases):
+        monkeypatch.setattr(module, "backed_up_aliases", lambda: ALIASES)
+        monkeypatch.setattr(module, "database_path", tmp_path.joinpath)
+    return Site(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("live", "backup", "retired", "migration"),
+    [
+        pytest.param(("123",), ("123", {"A": "c"}), "", None, id="kept migrations"),
+        pytest.param(("12",), ("xy2", {"A": "c"}), "", None, id="squashed"),
+        pytest.param(("12", {"Z": "c"}), ("12",), "Z", None, id="skipped machine"),
+        pytest.param(("123", {"A": "c"}), ("12", {"B": "d"}), "B", None, id="undo"),
+        pytest.param(("123", {"A": "c"}), ("123", {"A": "c"}), "A", 3, id="repeated"),
+        pytest.param(("12", {"B": "d"}), ("123", {"A": "c"}), "A", 3, id="reversed"),
+        pytest.param(("12", {"Z": "c", "B": "d"}), ("123", {"Z": "c"}), "AZ", 3, id="reverted"),
+        pytest.param(("12", {"Z": "c"}), ("1",), "A", 2, id="before a cutover"),
+        pytest.param(("12",), ("1",), "", 2, id="before a rolling deploy"),
+        pytest.param(None, ("12", {"A": "c"}), "", None, id="empty machine, fits"),
+        pytest.param(None, ("123", {"A": "c"}), "A", 3, id="empty machine, does not fit"),
+    ],
+)
+def test_release_runs_or_the_preview_and_the_status_explain(site, live, backup, retired, migration):
+    if live:
+        site.write("default", *live)
+    site.write("default.backup", *backup)
+
+    warning = site.restore(is_new_cluster=not live)
+
+    assert site.retired() == set(retired)
+    problems = release_fit.find_release_problems()
+    if migration:
+        assert f": shop.{migration}." in warning
+        assert problems[0].next_step in warning
+    else:
+        assert warning is None
+        assert problems == []
+
+
+@pytest.mark.parametrize("other", ["other", "other.backup"])
+def test_pages_stay_off_if_only_another_database_does_not_fit(site, other):
+    site.write("default.backup", "12", {"A": "c"})
+    site.write(other, "123", {"A": "c"})
+    assert "requests will fail" in site.restore()
+    assert site.retired() == {"A"}
+
+
+def test_half_migrated_data_does_not_fit(site):
+    site.write("default.backup", "12", {"A": "c"}, {"c": json.dumps({"partial_step": {"name": 3}})})
+    assert "requests will fail" in site.restore()
+    assert site.retired() == {"A"}

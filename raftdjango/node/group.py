@@ -7,6 +7,7 @@ This module contains only the wiring; the components make all decisions. Each co
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
@@ -31,6 +32,7 @@ from raftdjango.node.raft.replication import RaftReplication
 from raftdjango.node.raft.stuck.rejection import Rejection
 from raftdjango.node.replica.member import MemberSource
 from raftdjango.node.status.activity.exchange import ActivityExchange
+from raftdjango.node.status.audit_trail.rehearsals import failed_base_index
 from raftdjango.node.status.clocks import member_clocks
 from raftdjango.node.status.member import RaftStatus
 from raftdjango.node.status.readiness import Readiness
@@ -97,6 +99,7 @@ class Group:
         if is_archived:
             self._feed = Feed(state, lambda: member_clocks(state.peers))
             self._archiver = Archiver(state, self._feed, self.comparer, raft)
+            self._archiver.failed_base_index = partial(failed_base_index, state.directory)
         self.activity = ActivityExchange(state, raft.locks, retained.activity)
         self._readiness = Readiness(state, retained.first_ready)
         lost_writes = LostWritesGuard(state, self.comparer.resync)

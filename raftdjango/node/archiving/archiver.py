@@ -48,7 +48,6 @@ from raftdjango.node.problems import (
     sentence,
     with_reason,
 )
-from raftdjango.node.status.audit_trail.rehearsals import failed_base_index
 from raftdjango.node.tasks import Stopped, offload, post_to_loop, run_periodically
 from raftdjango.wire.releases import is_at_least
 
@@ -136,6 +135,8 @@ class Archiver(Component):
         raft.compaction.cap_at_archived_index = feed.unneeded_index
         state.problems.watch(ProblemKind.ARCHIVE, lambda: self._archive_status()["problem"])
         state.problems.watch(ProblemKind.ARCHIVE_HAS_THE_SITE, self._empty_cluster_problem)
+        self.failed_base_index: Callable[[str], int] = lambda _timeline: 0
+        """Returns the index of the timeline's base backup that has failed a rehearsal, or 0."""
         self._was_restored = False
         self._archive: Archive | None = None
         self._other_timelines: OtherTimelines | None = None
@@ -586,7 +587,7 @@ class Archiver(Component):
             cluster_ms=self._maintenance_time_ms(),
             base_required_after=max(
                 self._comparer.suspected_at_index,
-                failed_base_index(self._opened.group_dir, writer.timeline.name),
+                self.failed_base_index(writer.timeline.name),
             ),
         )
 

@@ -26,6 +26,7 @@ from raftdjango.conf import database_path, get_settings, replicated_aliases
 from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
 from raftdjango.ops import clone
+from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.shard_files import (
     check_shard_keys_preserved,
@@ -275,7 +276,7 @@ def _prepare_tasks_and_preview(
     alias: str, source_name: str, database: Path, new_path: Path, *, hold_tasks: bool
 ) -> DatabasePreview:
     """Adjust the tasks in `new_path`, and compare it with `database`."""
-    with translate_read_errors(database):
+    with translate_read_errors(database), reporting_full_disk(new_path.parent):
         tasks = prepare_tasks(database, new_path, hold=hold_tasks)
     return DatabasePreview(alias, source_name, preview(database, new_path), tasks)
 

@@ -12,8 +12,6 @@ the list does not know. So the migrations decide, for all restored databases tog
 The decision is written into the prepared files, so that it takes effect together with the restore.
 """
 
-
-
 from __future__ import annotations
 
 import json
@@ -22,6 +20,7 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import open_for_editing
 from raftdjango.client import retirement
 from raftdjango.conf import backed_up_aliases, database_path
+from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.health import release_fit
 from raftdjango.ops.health.release_fit import is_retired_in, read_records
 from raftdjango.ops.restore.preview import translate_read_errors
@@ -97,7 +96,7 @@ def _reinstate(release: str, restored: RecordsByAlias, working: RecordsByAlias) 
 
 
 def _write_records(path: Path, records: DeployRecords) -> None:
-    with open_for_editing(path) as database:
+    with reporting_full_disk(path.parent), open_for_editing(path) as database:
         for table, create, rows in [
             (retirement.RETIRED_TABLE, retirement.CREATE_RETIRED_TABLE, records.retired),
             (retirement.CUTOVER_TABLE, retirement.CREATE_CUTOVER_TABLE, records.results),

@@ -290,6 +290,8 @@ class ReadyView(HealthView):
             if not status.get(self.condition):
                 reason = status.get("not_ready_reason") or "The group is not ready."
                 body = error_body("not_ready", f"Group {name!r}: {reason}", status.get("leader"))
+                if status.get("copied_bytes"):
+                    body["copying"] = True
                 return Response(body, status=503)
         if warning := _first_warning(groups):
             return Response({"status": "ok", "warning": warning})

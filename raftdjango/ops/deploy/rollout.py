@@ -168,7 +168,7 @@ class Rollout:
                 self._manage(member, "raftctl", "replace", node)
         with errors_of(node):
             self._start_raftnode(machine)
-            machine.call(activation.wait_for_raftnode)
+            machine.call(activation.wait_for_new_raftnode)
         machine.say("Joined the cluster.")
 
     def add_databases(self) -> None:

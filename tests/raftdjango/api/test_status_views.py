@@ -50,6 +50,9 @@ class TestStatusEndpoints:
             answer = requests.get(ready, timeout=TIMEOUT_S)
             assert rejection(answer) == (503, "not_ready")
             assert reason in answer.json()["detail"]
+            assert "copying" not in answer.json()
+            n2.group.reported_status["copied_bytes"] = (0, 0)
+            assert requests.get(ready, timeout=TIMEOUT_S).json()["copying"] is True
 
         with_node(scenario)
 

@@ -71,6 +71,16 @@ def wait_for_raftnode(site: Site) -> None:
     raftnode.wait(site, "The raftnode", lambda: probes.raftnode_problem(site))
 
 
+def wait_for_new_raftnode(site: Site) -> None:
+    """Wait like `wait_for_raftnode()`, but don't count the time that copying the data takes."""
+    StartedUnit(site.raftnode_unit).wait(
+        site,
+        "The raftnode",
+        lambda: probes.raftnode_problem(site),
+        is_copying=lambda: probes.is_raftnode_copying(site),
+    )
+
+
 def must_restart_raftnode(site: Site, release_id: str) -> bool:
     """Return whether activating the release would stop a raftnode that is running."""
     unit = site.raftnode_unit

@@ -25,6 +25,7 @@ SOCKET_HEALTH_TIMEOUT_S = 5
 """The socket accepts connections even if the web server has crashed, so silence is common there."""
 BODY_BYTES_MAX = 65536
 WEB_HEALTH_PATH = "/raft/health"
+NODE_READY_PATH = "/raft/v1/health/ready"
 NO_RESPONSE = "no response"
 PROXY_PATH = "/raft/proxy"
 PORT_COMMENT = "# raftctl deploy expects this server on port "
@@ -61,10 +62,16 @@ def connection_error(url: str) -> str | None:
 
 def raftnode_problem(site: Site) -> str | None:
     """Return the reason why the raftnode is not ready, or None if it is ready."""
-    response = _get(site.node_url, "/raft/v1/health/ready", {})
+    response = _get(site.node_url, NODE_READY_PATH, {})
     if response is None:
         return NO_RESPONSE
     return None if response.status == http.client.OK else response.field("detail")
+
+
+def is_raftnode_copying(site: Site) -> bool:
+    """Return whether a snapshot is being created, transferred or installed for the raftnode."""
+    response = _get(site.node_url, NODE_READY_PATH, {})
+    return response is not None and response.field("copying") == str(True)
 
 
 def web_status(site: Site) -> str:

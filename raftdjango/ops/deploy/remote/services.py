@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL_S = 0.25
 REPORT_INTERVAL_S = 15
+COPYING_S_MAX = 6 * 3600
+"""Limits the wait for a raftnode whose snapshot fails and starts over again and again."""
 
 Files = dict[str, str]
 """The contents, by path, of the files that select a release: the units, the environment file,
@@ -182,14 +184,26 @@ class StartedUnit:
         if not is_same_run or not is_active(self.name):
             raise self.failure(f"{self.name} exited after it was started.")
 
-    def wait(self, site: Site, subject: str, find_problem: Callable[[], str | None]) -> None:
-        """Wait until `find_problem()` returns None. Fail as soon as the unit exits."""
+    def wait(
+        self,
+        site: Site,
+        subject: str,
+        find_problem: Callable[[], str | None],
+        is_copying: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Wait until `find_problem()` returns None. Fail as soon as the unit exits.
+
+        The timeout starts again whenever `is_copying()` returns True.
+        """
         started_at = time.monotonic()
+        deadline = started_at + site.timeout_s
         next_report_at = started_at + REPORT_INTERVAL_S
         while problem := find_problem():
             self.check()
             now = time.monotonic()
-            if now > started_at + site.timeout_s:
+            if now < started_at + COPYING_S_MAX and is_copying():
+                deadline = now + site.timeout_s
+            if now > deadline:
                 raise self.failure(
                     f"{subject} was not ready after {site.timeout_s} seconds "
                     f"({problem.rstrip('.')}). If it only needs more time, raise "

@@ -66,6 +66,7 @@ REAL_CALLS = {
     activation.must_restart_raftnode,
     activation.start_raftnode,
     activation.switch_raftnode,
+    activation.wait_for_new_raftnode,
     activation.wait_for_raftnode,
     caddy_package.mask_service,
     cutover.add_upgraded_nodes,

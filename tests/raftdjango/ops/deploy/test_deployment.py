@@ -3,12 +3,13 @@
 import itertools
 import json
 import random
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
 import pytest
 
 from raftdjango.ops.deploy.environment import parse_env_file
+from raftdjango.ops.deploy.remote import probes, services
 from raftdjango.ops.deploy.rollout import Rollout
 from raftdjango.ops.errors import OperationAborted, UsageError
 from tests.raftdjango.ops.deploy.fleet import CELERY, MEDIA, RAFTNODE, WEB, Interrupted
@@ -115,6 +116,28 @@ def test_error_of_the_operating_system_is_rolled_back(fleet):
     with pytest.raises(OperationAborted, match=r"(?s)No space left.*back in service"):
         fleet.deploy(2)
     fleet.assert_runs(1)
+
+
+@pytest.mark.parametrize(("copying_s", "succeeds"), [(400, True), (1000, False)])
+def test_a_new_machine_may_copy_for_longer_than_the_timeout(
+    fleet, monkeypatch, copying_s, succeeds
+):
+    monkeypatch.setattr(services, "COPYING_S_MAX", 500)
+    fleet.add_host("n4")
+    host = fleet.hosts["n4"]
+    copied_at = fleet.now + copying_s
+    later_problem = host.raftnode_problem
+    host.raftnode_problem = lambda: "not ready" if fleet.now < copied_at + 5 else later_problem()
+    get = probes._get
+
+    def respond(url, path, headers):
+        if path == probes.NODE_READY_PATH and fleet.now < copied_at:
+            return probes.Response(503, b'{"copying": true}')
+        return get(url, path, headers)
+
+    monkeypatch.setattr(probes, "_get", respond)
+    with nullcontext() if succeeds else pytest.raises(OperationAborted, match="was not ready"):
+        fleet.deploy(2)
 
 
 def test_broken_first_release_does_not_serve_after_a_reboot(new_fleet):

@@ -48,6 +48,12 @@ def further(seed: int) -> list[Lane]:
         _selection("in-process-extended", seed, extended, f"-n {PROCESSORS}"),
         {"hosts": f"{PYTHON} -m tests.system.hosts --brief"},
         {"newest-versions": f"make test-newest ARGS='{_seeds(seed)}'"},
+        # These stages spend much time waiting. They share a lane, so that they never run together
+        # and leave the processors idle.
+        {
+            "celery": f"{PYTHON} -m tests.system.celery_suite brief",
+            "two-hours": f"{PYTHON} -m tests.system.celery.two_hours --minutes 25 --between-s 4",
+        },
         {
             "sites": f"{PYTHON} -m tests.system.sites brief",
             "django-live": f"{PYTHON} -m tests.system.django_suite --live brief",
@@ -56,7 +62,5 @@ def further(seed: int) -> list[Lane]:
         {"django-rest": f"{PYTHON} -m tests.system.django_suite rest"},
         {"lowest-versions": f"make test-lowest ARGS=--hypothesis-seed={seed}"},
         {"old-sqlite": f"make test-old-sqlite ARGS='{_seeds(seed)}'"},
-        {"celery": f"{PYTHON} -m tests.system.celery_suite brief"},
-        {"two-hours": f"{PYTHON} -m tests.system.celery.two_hours --minutes 25 --between-s 4"},
         {"django-unverified": f"{PYTHON} -m tests.system.django_suite --unverified {unverified}"},
     ]

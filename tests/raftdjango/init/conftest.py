@@ -1,4 +1,4 @@
-import subprocess
+import sys
 import tempfile
 from contextlib import chdir
 from pathlib import Path
@@ -23,13 +23,12 @@ def requirements_plan(monkeypatch):
 
 
 def run_child(command, **options):
-    """Fork the child processes that only inspect the project.
-
-    Steps that change the project still run in new interpreters.
-    """
-    if options["capture_output"]:
-        return run_python(command[1:], cwd=options["cwd"], stdin=options["input"])
-    return subprocess.run(command, **options)
+    """Fork the child processes of `init`. The tests in `system/init` use new interpreters."""
+    done = run_python(command[1:], cwd=options["cwd"], stdin=options["input"])
+    if not options["capture_output"]:
+        sys.stdout.write(done.stdout.decode())
+        sys.stderr.write(done.stderr.decode())
+    return done
 
 
 @pytest.fixture

@@ -1,6 +1,7 @@
 """A run that fails leaves a working project, and the next run completes the setup."""
 
 import sqlite3
+import subprocess
 from contextlib import closing, contextmanager
 from unittest import mock
 
@@ -76,7 +77,9 @@ def test_failures_leave_the_project_on_its_data(site):
     assert site.shell(STORAGE + "print(storage.listdir('')[1])") == "[]"
 
 
-def test_run_that_was_killed_before_the_adoption_is_completed(site):
+def test_run_that_was_killed_before_the_adoption_is_completed(site, monkeypatch):
+    # Use new interpreters, so that one adoption depends on how a real process closes the database.
+    monkeypatch.setattr("raftdjango.init.project.subprocess", subprocess)
     site.sql(NOTES)
     site.add_settings("from raftdjango.settings import configure", "configure(globals())")
     assert "Adopt db.sqlite3" in site.init("--yes")

@@ -3,16 +3,17 @@
 Such a checkout must not silently start with an empty database.
 """
 
-import subprocess
-import sys
+from pathlib import Path
 
 import pytest
+
+from tests.support.harness.forked_python import run_python_text
 
 pytestmark = pytest.mark.cluster
 
 
 def manage(*arguments):
-    return subprocess.run([sys.executable, "manage.py", *arguments], capture_output=True, text=True)
+    return run_python_text(["manage.py", *arguments], cwd=Path.cwd())
 
 
 def test_migrate_stops_until_the_user_chooses_an_empty_database(site):

@@ -15,6 +15,7 @@ import pytest
 
 from raftdjango.testing import directories
 from tests import ROOT
+from tests.support.harness.forked_python import run_python_text
 from tests.support.nested_pytest import NESTED_PYTEST
 
 pytestmark = pytest.mark.extended
@@ -197,7 +198,9 @@ def project(tmp_path: Path) -> Iterator[Path]:
         path = tmp_path / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(dedent(text).strip() + "\n")
-    run(tmp_path, "manage.py", "makemigrations", "shop")
+    command = ["manage.py", "makemigrations", "shop", "--settings=settings"]
+    made = run_python_text(command, cwd=tmp_path)
+    assert made.returncode == 0, made.stderr
     yield tmp_path
     kept = hashlib.blake2b(bytes(tmp_path), digest_size=6).hexdigest()
     for root in (directories.SHARED_MEMORY_DIR, tmp_path):

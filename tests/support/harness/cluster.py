@@ -37,6 +37,8 @@ from tests.support.harness.worker import Worker
 from tests.support.waiting import TIMEOUT_S, wait_until, wait_while, why_unsettled
 
 STATUS_TIMEOUT_S = 2.0
+REPORT_POLL_S = 0.2
+"""The polling interval for conditions that depend on the members' once-a-second reports."""
 STEADY = {"ELECTION_TIMEOUT_MS": 5000}
 """Settings that prevent spurious elections and lost write locks on a busy machine.
 
@@ -232,7 +234,11 @@ class Cluster:
         assert migrated.returncode == 0, migrated.stdout + migrated.stderr
         if set(self.roots.values()) == {ROOT}:
             self.await_level(self.names[0])
-            wait_until(self._has_all_directories, "the members' data directories in the log")
+            wait_until(
+                self._has_all_directories,
+                "the members' data directories in the log",
+                pause_s_min=REPORT_POLL_S,
+            )
         self.settle(*self.names)
         self.assert_equal()
 
@@ -375,6 +381,7 @@ class Cluster:
         wait_until(
             lambda: self.status(name).get("level") == FORMAT_VERSION,
             f"{name} to have level {FORMAT_VERSION}",
+            pause_s_min=REPORT_POLL_S,
         )
 
     def leader(self, *names: str) -> str:
@@ -408,7 +415,9 @@ class Cluster:
                     return f"in the database {alias}, {reason}"
             return ""
 
-        wait_while(unsettled_reason, f"{', '.join(among)} to settle", timeout_s)
+        wait_while(
+            unsettled_reason, f"{', '.join(among)} to settle", timeout_s, pause_s_min=REPORT_POLL_S
+        )
         return seen[among[0]]["leader"]
 
     def assert_equal(self, *names: str) -> None:

@@ -6,6 +6,7 @@ starts a dozen processes.
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import runpy
@@ -21,6 +22,11 @@ ROOT = Path(__file__).resolve().parents[3]
 """The repository's root directory.
 
 `tests.ROOT` is unavailable if another project's `tests` package shadows this one.
+"""
+GC_THRESHOLD = 50_000
+"""Allocations between garbage collections in a management command.
+
+Application processes keep Python's default, because tests and benchmarks observe their resources.
 """
 
 _context = multiprocessing.get_context("forkserver")
@@ -123,5 +129,7 @@ def _run(
     os.chdir(cwd)
     if preexec_fn is not None:
         preexec_fn()
+    if command[0] == "django":
+        gc.set_threshold(GC_THRESHOLD)
     sys.argv = list(command)
     runpy.run_module(command[0], run_name="__main__", alter_sys=True)

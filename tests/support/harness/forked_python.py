@@ -40,6 +40,16 @@ def run_python(
         return subprocess.CompletedProcess(arguments, status, stdout.read(), stderr.read())
 
 
+def run_python_text(
+    arguments: Sequence[str], *, cwd: Path, env: Mapping[str, str] = os.environ
+) -> subprocess.CompletedProcess[str]:
+    """Call `run_python`, and decode the output."""
+    done = run_python(arguments, cwd=cwd, env=env)
+    return subprocess.CompletedProcess(
+        arguments, done.returncode, done.stdout.decode(), done.stderr.decode()
+    )
+
+
 def _main() -> None:
     match sys.argv[1:]:
         case ["-P", "-m", module]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import pytest
 from django.db import connections
 
 from tests import ROOT
+from tests.support.harness.forked_python import run_python_text
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
 from tests.support.node.one_node import OneNode
 
@@ -36,8 +36,8 @@ def node() -> Iterator[OneNode]:
 def dbshell(
     directory: Path, *parameters: str, **environment: str
 ) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "manage.py", "dbshell", "--", *parameters],
+    return run_python_text(
+        ["manage.py", "dbshell", "--", *parameters],
         cwd=ROOT,
         env={
             **os.environ,
@@ -46,10 +46,6 @@ def dbshell(
             "DEMO_FOLDER": str(directory),
             **environment,
         },
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
     )
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from tests import ROOT
 from tests.raftdjango.ops.conversion import project
-from tests.support.harness.forked_python import run_python
+from tests.support.harness.forked_python import run_python, run_python_text
 from tests.support.harness.measuring import coverage_variables
 from tests.support.mariadb import running_mariadb
 from tests.support.postgresql import running_postgresql
@@ -57,7 +57,10 @@ class Site:
         return result.stdout
 
     def python(self, code):
-        return self.run('python manage.py shell --no-imports -c "$(cat)"', stdin=code)
+        command = ["manage.py", "shell", "--no-imports", "-c", code]
+        result = run_python_text(command, cwd=self.directory, env=self._environment())
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout + result.stderr
 
     def convert(self, options="", *, status=0):
         command = f"-m raftdjango convert new.sqlite3 --settings mysite.settings {options}"

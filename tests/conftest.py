@@ -1,7 +1,7 @@
 """Hooks for the whole suite.
 
-If `RAFTDJANGO_SKIP_NOTHING` is set, a test that would be skipped fails. Hypothesis has no deadline,
-so that no test fails for being slow. A failure shows the end of its cluster's logs.
+If `RAFTDJANGO_SKIP_NOTHING` is set, a test that would be skipped fails. A failure shows the end of
+its cluster's logs.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
-import hypothesis
 import pytest
 from django.apps import apps
 
 from raftdjango.backends.sqlite3.capture import written_tables
+from tests.support import hypothesis_profile
 from tests.support.flushing import quick_flush
 from tests.support.needs import find
 
@@ -37,17 +37,21 @@ pytest.register_assert_rewrite(
     "tests.system.archive.clocks",
 )
 
-hypothesis.settings.register_profile(
-    "raftdjango",
-    deadline=None,
-    derandomize=False,  # The test run's seed determines the examples, even in CI.
-    suppress_health_check=[hypothesis.HealthCheck.too_slow],
-)
-hypothesis.settings.load_profile("raftdjango")
+hypothesis_profile.load()
 
 SKIP_NOTHING = bool(os.environ.get("RAFTDJANGO_SKIP_NOTHING"))
 GC_THRESHOLD = 10_000
 """Allocations between garbage collections. The default of 700 costs about 4% of the run."""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _frozen_heap() -> None:
+    """Hide the caches that earlier modules have filled from the garbage collector.
+
+    Otherwise each full collection, and the cleanup of each simulated cluster, would scan them.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

@@ -37,6 +37,8 @@ _STORAGE = "storage"
 """The storage tests are slow, so they run only for mutants of the storage code."""
 _PARTIAL_BYTECODE = shutil.ignore_patterns("*.pyc.*")
 """Another process may rename these temporary files while they are being copied."""
+_CONFTEST = "from tests.support import hypothesis_profile\nhypothesis_profile.load()\n"
+"""Replaces the suite's `conftest.py`, which takes a second to import Django and raftdjango."""
 _SIMULATION = """
 import json, sys
 sys.path[:0] = [sys.argv[1], sys.argv[2]]
@@ -121,14 +123,14 @@ def failing_tests(
             ignored += (_STORAGE,)
         for directory in (SUITE, "tests/support"):
             shutil.copytree(ROOT / directory, copy_root / directory, ignore=_PARTIAL_BYTECODE)
-        for file in ("__init__.py", "conftest.py"):
-            shutil.copy(ROOT / "tests" / file, copy_root / "tests" / file)
+        shutil.copy(ROOT / "tests/__init__.py", copy_root / "tests")
+        (copy_root / "tests/conftest.py").write_text(_CONFTEST)
         # Use none of the project's pytest or Django settings. A mutant may make a test hang.
         (copy_root / "pytest.ini").write_text("[pytest]\ntimeout = 180\nmarkers = extended\n")
         done = subprocess.run(
             [
                 *(sys.executable, "-c", _TESTING, str(copy_root), "-q", "--tb=no", "-rfE"),
-                *("-ppytest_timeout", "-pno:cacheprovider"),
+                *("-ppytest_timeout", "-pno:cacheprovider", "-pno:unraisableexception"),
                 *(f"--ignore={SUITE}/{name}" for name in ignored),
                 *(["-x"] if first_only else []),
                 *(f"{SUITE}/{file}" for file in files or [""]),

@@ -16,8 +16,10 @@ _cases = itertools.count(1)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    directory = f"{Path(__file__).parent}/"
     for item in items:
-        if Path(__file__).parent in item.path.parents:
+        # Comparing `Path` objects would take a second for the whole suite.
+        if str(item.path).startswith(directory):
             item.add_marker(pytest.mark.cluster)
 
 

@@ -96,6 +96,8 @@ DATABASE_MARKER = "database-path"
 STOP_INDEX = "shown"
 # Stores the boot id while the database may have unsynced commits. See data_dir/boot_marker.py.
 BOOT_MARKER = "boot"
+# Exists from a failed sync until the database has been rewritten. See applier/database_files.py.
+SYNC_FAILED = "sync-failed"
 # Stores the software versions that built the indexes. See node/database/stale_indexes.py.
 INDEX_VERSIONS = "indexes-built-with.json"
 # Requests an integrity check of the database. See data_dir/corruption_report.py.

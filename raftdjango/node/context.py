@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
     from pathlib import Path
 
+    from raftdjango.applier.database_files import DatabaseFiles
     from raftdjango.conf import Settings
     from raftdjango.node.errors import SnapshotNeeded
     from raftdjango.wire.status import Status
@@ -54,6 +55,8 @@ class Process:
         self.stop_now = asyncio.Event()
         """Set when the node must stop without waiting for pending writes."""
         self.drain = Drain()
+        self.database_files: dict[str, DatabaseFiles] = {}
+        """The files of each group that has been opened, by group name."""
         self.serving_machines: dict[str, Callable[[], set[str] | None]] = {}
         """Maps each group name to a callback, on members only. The callback returns the other
         machines that are serving the group, or None if the cluster has not formed yet."""

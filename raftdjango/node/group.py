@@ -163,8 +163,13 @@ class Group:
         self._retained.activity = self.activity
         self._retained.passed_index = self.rejection.passed_index
         self._retained.is_from_snapshot = False
+        is_synced = False
+        if not self.database.is_in_use and not self.raft.is_log_in_use:
+            # Sync even after a failure, because the next raftnode would miss an earlier disk error.
+            is_synced = self.database.syncer.sync_before_closing()
+            self.database.syncer.close()
         self.state.opened.close(
-            is_clean_stop=self._is_clean_stop,
+            is_clean_stop=self._is_clean_stop and is_synced,
             is_applying=self.database.is_in_use,
             is_writing=self.raft.is_log_in_use,
         )
@@ -179,7 +184,7 @@ class Group:
         state.applied_index = batch.last_index
         state.applied_term = batch.last_term
         state.opened.watermarks.record_applied_index(batch.last_index)
-        self.database.background_sync.request()
+        self.database.syncer.request()
         self._reapplying.on_applied()
         if self._feed is not None:
             self._feed.on_applied(batch)

@@ -55,6 +55,7 @@ class Node(Process, ABC, Generic[LifeCycleT]):
         self.tasks = Tasks()
         self._lock = DataDirLock(settings.data_dir, takes_over=self.stops_on_demand_node)
         self._life_cycle_tasks: list[asyncio.Task[None]] = []
+        self._owns_process = False
 
     async def start(self, *, owns_process: bool = False) -> None:
         """Open all databases and start serving, or raise `StartupError` and leave nothing open.
@@ -62,6 +63,7 @@ class Node(Process, ABC, Generic[LifeCycleT]):
         If `owns_process` is true, the node may change SQLite settings for the whole process.
         """
         settings = self.settings
+        self._owns_process = owns_process
         try:
             self._lock_data_dir()
             if owns_process:
@@ -129,6 +131,10 @@ class Node(Process, ABC, Generic[LifeCycleT]):
         await self.tasks.close()
         await asyncio.gather(*shutdowns)
         await self.http.stop()
+        # An exiting process keeps the files open, because a checkpoint may still need its locks.
+        if not self._owns_process:
+            for files in self.database_files.values():
+                files.close()
         self._lock.release(reason or self.failure)
 
     @abstractmethod

@@ -192,9 +192,8 @@ def _check_log_covers_database(state: AppliedState, log: LogReader, group_dir: P
         )
 
 
-def save_stop_index(path: Path, group_dir: Path, index: int) -> None:
+def save_stop_index(group_dir: Path, index: int) -> None:
     """Save the applied index at a clean stop, to detect an outdated database file on restart."""
-    durable.sync_database(path)
     durable.write_atomically(group_dir / layout.STOP_INDEX, f"{index}\n")
 
 

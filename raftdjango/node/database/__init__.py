@@ -5,6 +5,7 @@ applier_runner.py      passes committed entries to the applier
 long_entry.py          detects an entry that takes a long time to apply
 sqlite_lock_holder.py  identifies the process that holds SQLite's write lock
 stale_indexes.py       decides when to rebuild indexes
+syncing.py             syncs the database, and repairs its files after a failed sync
 stored_state.py        reads the state of a database that is not open
 
 corruption.py          detects corrupt or deleted database files

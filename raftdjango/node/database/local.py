@@ -14,7 +14,7 @@ from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.database.long_entry import LongEntryMonitor
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_lock_holder
 from raftdjango.node.database.stale_indexes import IndexRebuilder
-from raftdjango.node.database.syncing import BackgroundSync
+from raftdjango.node.database.syncing import DatabaseSyncer
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import next_tick, offload, run_periodically
 from raftdjango.system_tables.members import read_members
@@ -70,7 +70,7 @@ class LocalDatabase(Component):
         )
         self.stale_indexes = IndexRebuilder(context, connection, applier, self.runner, loop)
         self.long_entry = LongEntryMonitor(context.name)
-        self.background_sync = BackgroundSync(context.database)
+        self.syncer = DatabaseSyncer(context, connection, applier, self.runner)
         self.write_lock: LocalWriteLock | None = None
         self.is_in_use = True
         """Whether a thread may still be using the connection. Closing the connection while it is in
@@ -80,7 +80,8 @@ class LocalDatabase(Component):
     async def run(self) -> None:
         self.runner.start()
         self._context.tasks.start(self._limit_wal_size())
-        self._context.tasks.start(self.background_sync.run())
+        self._context.tasks.start(self.syncer.run_syncs())
+        self._context.tasks.start(self.syncer.run_repairs())
         await run_periodically(1.0, self._tick)
 
     def status(self) -> Status:

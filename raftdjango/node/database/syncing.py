@@ -1,52 +1,179 @@
-"""Syncs the database in the background, to limit how far a power failure can set it back.
+"""Decides when to sync the database, and repairs its files after a failed sync.
 
-Durability does not depend on this, because the Raft log has every write. But a replica has no log,
-and a member's log records that an entry was committed only together with the next entry. Until it
-reaches the cluster, a rebooted machine would be missing whatever the kernel had not written yet,
-which is typically the last 30 seconds.
+A member syncs its database before it compacts the Raft log, which has every write until then. All
+nodes also sync shortly after each commit, because a replica has no log, and a member's log records
+that an entry was committed only together with the next entry. Until it reaches the cluster, a
+rebooted machine would otherwise be missing whatever the kernel had not written yet, which is
+typically the last 30 seconds.
+
+Repeating a failed sync proves nothing (see `applier/database_files.py`). The node keeps serving,
+but its database does not count as synced until these steps have succeeded without a further error:
+
+1. Rewrite the write-ahead log. This comes first, because it does not have to wait for readers.
+2. Checkpoint, and rewrite the database file.
+3. Truncate the write-ahead log, and request an integrity check. The earlier steps copy the pages
+   from the kernel's cache, which may have evicted some of them in the meantime.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING
+import sqlite3
+from contextlib import suppress
+from typing import TYPE_CHECKING, TypeVar
 
-from raftdjango.fileio.durable import sync_database
-from raftdjango.node.tasks import offload
+from raftdjango.applier.database_files import DatabaseFiles
+from raftdjango.data_dir.corruption_report import report_corruption
+from raftdjango.node.tasks import backoff_delays, offload, post_to_loop, wait_until
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    from collections.abc import Callable
+
+    from raftdjango.applier import Applier
+    from raftdjango.node.context import Context
+    from raftdjango.node.database.applier_runner import ApplierRunner
 
 logger = logging.getLogger("raftdjango.node")
 
+T = TypeVar("T")
+
 SYNC_DELAY_S = 0.2
 """Time between a commit and its sync. All commits during this time share that sync."""
-RETRY_DELAY_S = 60.0
-"""Pause after a failed sync, so that a failing disk does not flood the raftnode's log."""
+RETRY_DELAY_S = 0.2
+"""Pause after the first failure, and between attempts at a step that other processes obstruct."""
+RETRY_DELAY_MAX_S = 60.0
+"""Longest pause after repeated failures, so that a failing disk does not flood the log."""
 
 
-class BackgroundSync:
-    """Syncs a database shortly after each commit, and does nothing while the database is idle."""
+class DatabaseSyncer:
+    """Syncs one open database. Use it only on the event loop."""
 
-    def __init__(self, database: Path) -> None:
-        self._database = database
+    def __init__(
+        self,
+        context: Context,
+        connection: sqlite3.Connection,
+        applier: Applier,
+        runner: ApplierRunner,
+    ) -> None:
+        self._context = context
+        self._connection = connection
+        self._applier = applier
+        self._runner = runner
+        files_by_group = context.process.database_files
+        if context.name in files_by_group:
+            files_by_group[context.name].reopen()
+        else:
+            files_by_group[context.name] = DatabaseFiles(context.database, context.directory)
+        self._files = files_by_group[context.name]
+        self._lock = asyncio.Lock()
+        """Serializes syncs, because only one of two concurrent syncs would receive an error."""
         self._has_unsynced_commits = asyncio.Event()
+        self._needs_repair = asyncio.Event()
+        if not self._files.is_trusted:
+            self._needs_repair.set()
         self.request()  # The previous raftnode may have been killed before its last sync.
 
     def request(self) -> None:
         """Schedule a sync of everything that has been committed so far."""
         self._has_unsynced_commits.set()
 
-    async def run(self) -> None:
+    async def run_syncs(self) -> None:
         """Perform the requested syncs until cancelled."""
         while True:
             await self._has_unsynced_commits.wait()
             await asyncio.sleep(SYNC_DELAY_S)
             self._has_unsynced_commits.clear()
+            await self.sync()
+
+    async def run_repairs(self) -> None:
+        """Rewrite the files whenever that is necessary, until cancelled."""
+        while True:
+            await self._needs_repair.wait()
+            delays = backoff_delays(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
+            while self._needs_repair.is_set():
+                try:
+                    await self._repair()
+                except (OSError, sqlite3.Error) as error:
+                    self._log_failure(error)
+                    await asyncio.sleep(next(delays))
+                else:
+                    self._needs_repair.clear()
+            self.request()
+
+    async def sync(self) -> bool:
+        """Sync the database, and return whether all earlier commits are known to be on disk."""
+        async with self._lock:
+            if not self._needs_repair.is_set():
+                try:
+                    await offload(self._files.sync)
+                except OSError as error:
+                    self._log_failure(error)
+                else:
+                    if self._files.is_trusted:
+                        return True
+            self._needs_repair.set()
+            return False
+
+    def sync_before_closing(self) -> bool:
+        """Do the same as `sync()`, but block. The applier must have stopped."""
+        files = self._files
+        if files.must_rewrite_wal:
+            with suppress(OSError, sqlite3.Error):
+                files.rewrite_wal(self._connection)
+        try:
+            files.sync()
+        except OSError as error:
+            self._log_failure(error)
+            return False
+        return files.is_trusted
+
+    def close(self) -> None:
+        """Release the files. The applier must have stopped."""
+        self._files.release()
+
+    async def _repair(self) -> None:
+        files = self._files
+        await self._retry_in_applier(lambda: files.rewrite_wal(self._connection))
+        await offload(files.sync)
+        if not files.has_failed:
+            return
+        reader = await self._retry_in_applier(lambda: files.block_checkpoints(self._connection))
+        await offload(files.rewrite_database, reader)
+        await self._retry_in_applier(self._truncate_wal)
+        await offload(files.sync)
+        await offload(report_corruption, self._context.directory)
+        files.mark_repaired()
+        logger.warning("%s has been written to disk again.", self._context.database)
+
+    def _truncate_wal(self) -> bool:
+        self._applier.truncate_wal()
+        return self._files.is_wal_empty
+
+    async def _retry_in_applier(self, attempt: Callable[[], T | None]) -> T:
+        """Call a function in the applier thread until it returns a true value or raises."""
+        loop = asyncio.get_running_loop()
+        outcomes: asyncio.Queue[T | Exception | None] = asyncio.Queue()
+
+        def job() -> None:
             try:
-                await offload(sync_database, self._database)
-            except OSError as error:
-                logger.warning("Could not sync %s (%s). Check the disk.", self._database, error)
-                await asyncio.sleep(RETRY_DELAY_S)
-                self.request()
+                post_to_loop(loop, outcomes.put_nowait, attempt())
+            except (OSError, sqlite3.Error) as error:
+                post_to_loop(loop, outcomes.put_nowait, error)
+
+        while True:
+            await wait_until(lambda: self._runner.schedule_job(job), pause_s=RETRY_DELAY_S)
+            outcome = await outcomes.get()
+            if isinstance(outcome, Exception):
+                raise outcome
+            if outcome:
+                return outcome
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    def _log_failure(self, error: Exception) -> None:
+        logger.error(
+            "Could not sync %s (%s). The node will write the database to disk again, and will not "
+            "compact its log until that has succeeded. Check the disk.",
+            self._context.database,
+            error,
+        )

@@ -4,7 +4,8 @@ Compaction does not create a snapshot file, because the database itself contains
 discarded entries. An applied entry is retained as long as any of the following needs it:
 
 * This node's database, until it has been synced past the entry. SQLite's commits are not synced,
-  because they can be recovered from the log after a power failure.
+  because they can be recovered from the log after a power failure. After a failed sync, the
+  database must first be rewritten and checked (see `node/database/syncing.py`).
 * A member that does not have the entry in its own log. The leader tracks this and informs the other
   nodes (see `leader_info.py`). Only a limited amount of log is retained for a member that is down.
   If the member falls further behind, it downloads a snapshot (see `node/members/plans.py`).
@@ -22,8 +23,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import LogNotCompacted
+from raftdjango.data_dir.corruption_report import is_corruption_reported
 from raftdjango.entries import MemberRole
-from raftdjango.fileio.durable import sync_database
 from raftdjango.node.context import Component
 from raftdjango.node.guards.history import save_history
 from raftdjango.node.limits import (
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 
     from raftcore import Status
     from raftcore.effects import Compact
+    from raftdjango.node.database.syncing import DatabaseSyncer
     from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.raft.state import GroupState
     from raftdjango.wire.peer_pb2 import MemberInfo
@@ -59,11 +61,17 @@ class LogCompactor(Component):
     """Compacts a group's log. Runs on the event loop and offloads disk I/O to threads."""
 
     def __init__(
-        self, state: GroupState, raft_loop: RaftLoop, *, on_failure: Callable[[BaseException], None]
+        self,
+        state: GroupState,
+        raft_loop: RaftLoop,
+        syncer: DatabaseSyncer,
+        *,
+        on_failure: Callable[[BaseException], None],
     ) -> None:
         store = state.opened.store
         self._state = state
         self._raft_loop = raft_loop
+        self._syncer = syncer
         self._on_failure = on_failure
         self._core = state.core
         self._store = store
@@ -182,14 +190,10 @@ class LogCompactor(Component):
 
     async def _sync(self, index: int) -> None:
         """Sync the database up to `index` and notify the core, which then emits `Compact`."""
-        try:
-            await offload(sync_database, self._state.database)
-        except OSError as error:
-            logger.warning(
-                "The log was not compacted because the database could not be synced to disk (%s). "
-                "Check the disk.",
-                error,
-            )
+        state = self._state
+        is_synced = await self._syncer.sync()
+        # If the database is corrupt, the log may have the only intact copy of a write.
+        if not is_synced or state.corruption or is_corruption_reported(state.directory):
             self._task = None
             return
         meta = self._core.snapshot_meta(index)

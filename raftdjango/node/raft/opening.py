@@ -91,6 +91,8 @@ class OpenedGroup:
     ) -> None:
         """Close the log and the database. After a clean stop, also save the applied index.
 
+        A stop counts as clean only if the caller has synced the database.
+
         If `is_applying` is true, leave the database open, because closing a connection that the
         applier thread is still using would crash the process. If `is_writing` is true, the log
         thread is still running, so leave everything open.
@@ -104,7 +106,7 @@ class OpenedGroup:
             return
         if is_clean_stop and not is_applying:
             try:
-                save_stop_index(self.database, self.group_dir, self.applier.state.applied_index)
+                save_stop_index(self.group_dir, self.applier.state.applied_index)
                 record_clean_stop(self.group_dir)
             except OSError as error:
                 logger.warning("Could not record the applied index of %s: %s", self.database, error)

@@ -90,6 +90,8 @@ class ReplicaDatabase(LocalDatabase):
     async def close(self) -> None:
         await super().close()
         if not self.is_in_use:
+            self.syncer.sync_before_closing()
+            self.syncer.close()
             self.connection.close()
 
     def enqueue(self, entries: Sequence[FeedEntry]) -> None:
@@ -120,7 +122,7 @@ class ReplicaDatabase(LocalDatabase):
                 )
                 return
         state.record_applied(position_of(entries[-1]), batch.format_version)
-        self.background_sync.request()
+        self.syncer.request()
         if batch.members:
             state.record_members(batch.members)
         self._on_entries_applied(entries)

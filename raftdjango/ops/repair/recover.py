@@ -357,6 +357,8 @@ def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | 
     new_dir = group_dir.with_name(layout.NEW_GROUP_DIR.format(group))
     unsynced.remove_tree(new_dir)
     identity = open_identity(new_dir, group=group, node_id=settings.node_id)
+    if (group_dir / layout.SYNC_FAILED).exists():
+        durable.create_marker(new_dir / layout.SYNC_FAILED)
     with closing(open_database(database, timeout_s=BUSY_TIMEOUT_S)) as connection:
         state = read_state(connection)
         assert state is not None

@@ -61,8 +61,8 @@ MISTAKES = (
     Mistake(
         "the log is compacted before the database is synced",
         NODE + "raft/compaction.py",
-        "await offload(sync_database, self._state.database)",
-        "pass",
+        "await self._syncer.sync()",
+        "True",
     ),
     Mistake(
         "a silent member's name goes to whoever claims it",

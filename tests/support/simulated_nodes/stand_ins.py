@@ -101,8 +101,11 @@ def _modules(rng: random.Random) -> dict[str, Module]:
         running = PROCESS.get()
         if running is not None:
             path = Path(f"/proc/self/fd/{descriptor}").readlink()
-            running.machine.before_io(path)
-            running.machine.on_sync(path)
+            machine = running.machine
+            # A raftnode syncs a database right after its `-wal` file, which counts as one step.
+            if running is not machine.process or path not in machine.databases.values():
+                machine.before_io(path)
+            machine.on_sync(path)
 
     def connect(path, **options) -> sqlite3.Connection:
         # A module may keep an in-memory connection beyond the end of a process.

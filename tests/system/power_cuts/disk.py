@@ -12,6 +12,7 @@ import fcntl
 import os
 import struct
 import subprocess
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -33,14 +34,18 @@ EXT4_ROOT_INODE = 2
 
 PAGE_BYTES = 4096
 SYNC_FILE_RANGE_WRITE_AND_WAIT = 7
+WRITEBACK_TIMEOUT_S = 2.0
 
 LOOP_MAJOR = 7
+LOOP_SET_STATUS64 = 0x4C04
 LOOP_GET_STATUS64 = 0x4C05
 LOOP_CONFIGURE = 0x4C0A
 LOOP_CTL_GET_FREE = 0x4C82
 LO_FLAGS_AUTOCLEAR = 4
 LOOP_INFO = struct.Struct("=QQ216x")
 """`struct loop_info64`, reduced to the device and the inode of the backing file."""
+LOOP_SIZE_LIMIT_OFFSET = 32
+"""The offset of `lo_sizelimit` in `struct loop_info64`."""
 LOOP_CONFIG = struct.Struct("=I56xI240x")
 """`struct loop_config`, reduced to the descriptor of the backing file and the flags."""
 
@@ -107,6 +112,35 @@ class Disk:
         with _opened(self._canary, os.O_RDONLY) as descriptor:
             os.utime(descriptor)
             os.fsync(descriptor)
+
+    def fail_writeback(self, path: Path) -> bool:
+        """Make the kernel fail to write a file's unsynced pages. Return False if there are none.
+
+        This method receives the error first, as another process's checkpoint might. No other
+        process may use the disk meanwhile, because the device is briefly too small for any write.
+        """
+        with _opened(path, os.O_RDWR) as file:
+            # If ext4 cannot read a block bitmap, it retries until the device has its size back, and
+            # the process cannot be killed. Allocating the blocks now avoids that read.
+            os.posix_fallocate(file, 0, os.fstat(file).st_size)
+            watchdog = threading.Timer(WRITEBACK_TIMEOUT_S, self._limit_size, [0])
+            self._limit_size(PAGE_BYTES)
+            watchdog.start()
+            try:
+                linux.call("sync_file_range", file, 0, 0, SYNC_FILE_RANGE_WRITE_AND_WAIT)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                return True
+            finally:
+                watchdog.cancel()
+                self._limit_size(0)
+        return False
+
+    def _limit_size(self, size_bytes: int) -> None:
+        info = bytearray(fcntl.ioctl(self._loop, LOOP_GET_STATUS64, bytes(LOOP_INFO.size)))
+        struct.pack_into("=Q", info, LOOP_SIZE_LIMIT_OFFSET, size_bytes)
+        fcntl.ioctl(self._loop, LOOP_SET_STATUS64, bytes(info))
 
     def cut(self) -> None:
         """Lose all unsynced data. No file on the disk may be open."""

@@ -1,47 +1,100 @@
-"""A database loses at most a fraction of a second of writes in a power failure."""
+"""After a failed sync, the log is not compacted until the database has been written again.
+
+`tests/system/power_cuts/test_disk_errors.py` checks the result with real errors from the kernel.
+"""
+
+from __future__ import annotations
 
 import errno
+from contextlib import closing
 
-from tests.support.node.members import await_log
-from tests.support.node.notes import form_with_notes
-from tests.support.simulated_nodes.cluster import Cluster
+import pytest
+
+from raftdjango.applier.database import open_snapshot
+from raftdjango.data_dir import layout
+from raftdjango.node.database import corruption
+from tests.raftdjango.ops.repair.recovery import recover
+from tests.support.node.members import await_log, formed
+from tests.support.node.nodes import GROUP
+from tests.support.node.notes import ENOUGH, Notes, await_compaction, first_index
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("small_logs")
 
-def test_members_and_replicas_keep_older_writes_without_the_cluster():
-    with Cluster(3) as cluster:
-        notes = form_with_notes(cluster)
-        cluster.add_replica("r1", "n1")
-        cluster.await_ready("r1")
-        cluster.pass_time(1)
-        notes.write(20)
-        cluster.pass_time(0.5)
-        for name in cluster.running:
-            cluster[name].lose_power()
-            assert len(cluster.rows(name)) == 20, name
+REPAIRED = "has been written to disk again"
 
 
-def test_idle_database_is_not_synced():
-    with Cluster(1) as cluster:
-        form_with_notes(cluster).write()
-        cluster.pass_time(1)
-        paths = []
-        cluster["n1"].before_io = paths.append
-        cluster.pass_time(5)
-        assert not [path for path in paths if path.name.endswith("-wal")]
+@pytest.fixture
+def cluster():
+    with formed(1) as cluster:
+        yield cluster
 
 
-def test_failed_sync_is_retried_without_another_write():
-    def fail(path):
-        if path.name.endswith("-wal"):
-            raise OSError(errno.EIO, "Input/output error")
+def fail_syncs(machine, count=1):
+    """Make the next syncs of the `-wal` file fail. Return the list of errors still to be raised."""
+    errors = [OSError(errno.EIO, "Input/output error") for _ in range(count)]
 
-    with Cluster(1) as cluster:
-        notes = form_with_notes(cluster)
-        cluster.pass_time(1)
-        cluster["n1"].before_io = fail
+    def before_io(path):
+        if errors and path.name.endswith("-wal"):
+            raise errors.pop()
+
+    machine.before_io = before_io
+    return errors
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_compaction_waits_for_a_repair_that_a_reader_delays(cluster, restarts):
+    notes = Notes(cluster, "n1")
+    with closing(open_snapshot(cluster.database("n1"))):
+        errors = fail_syncs(cluster["n1"])
         notes.write()
-        await_log(cluster, "n1", "Could not sync")
-        paths = []
-        cluster["n1"].before_io = paths.append
-        wait_until(lambda: any(path.name.endswith("-wal") for path in paths), "another sync")
+        wait_until(lambda: not errors, "the sync to fail")
+        if restarts:
+            cluster.stop("n1")
+            assert not (cluster.data_dir("n1") / GROUP / layout.STOP_INDEX).exists()
+            cluster.start("n1").leader()
+        notes.write(ENOUGH)
+        cluster.pass_time(5)
+        assert first_index(cluster, "n1") == 1
+    await_compaction(cluster)
+    assert REPAIRED in cluster.log_of("n1")
+    assert not (cluster.data_dir("n1") / GROUP / layout.SYNC_FAILED).exists()
+    notes.assert_everywhere()
+
+
+def test_repair_is_repeated_under_writes_until_it_succeeds(cluster):
+    errors = fail_syncs(cluster["n1"], count=4)
+    notes = Notes(cluster, "n1")
+    with notes.steadily():
+        await_log(cluster, "n1", REPAIRED)
+    assert not errors
+    notes.assert_everywhere()
+
+
+def test_log_is_kept_if_the_rewritten_database_is_corrupt(cluster, monkeypatch):
+    monkeypatch.setattr(corruption, "check_file", lambda path, on_stale: "page 7 is missing")
+    with closing(open_snapshot(cluster.database("n1"))):
+        fail_syncs(cluster["n1"])
+        Notes(cluster, "n1").write(ENOUGH)
+    await_log(cluster, "n1", "page 7 is missing")
+    cluster.pass_time(5)
+    assert first_index(cluster, "n1") == 1
+
+
+def test_failure_during_a_stop_is_repaired_even_after_a_recovery(cluster):
+    cluster.pass_time(1)
+    fail_syncs(cluster["n1"])
+    cluster.stop("n1")
+    assert REPAIRED not in cluster.log_of("n1")
+    recover(cluster, "n1")
+    await_log(cluster.start("n1"), "n1", REPAIRED)
+
+
+def test_replica_repairs_its_database(cluster):
+    replica = cluster.add_replica("r1", "n1")
+    cluster.await_ready("r1")
+    fail_syncs(replica)
+    notes = Notes(cluster, "n1")
+    with notes.steadily():
+        await_log(cluster, "r1", REPAIRED)
+    notes.assert_everywhere()

@@ -15,5 +15,5 @@ layers, and each may import only the layers listed below it:
     database/    the local database: applying entries, corruption, comparisons, snapshots
     link/        messages and calls between nodes, and the HTTP server
 
-All layers build on `context.py`, `problems/`, `tasks.py` and `wakeups.py`.
+All layers build on `context.py`, `problems/`, `removals.py`, `tasks.py` and `wakeups.py`.
 """

@@ -18,6 +18,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.node.problems import ProblemKind, Problems
+from raftdjango.node.removals import Removals
 from raftdjango.node.tasks import Tasks
 from raftdjango.node.wakeups import Wakeups
 from raftdjango.wire.peer_pb2 import History
@@ -38,8 +39,6 @@ logger = logging.getLogger("raftdjango.node")
 
 OUTAGE_ELECTION_TIMEOUTS = 4
 """Minimum time that a write waits for a leader, as a multiple of the election timeout."""
-REMOVAL_GRACE_S = 3.0
-"""How long a raftnode with several groups keeps running after one of them has removed it."""
 
 
 class Process:
@@ -55,6 +54,7 @@ class Process:
         self.stop_now = asyncio.Event()
         """Set when the node must stop without waiting for pending writes."""
         self.drain = Drain()
+        self.removals = Removals(exit_with=self.fail)
         self.database_files: dict[str, DatabaseFiles] = {}
         """The files of each group that has been opened, by group name."""
         self.serving_machines: dict[str, Callable[[], set[str] | None]] = {}
@@ -74,17 +74,6 @@ class Process:
             logger.critical("%s", reason)
         self.stop.set()
         self.stop_now.set()
-
-    def exit_after_removal(self, reason: str) -> None:
-        """Stop a removed raftnode once its other groups have had time to remove it too.
-
-        Each group's leader acts on its own schedule, and may need this node for a majority until
-        then, for example in a cluster of two.
-        """
-        if len(self.serving_machines) > 1:
-            asyncio.get_running_loop().call_later(REMOVAL_GRACE_S, self.fail, reason)
-        else:
-            self.fail(reason)
 
 
 class Context:
@@ -143,6 +132,12 @@ class Context:
         if not self.must_reopen.is_set():
             self.snapshot_needed = snapshot_needed
             self.must_reopen.set()
+
+    def leave(self, exit_reason: str) -> None:
+        """Close the group permanently, because it has removed this node."""
+        self.process.removals.record(self.name, exit_reason)
+        if not self.process.stop.is_set():
+            self.reopen()
 
     async def run_essential(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run work that the group depends on, and stop the raftnode if the work raises an error."""

@@ -19,6 +19,7 @@ __all__ = [
     "DatabaseIncomplete",
     "LogLost",
     "MustJoin",
+    "NodeRemoved",
     "SnapshotNeeded",
     "StartupError",
 ]
@@ -42,6 +43,10 @@ class MustJoin(SnapshotNeeded):
             text=f"Group {group} must join a cluster, but RAFTDJANGO['NODES'] lists no other "
             "machine. Add the cluster's members to that setting.",
         )
+
+
+class NodeRemoved(StartupError):
+    """A member has declined to provide a snapshot, because the group has removed this node."""
 
 
 class DatabaseCorrupt(SnapshotNeeded):

@@ -194,7 +194,7 @@ class Group:
             self._bootstrap.on_members(batch.cluster_id, batch.members, batch.last_index)
             self._audit_trail.on_members(previous_rows, state.roster.rows)
             if state.roster.eviction_reason:
-                state.process.fail(state.roster.eviction_reason)
+                state.leave(state.roster.eviction_reason)
         self.raft.on_applied(batch)
         state.wakeups.on_changed(batch.changed_tables)
 

@@ -29,6 +29,7 @@ from raftdjango.node.errors import (
     DatabaseIncomplete,
     LogLost,
     MustJoin,
+    NodeRemoved,
     SnapshotNeeded,
 )
 from raftdjango.node.group import Group, RetainedState
@@ -153,6 +154,13 @@ class Member(LifeCycle[FetchedSnapshot]):
         """Whether to resync after reopening, because a downloaded snapshot was not installed."""
         self._retry_index_min = 0
         """The minimum log index of the next snapshot, if the previous snapshot was too old."""
+        node.removals.join_checks[name] = self._has_joined
+
+    def _has_joined(self) -> bool:
+        # The identity file has the cluster id even if the database is lost.
+        if self.group is not None and self.group.state.opened.identity.cluster_id:
+            return True
+        return bool(self.context.cluster_id)
 
     @property
     def served(self) -> Group | None:
@@ -203,6 +211,9 @@ class Member(LifeCycle[FetchedSnapshot]):
 
     def _open(self) -> None:
         context = self.context
+        if context.name in self._process.removals:
+            self._stay_closed()
+            return
         self._reconnect_apps()
         opened = open_group(
             context.settings, context.name, context.database, join=self._join_request is not None
@@ -218,6 +229,19 @@ class Member(LifeCycle[FetchedSnapshot]):
         if self._must_resync:
             self._must_resync = False
             self.group.comparer.resync()
+
+    def _stay_closed(self) -> None:
+        """Leave a group that has removed this node closed until the raftnode exits."""
+        context = self.context
+        context.must_reopen.clear()
+        context.wait_reason = ""
+        self._plan = None
+        self._process.serving_machines.pop(context.name, None)
+        self._mark_closed(self._process.removals.describe(context.machine))
+        logger.warning(
+            "Group %s has removed this node. The raftnode will exit when all groups have done so.",
+            context.name,
+        )
 
     def _await_snapshot(self, snapshot_needed: SnapshotNeeded) -> None:
         """Choose the plan for a database that cannot be opened."""
@@ -280,7 +304,11 @@ class Member(LifeCycle[FetchedSnapshot]):
         assert plan is not None
         if plan.corruption:
             await self._healing_history.throttle()
-        snapshot = await plan.fetch(self.context)
+        try:
+            snapshot = await plan.fetch(self.context)
+        except NodeRemoved as error:
+            self.context.leave(str(error))
+            return None
         if snapshot is not None:
             self._must_resync = True
         elif isinstance(plan, JoinPlan):

@@ -204,7 +204,7 @@ class Bootstrap(Component):
         state.wait_reason = ""
 
     def _check_membership(self) -> None:
-        """Stop the raftnode if this node was removed, or log why it has not been admitted yet."""
+        """Leave the group if this node was removed, or log why it has not been admitted yet."""
         state = self._state
         roster = self._roster
         # A machine that is waiting to replace a removed member receives the Raft messages that are
@@ -212,7 +212,7 @@ class Bootstrap(Component):
         # removed.
         if not roster.is_outside_cluster:
             if state.core.removed:
-                state.process.exit_after_removal(roster.removed)
+                state.leave(roster.removed)
         elif state.wait_reason != self._logged_wait_reason:
             self._logged_wait_reason = state.wait_reason
             logger.warning(

@@ -18,6 +18,7 @@ from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, MemberRole,
 from raftdjango.node.context import Component
 from raftdjango.node.members.change_order import LeaderView
 from raftdjango.node.members.departures import Departures
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import LockMessage
@@ -50,12 +51,21 @@ class MembershipChanges(Component):
         self._departures = Departures(state)
         self._pending_promotion: str | None = None
         """The id of the member being promoted. Cleared after the promotion has been logged."""
+        state.problems.watch(ProblemKind.PARTLY_REMOVED, self._describe_partial_removal)
 
     def handlers(self) -> Handlers:
         return {LockMessage: self._departures.on_message}
 
     async def run(self) -> None:
         await run_periodically(1.0, self._reconcile)
+
+    def _describe_partial_removal(self) -> str:
+        """Report that other groups have removed this node, unless this group is about to."""
+        state = self._state
+        row = self._roster.rows.get(state.node_id)
+        if row is None or row.role is MemberRole.LEAVING:
+            return ""
+        return state.process.removals.describe(state.machine)
 
     def _reconcile(self) -> None:
         """If this node is the leader, make the next change that the members table requires."""

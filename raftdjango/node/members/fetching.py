@@ -25,7 +25,7 @@ from raftdjango.node.database.installing import (
     delete_downloads,
     partial_snapshots,
 )
-from raftdjango.node.errors import StartupError
+from raftdjango.node.errors import NodeRemoved
 from raftdjango.node.link.calls import INITIAL_MEMBER_CODE, GetSnapshot, JoinCluster
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
@@ -265,7 +265,7 @@ class Fetcher:
                 and is_same_cluster
                 and error.applied_index >= index_min
             ):
-                raise StartupError(removed(context.machine)) from error
+                raise NodeRemoved(removed(context.machine)) from error
             raise
         if member.identity is None or member.identity.cluster != cluster_id:
             raise CallFailed("wrong_cluster", _WRONG_CLUSTER_MESSAGE)

@@ -225,6 +225,7 @@ class ProblemKind(Enum):
         text=_DETAIL_ONLY,
         next_step="Synchronize the clocks of all machines with NTP.",
     )
+    PARTLY_REMOVED = Row(Severity.WARNING, text=_DETAIL_ONLY)
     OLD_WORKER = Row(Severity.WARNING)
     CERTIFICATE = Row(Severity.WARNING)
     ARCHIVE = Row(

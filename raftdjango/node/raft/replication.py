@@ -315,14 +315,14 @@ class RaftReplication(Component):
         if not state.opened.identity.cluster_id or state.leader is not None:
             return
         if index := history.first_difference(state.history, history.decode(terms)):
-            state.process.fail(
+            state.leave(
                 f"{state.roster.removed} Keep {state.database.resolve()} and its -wal file. The "
                 f"database contains writes that the cluster has lost, starting at entry {index}. "
                 + history.describe_row_recovery(state.name, "FILE")
             )
         elif applied_index >= state.applied_index:
             # Only trust a peer that is at least as up to date as this node.
-            state.process.exit_after_removal(state.roster.removed)
+            state.leave(state.roster.removed)
 
     def _on_raft_message(self, message: Message) -> None:
         if type(message) is AppendEntries and message.entries and self._is_overloaded():

@@ -92,7 +92,7 @@ class MemberChange(Operation):
     def run(self) -> None:
         name = self.options.node
         changes = self._plan_changes(name)
-        # A raftnode exits soon after it is removed from any of its databases. A node that removes
+        # A raftnode closes each database as soon as it is removed from it. A node that removes
         # itself must therefore deliver the audit events to the other members first, and must
         # propose all entries before it waits for any result.
         removes_self = isinstance(self, Remove) and name == get_settings().node_id
@@ -217,6 +217,10 @@ class Remove(MemberChange):
     name = "remove"
     help = "Permanently remove a member from the cluster."
     audit_message = "Requested the removal of {name}."
+    interrupt_message = (
+        "The node may have been removed from only some databases. To complete the removal, run "
+        "the command again on a machine that stays in the cluster."
+    )
     button = Button(
         label=_("Remove"),
         effect=_(
@@ -455,7 +459,7 @@ def _removal_problem(status: Status, name: str) -> str | None:
 def _pending_removal_problem(member: MemberStatus, other_voters: list[MemberStatus]) -> str | None:
     """Return an error message if the majority would depend on voters that are already leaving.
 
-    Such a voter may stop at any time, because it exits once any of its databases has removed it.
+    Such a voter may stop at any time. Before release 0.7, it exits once any database removes it.
     """
     if not member["voter"] or not _can_acknowledge_entries(member):
         return None

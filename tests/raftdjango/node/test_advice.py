@@ -58,6 +58,7 @@ ELSEWHERE = (
     "tests.system.archive.test_nodes",
     "tests.system.archive.test_rehearsal",
     "tests.raftdjango.node.database.test_stale_indexes",
+    "tests.raftdjango.node.members.test_removal",
     "tests.raftdjango.node.raft.test_faults",
     "tests.raftdjango.write_lock.test_slow_machines",
 )
@@ -66,7 +67,7 @@ NOT_SHOWN = {
     ProblemKind.REAPPLYING: "it only keeps pages from being served",
     ProblemKind.LEFT_BEHIND: "it only keeps pages from being served",
     ProblemKind.SUSPECT: "it only keeps snapshots from being served",
-    ProblemKind.EVICTED: "the raftnode exits at once: see test_removal.py",
+    ProblemKind.EVICTED: "the database is closed at once: see test_removal.py",
     ProblemKind.UNKNOWN: "it only stands for the codes of newer releases",
 }
 READ_THE_LOG = "If the problem persists, check the raftnode's log on the affected machine."

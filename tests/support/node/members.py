@@ -24,9 +24,9 @@ def formed(size, **settings):
         yield cluster
 
 
-def change(cluster, name, body):
+def change(cluster, name, body, group=GROUP):
     """Propose a command through one node, and assert that it is applied."""
-    client = cluster.client(name)
+    client = cluster.client(name, group)
     outcome = client.propose(*command(body, client=client), timeout_s=NODE_TIMEOUT_S)
     assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
 
@@ -84,7 +84,9 @@ def raftctl(cluster, name, subcommand, **options):
     """Run a `raftctl` subcommand on a machine, and confirm its prompts."""
     operation = SUBCOMMANDS[subcommand](GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
     # A simulated machine has no Django connection to propose through.
-    with mock.patch.object(members, "propose", lambda alias, body: change(cluster, name, body)):
+    with mock.patch.object(
+        members, "propose", lambda alias, body: change(cluster, name, body, alias)
+    ):
         run_command(cluster[name], operation.run)
 
 

@@ -11,6 +11,8 @@ from raftcore.messages import Heartbeat, Removed
 from raftcore.storage import WriteAheadLog
 from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.entries import ChangeMember, MemberRole
+from raftdjango.node.problems import ProblemKind
+from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.node.members import (
     await_log,
     await_voters,
@@ -18,18 +20,62 @@ from tests.support.node.members import (
     formed,
     join,
     make_unheard_successor,
+    raftctl,
     remove,
     stored_members,
     transfer,
     voters,
     wipe,
 )
-from tests.support.node.nodes import GROUP, write
+from tests.support.node.nodes import GROUP, make_table, write
 from tests.support.node.notes import await_reason
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
+
+
+def lose_files(cluster, name, lost):
+    if "database" in lost:
+        cluster.lose_database(name)
+    if "log" in lost:
+        with closing(WriteAheadLog.open(cluster.data_dir(name) / GROUP / "log")) as log:
+            last = log.last_index
+            log.compact(SnapshotMeta(last, log.term(last), 0, Membership(frozenset({"n1"}))), last)
+
+
+@pytest.mark.parametrize(
+    ("leader", "lost_in_restart"),
+    [("n1", None), ("n2", None), ("n1", "nothing"), ("n2", "database and beginning of the log")],
+)
+@carries_out(ProblemKind.PARTLY_REMOVED)
+def test_node_exits_only_when_every_database_has_removed_it(leader, lost_in_restart):
+    with formed(2, groups=(GROUP, "files")) as cluster:
+        transfer(cluster, leader)
+        remove(cluster, "n2")
+        if lost_in_restart:
+            cluster.kill("n2")
+            lose_files(cluster, "n2", lost_in_restart)
+            cluster.start("n2")
+        cluster.pass_time(10)
+        assert cluster["n2"].is_up
+        make_table(cluster.client("n1", "files"))
+        assert "set-aside" not in await_reason(cluster, "n2", "raftctl remove n2")
+        assert not cluster.status("n2")["may_serve_reads"]
+
+        advice = await_problem(ProblemKind.PARTLY_REMOVED, lambda: cluster.status("n1", "files"))
+        assert "raftctl remove n2" in advice
+        raftctl(cluster, "n1", "remove", node="n2")
+        assert "was removed" in cluster.await_end("n2")
+        await_health(lambda: cluster.status("n1"), lambda: cluster.status("n1", "files"))
+
+
+def test_database_that_the_node_never_joined_does_not_keep_it_running(cluster):
+    cluster.stop("n3")
+    cluster["n3"].databases["new"] = cluster["n3"].directory / "new.sqlite3"
+    cluster.start("n3")
+    remove(cluster, "n3")
+    assert "was removed" in cluster.await_end("n3")
 
 
 def test_removal_waits_until_remaining_members_form_a_majority(cluster):
@@ -48,12 +94,7 @@ def test_machine_removed_while_down_exits_on_restart(cluster, lost):
     cluster.stop("n3")
     remove(cluster, "n3")
     cluster.settle()
-    if "database" in lost:
-        cluster.lose_database("n3")
-    if "log" in lost:
-        with closing(WriteAheadLog.open(cluster.data_dir("n3") / GROUP / "log")) as log:
-            last = log.last_index
-            log.compact(SnapshotMeta(last, log.term(last), 0, Membership(frozenset({"n1"}))), last)
+    lose_files(cluster, "n3", lost)
     cluster.start("n3", wait=False)
     assert "was removed" in cluster.await_end("n3")
     # `raftctl status` reads the exit reason when no raftnode is running.

@@ -213,19 +213,6 @@ def test_removal_from_one_database_leaves_the_other_with_a_majority(monkeypatch)
         assert_writable(cluster)
 
 
-def test_removed_node_gives_its_other_databases_time_to_remove_it():
-    with formed(2, groups=(GROUP, "other")) as cluster:
-        removal = ChangeMember("n2", role=MemberRole.LEAVING)
-        change(cluster, "n1", removal)
-        await_voters(cluster, "n1")
-        cluster.pass_time(1.2)
-        client = cluster.client("n1", "other")
-        client.propose(*command(removal, client=client), timeout_s=10)
-        wait_until(lambda: not cluster["n2"].is_up, "n2 to exit")
-        assert "removed" in cluster["n2"].failure
-        assert_writable(cluster)
-
-
 def test_waiting_removals_never_add_up_to_a_majority(cluster):
     cluster.add("n4", joins=True)
     start_until(cluster, ["n4"], Step.ADMITTED)

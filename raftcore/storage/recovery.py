@@ -9,6 +9,7 @@ from __future__ import annotations
 import zlib
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from raftcore.storage.contents import Contents, decode_contents
 from raftcore.storage.disk import Disk
@@ -96,11 +97,25 @@ class Recovered:
         )
 
 
-def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
-    """Read all segments and repair a torn last write.
+class _Scan(NamedTuple):
+    """The state of a log as read from its files, and the repairs that the files need."""
 
-    If this raises `LogDamaged`, no file was modified.
-    """
+    state: Recovered
+    base: Base | None
+    content: bytes
+    """The content of the last segment."""
+    torn: bool
+    not_begun: bytes | None
+    without_contents: dict[int, Contents]
+
+
+def read_index(path: Path) -> LogIndex:
+    """Return the index that a closed log will have once it is opened, without changing any file."""
+    disk = Disk()
+    return _scan(SegmentFolder(path, disk, segment_bytes=0, prepare_ahead=False), disk).state.index
+
+
+def _scan(folder: SegmentFolder, disk: Disk) -> _Scan:
     base = read_base(folder.base, disk)
     state = Recovered.from_base(base)
     sequences = _sequences_in_use(folder, base)
@@ -109,6 +124,15 @@ def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
         sequences.pop()
     content, without_contents = _read_segments(folder, sequences, state, disk)
     torn = bool(sequences) and _has_torn_tail(folder.segment(sequences[-1]), content, state)
+    return _Scan(state, base, content, torn, not_begun, without_contents)
+
+
+def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
+    """Read all segments and repair a torn last write.
+
+    If this raises `LogDamaged`, no file was modified.
+    """
+    state, base, content, torn, not_begun, without_contents = _scan(folder, disk)
     # Change nothing until everything is read, so that corrupt files are left untouched. Sync the
     # directory, because a visible file name may not be durable yet. That includes the preallocated
     # next segment, whose name is not synced again later.
@@ -117,9 +141,9 @@ def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
         folder.remove_before(base.segment)
     for sequence, contents in without_contents.items():
         folder.put_contents(sequence, contents)
-    if sequences:
+    if state.segments:
         state.size = len(content)
-        path = folder.segment(sequences[-1])
+        path = folder.segment(state.sequence)
         if torn:
             _wipe(path, content, state.offset, disk)
         _make_durable(path, content[: state.offset], state.last_frame, disk)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftcore import align
 from raftcore.storage.errors import LogDamaged, StorageError
+from raftcore.storage.recovery import read_index
 from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, open_database
@@ -25,10 +26,11 @@ from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of, raftctl, replicated_aliases
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.cluster_id import recovered_id
-from raftdjango.data_dir.database_lock import DatabaseInUse
+from raftdjango.data_dir.database_lock import DatabaseInUse, check_not_in_use
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.identity import Identity, open_identity, with_cluster, write_identity
 from raftdjango.data_dir.lock import DataDirLock
+from raftdjango.data_dir.on_demand_files import is_locked
 from raftdjango.data_dir.set_aside_marker import SetAsideMarker
 from raftdjango.entries import member_name
 from raftdjango.fileio import durable, unsynced
@@ -85,19 +87,20 @@ def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -
     last_term = state.applied_term
     last_index = state.applied_index
     if _has_files(log_dir):
-        with closing(_open_log(log_dir)) as log:
-            if state.applied_index < log.first_index - 1:
-                raise OperationAborted(
-                    gettext(
-                        "The database %(path)s ends at entry %(applied)d, but the log begins at "
-                        "entry %(first)d, so the entries in between are missing. Run this command "
-                        "on another machine, or replace the database with a more recent copy."
-                    )
-                    % {"path": database, "applied": state.applied_index, "first": log.first_index}
+        with _explaining_log_errors(log_dir):
+            log = read_index(log_dir)
+        if state.applied_index < log.first_index - 1:
+            raise OperationAborted(
+                gettext(
+                    "The database %(path)s ends at entry %(applied)d, but the log begins at "
+                    "entry %(first)d, so the entries in between are missing. Run this command "
+                    "on another machine, or replace the database with a more recent copy."
                 )
-            if log.last_index > state.applied_index:
-                last_term = log.term(log.last_index)
-                last_index = log.last_index
+                % {"path": database, "applied": state.applied_index, "first": log.first_index}
+            )
+        if log.last_index > state.applied_index:
+            last_term = log.term(log.last_index)
+            last_index = log.last_index
     return SurvivingState(
         alias=alias,
         database=database,
@@ -113,7 +116,7 @@ def _has_files(log_dir: Path) -> bool:
     try:
         return any(log_dir.iterdir())
     except OSError:
-        return log_dir.exists()  # Opening the log reports the error.
+        return log_dir.exists()  # Reading the log reports the error.
 
 
 def _last_commit_time(database: Path) -> datetime:
@@ -174,9 +177,30 @@ def _is_raftnode_running(name: str, address: str) -> bool:
 def node_stopped(error_message: str | None = None) -> Iterator[None]:
     """Lock the node's files as `files_locked()` does, and check that they are complete."""
     with files_locked(error_message):
-        if unfinished := SetAsideMarker.read(get_settings().data_dir):
-            raise OperationAborted(f"Nothing was changed. {unfinished.advice}")
+        _check_files_are_complete()
         yield
+
+
+def check_node_is_stopped() -> None:
+    """Make the checks of `node_stopped()` without taking its locks.
+
+    Taking the locks would stop an on-demand raftnode, and erase the last raftnode's exit reason.
+    """
+    data_dir = get_settings().data_dir
+    try:
+        _check_user()
+        if is_locked(data_dir / layout.LOCK):
+            raise OperationAborted(_describe_running_node())
+        for alias in replicated_aliases():
+            check_not_in_use(database_path(alias), data_dir)
+    except (DatabaseInUse, OSError) as error:
+        raise OperationAborted(str(error)) from error
+    _check_files_are_complete()
+
+
+def _check_files_are_complete() -> None:
+    if unfinished := SetAsideMarker.read(get_settings().data_dir):
+        raise OperationAborted(f"Nothing was changed. {unfinished.advice}")
 
 
 @contextmanager
@@ -190,16 +214,7 @@ def files_locked(error_message: str | None) -> Iterator[None]:
     try:
         lock.acquire()
     except StartupError as error:
-        raise OperationAborted(
-            error_message
-            or gettext(
-                "Nothing was changed, because the raftnode or another raftctl recover command is "
-                "running on this machine. Run 'manage.py raftctl status' to check whether the "
-                "cluster has a leader. If it does, there is nothing to recover. If the majority "
-                "of the machines is permanently lost, stop the raftnode and run this command "
-                "again."
-            )
-        ) from error
+        raise OperationAborted(error_message or _describe_running_node()) from error
     try:
         databases = map(database_path, replicated_aliases())
         try:
@@ -209,6 +224,16 @@ def files_locked(error_message: str | None) -> Iterator[None]:
         yield
     finally:
         lock.release()
+
+
+def _describe_running_node() -> str:
+    return gettext(
+        "Nothing was changed, because the raftnode or another raftctl recover command is "
+        "running on this machine. Run 'manage.py raftctl status' to check whether the "
+        "cluster has a leader. If it does, there is nothing to recover. If the majority "
+        "of the machines is permanently lost, stop the raftnode and run this command "
+        "again."
+    )
 
 
 def _check_user() -> None:
@@ -301,8 +326,14 @@ def _corruption_error(database: Path, corruption: str) -> OperationAborted:
 
 
 def _open_log(directory: Path) -> WriteAheadLog:
-    try:
+    with _explaining_log_errors(directory):
         return WriteAheadLog.open(directory)
+
+
+@contextmanager
+def _explaining_log_errors(directory: Path) -> Iterator[None]:
+    try:
+        yield
     except LogDamaged as error:
         raise OperationAborted(
             gettext(

@@ -14,6 +14,7 @@ from raftdjango.ops.clone import recreate_empty
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.repair.recover import (
+    check_node_is_stopped,
     check_others_are_down,
     node_stopped,
     read_surviving_state,
@@ -265,14 +266,38 @@ class Recover(Operation):
         "Use this command when a majority of the members is permanently lost. Stop this machine's "
         "raftnode first."
     )
-    arguments = (YES,)
+    arguments = (
+        YES,
+        Argument(
+            "--dry-run",
+            action="store_true",
+            help="Check this machine's data and show how recent it is, but change nothing.",
+        ),
+    )
     interrupt_message = "Run the command again to complete the recovery."
 
     def run(self) -> None:
+        if self.options.dry_run:
+            self._preview()
+        else:
+            self._recover()
+
+    def _preview(self) -> None:
+        check_node_is_stopped()
+        states, _lost_caches = self._read_states()
+        check_others_are_down(states)
+        self._describe(states)
+        self.dialog.report({"dry_run": True, "recoverable": _log_positions(states)})
+        self.dialog.say(
+            "Nothing was changed. To recover from this machine, run the command without --dry-run."
+        )
+
+    def _recover(self) -> None:
         with node_stopped():
             states, lost_caches = self._read_states()
             check_others_are_down(states)
-            self._confirm_recovery(states)
+            self._describe(states)
+            self.dialog.confirm("Create a new cluster with this machine as its only member?")
             self.dialog.begin("Recovering")
             old_logs = [recover(state) for state in states]
             for alias in lost_caches:
@@ -281,11 +306,7 @@ class Recover(Operation):
                 record_event(
                     alias, "restore", f"A new cluster was recovered from {get_settings().node_id}."
                 )
-        recovered = [
-            {"database": str(state.database), "index": state.last_index, "term": state.last_term}
-            for state in states
-        ]
-        self.dialog.report({"recovered": recovered})
+        self.dialog.report({"recovered": _log_positions(states)})
         for path in filter(None, old_logs):
             self.dialog.say(
                 f"The old log was moved to {path}. Delete it once you have verified the recovery."
@@ -312,8 +333,8 @@ class Recover(Operation):
                 self.dialog.say(f"Database {alias} is missing or unusable, and will start empty.")
         return states, lost_caches
 
-    def _confirm_recovery(self, states: Sequence[SurvivingState]) -> None:
-        """Show how recent this machine's data is, and ask for confirmation."""
+    def _describe(self, states: Sequence[SurvivingState]) -> None:
+        """Show how recent this machine's data is, and how to compare it with other machines."""
         for state in states:
             self.dialog.say(
                 f"{state.database}: The last entry is {state.last_index:,} in term "
@@ -326,7 +347,13 @@ class Recover(Operation):
         self.dialog.say(
             f"Unreachable members: {other_members or 'none'}. Writes that reached only those "
             "members will be lost. If the disk of such a member is still readable, run this "
-            "command on that member too before you confirm. Recover from the machine with the "
+            "command with --dry-run on that member first. Recover from the machine with the "
             "highest term or, if the terms are equal, the highest log index."
         )
-        self.dialog.confirm("Create a new cluster with this machine as its only member?")
+
+
+def _log_positions(states: Sequence[SurvivingState]) -> list[dict[str, object]]:
+    return [
+        {"database": str(state.database), "index": state.last_index, "term": state.last_term}
+        for state in states
+    ]

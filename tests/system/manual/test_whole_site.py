@@ -139,7 +139,10 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
         shutil.rmtree(site.data_dir("n1"))
         for path in site.database("n1").parent.glob("cache.sqlite3*"):
             path.unlink()
-        site.raftctl("n1", *command("disaster-recovery", "recover"), "--yes")
+        preview = site.raftctl("n1", *command("disaster-recovery", "recover --dry-run"), "--json")
+        assert json.loads(preview)["recoverable"]
+        assert not site.data_dir("n1").exists()
+        site.raftctl("n1", "recover", "--yes")
         vacuumed = site.raftctl("n1", *command("machines", "vacuum"), "--json")
         assert json.loads(vacuumed).keys() == site.databases.keys()
         site.start("n1")

@@ -6,13 +6,17 @@ import os
 import shutil
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from raftcore.storage.wal import WriteAheadLog
+from raftdjango.data_dir import layout
 from raftdjango.node.errors import StartupError
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover as recovering
+from raftdjango.ops.subcommands.repairs import Recover
 from tests.raftdjango.ops.repair.recovery import recover
 from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP
@@ -127,3 +131,36 @@ def test_recover_rejects_a_database_that_ends_before_the_log_begins(cluster):
     with pytest.raises(OperationAborted, match="the entries in between are missing"):
         recover(cluster, "n1")
     assert cluster.database("n1").read_bytes() == outdated
+
+
+def run_subcommand(cluster, **options):
+    """Run `raftctl recover` on n1, and return its dialog."""
+    dialog = mock.MagicMock(Dialog)
+    with mock.patch.object(recovering, "_is_raftnode_running", return_value=False):
+        run_command(cluster["n1"], Recover(GROUP, dialog, **options).run)
+    return dialog
+
+
+def test_dry_run_predicts_the_recovery_and_changes_no_file(cluster, notes):
+    def read_files():
+        # Every reader of a SQLite database updates its `-shm` file.
+        return {
+            path: (path.read_bytes(), path.stat().st_mtime_ns)
+            for path in cluster["n1"].directory.rglob("*")
+            if path.is_file() and not path.name.endswith("-shm")
+        }
+
+    (cluster.data_dir("n1") / layout.EXIT_REASON).write_text("The disk has failed.")
+    before = read_files()
+    dialog = run_subcommand(cluster, dry_run=True, yes=True)
+    assert read_files() == before
+    dialog.confirm.assert_not_called()
+
+    [preview] = dialog.report.call_args.args
+    run_subcommand(cluster).report.assert_called_once_with({"recovered": preview["recoverable"]})
+    assert_cluster_resumes(notes)
+
+
+def test_dry_run_fails_while_the_raftnode_is_running(cluster):
+    with pytest.raises(OperationAborted, match="running on this machine"):
+        run_subcommand(cluster, dry_run=True)

@@ -12,7 +12,8 @@ from tests.system.hosts.waiting import wait_until
 RECOVERY = "guides/disaster-recovery#Recover without a majority"
 STOP = printed(RECOVERY, "systemctl stop")
 START = printed(RECOVERY, "systemctl start")
-RECOVER = printed(RECOVERY, "manage raftctl recover")
+DRY_RUN = printed(RECOVERY, "manage raftctl recover --dry-run")
+RECOVER = DRY_RUN.removesuffix(" --dry-run")
 SAVE_SECRETS = printed("guides/deploy#", "raftsite secrets ~")
 
 
@@ -42,7 +43,7 @@ def test_lost_writes_are_recovered(site: ManualSite) -> None:
     site.type(first, printed(section, "resync"))
     saved = wait_for_status(first, r"/\S+\.lost-writes-[\d-]+")
     preview = printed(section, "restore FILE").replace("FILE", saved)
-    assert "shop_order" in site.type(first, preview, answer="no", status=1)
+    assert "shop_order" in site.type(first, preview)
     restore = printed(section, "--missing-rows").replace("FILE", saved)
     site.type(first, restore.replace("TABLE ...", "shop_order shop_line"))
     site.type(first, printed(section, "mv ").replace("FILE", saved))
@@ -75,7 +76,7 @@ def test_cluster_is_recovered_from_one_machine(site: ManualSite) -> None:
     site.replace_with_empty_machine(lost)
     for host in (chosen, survivor):
         site.type(host, STOP)
-    assert "The last entry is" in site.type(survivor, RECOVER, answer="no", status=1)
+    assert "The last entry is" in site.type(survivor, DRY_RUN)
 
     site.type(chosen, f"{RECOVER}\n{START}")
     site.route_to([chosen])

@@ -94,7 +94,7 @@ class Site(ABC):
         for machine in self.machines:
             machine.web.fetch("/raft/health")
         for machine in self.machines:
-            machine.caddy.start()
+            machine.caddy.start(own_session=True)
 
     def processes(self) -> dict[str, list[int]]:
         """Return the ids of the main processes, by their role."""

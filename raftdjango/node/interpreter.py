@@ -10,7 +10,7 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, TextIO
 
-from raftdjango.node.allocator import RELEASE_INTERVAL_S, release_free_memory, use_one_arena
+from raftdjango.fileio.allocator import RELEASE_INTERVAL_S, release_free_memory, use_one_arena
 from raftdjango.node.resources import raise_open_files_limit
 from raftdjango.node.tasks import run_periodically
 

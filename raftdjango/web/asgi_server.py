@@ -20,6 +20,7 @@ import uvicorn
 from django.utils.module_loading import import_string
 
 from raftdjango.admission.slots import SWITCH_INTERVAL_S
+from raftdjango.fileio.allocator import use_one_arena
 from raftdjango.web.asgi import ProxiedApplication
 from raftdjango.web.asgi_gate import GatedApplication
 from raftdjango.web.uvicorn_worker import Worker
@@ -74,6 +75,7 @@ class Supervisor:
     def _serve(self) -> None:
         # Collecting the preloaded project's objects would copy their pages, and pause all views.
         gc.freeze()
+        use_one_arena()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         worker = Worker(self._config, self._listener, self._timeout_s)
 

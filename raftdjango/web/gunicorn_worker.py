@@ -27,6 +27,7 @@ from gunicorn.workers.sync import SyncWorker
 from raftdjango.admission.entering import queue_timeout_s
 from raftdjango.admission.gate import RequestGate
 from raftdjango.admission.slots import SWITCH_INTERVAL_S
+from raftdjango.fileio.allocator import PeriodicRelease, use_one_arena
 from raftdjango.web.threads import ThreadPool
 from raftdjango.web.visitors import has_left
 from raftdjango.web.wsgi import ProxiedApplication
@@ -59,6 +60,7 @@ class Worker(SyncWorker):  # type: ignore[misc]
         """Serve requests until the worker is stopped or needs a restart."""
         # Collecting the preloaded project's objects would copy their pages, and delay the exit.
         gc.freeze()
+        use_one_arena()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         # gunicorn would reject a request whose `X-Forwarded-Ssl` contradicts the proxy's header.
         self.cfg.set("secure_scheme_headers", {})
@@ -91,6 +93,7 @@ class Worker(SyncWorker):  # type: ignore[misc]
 
     def _accept_connections(self) -> None:
         signal_pipe = self.PIPE[0]
+        memory = PeriodicRelease()
         with selectors.DefaultSelector() as selector:
             selector.register(signal_pipe, selectors.EVENT_READ)
             for listener in self.sockets:
@@ -98,6 +101,7 @@ class Worker(SyncWorker):  # type: ignore[misc]
                 selector.register(listener, selectors.EVENT_READ, listener)
             while self.alive and self.is_parent_alive():
                 self.notify()
+                memory.release_if_due()
                 self._find_hung_views()
                 if self._should_restart():
                     return

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import uvicorn
 
+from raftdjango.fileio.allocator import PeriodicRelease
 from raftdjango.web.visitors import has_left
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ class Worker(uvicorn.Server):
         self._listener = listener
         self._timeout_s = timeout_s
         self._parent_pid = os.getppid()
+        self._memory = PeriodicRelease()
         self._connecting: set[asyncio.Task[object]] = set()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -46,6 +48,7 @@ class Worker(uvicorn.Server):
         """Return whether the server should stop."""
         # If a view blocks the event loop, the alarm prints the stacks and ends the process.
         signal.alarm(self._timeout_s)
+        self._memory.release_if_due()
         return await super().on_tick(counter) or os.getppid() != self._parent_pid
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:

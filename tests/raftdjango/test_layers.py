@@ -51,7 +51,7 @@ NODE_LAYERS = [
     "link",
     "context",
     "wakeups",
-    "allocator duration_average errors limits problems removals resources tasks",
+    "duration_average errors limits problems removals resources tasks",
 ]
 OPS_LAYERS = [
     "raftsite",

@@ -41,11 +41,13 @@ class Caddy:
         self._environment = {"HOME": str(directory), "SSL_CERT_FILE": str(authority)}
         self.process = None
 
-    def start(self):
+    def start(self, *, own_session=False):
         self._config_file.write_text(json.dumps(self.config))
         command = [self._program, "run", "--config", self._config_file]
         with self.log.open("w") as log:
-            self.process = subprocess.Popen(command, env=self._environment, stderr=log)
+            self.process = subprocess.Popen(
+                command, env=self._environment, stderr=log, start_new_session=own_session
+            )
         wait_until(self._is_serving, "the start of Caddy")
 
     def _is_serving(self):

@@ -3,7 +3,7 @@
 By default, glibc gives threads separate heaps (*arenas*), up to eight per core. Once a large buffer
 has been freed, each arena keeps up to 64 MiB at its end, as well as all gaps between live blocks.
 Uploads and archive segments pass through many threads, so a raftnode would grow for hours until
-every arena had reached its own peak.
+every arena had reached its own peak. A web server would do the same from one rush to the next.
 
 These functions do nothing with other C libraries.
 """
@@ -11,6 +11,7 @@ These functions do nothing with other C libraries.
 from __future__ import annotations
 
 import os
+import time
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,19 @@ def release_free_memory() -> None:
     """Return the heap's unused pages to the operating system."""
     if glibc := _load_glibc():
         glibc.malloc_trim(0)
+
+
+class PeriodicRelease:
+    """Releases memory from a server's main loop, however often that loop runs."""
+
+    def __init__(self) -> None:
+        self._released_at = time.monotonic()
+
+    def release_if_due(self) -> None:
+        """Call `release_free_memory()` if `RELEASE_INTERVAL_S` has passed since the last call."""
+        if time.monotonic() - self._released_at >= RELEASE_INTERVAL_S:
+            release_free_memory()
+            self._released_at = time.monotonic()
 
 
 @cache

@@ -5,11 +5,11 @@ from __future__ import annotations
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
-from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 from zipfile import ZipFile
 
 from raftdjango.conf import backed_up_aliases, extra_aliases
+from raftdjango.fileio.temporary import temporary_file
 from raftdjango.ops.backups.backup import backup_order
 from raftdjango.ops.backups.paths import database_backup_path
 from raftdjango.ops.errors import OperationAborted
@@ -20,6 +20,8 @@ from raftdjango.wire.advice import gettext_lazy as _
 
 if TYPE_CHECKING:
     from collections.abc import Collection
+
+    from raftdjango.ops.backups.runs.record import RunInfo
 
 
 def applies_to(subcommand: str, aliases: Collection[str]) -> bool:
@@ -45,11 +47,12 @@ class SiteBackup(Backup):
 
     def run_in_admin(self) -> AdminResult:
         """Return the ZIP file, or raise `OperationAborted` if any database fails."""
+        run = self.start_run("manual", backed_up_aliases())
         try:
             with ExitStack() as on_failure:
-                file = on_failure.enter_context(TemporaryFile())
+                file = on_failure.enter_context(temporary_file())
                 with ZipFile(file, "w") as package:
-                    backups = [self._add_backup(package, alias) for alias in backup_order()]
+                    backups = [self._add_backup(package, alias, run) for alias in backup_order()]
                 file.seek(0)
                 on_failure.pop_all()
         except OSError as error:
@@ -64,8 +67,8 @@ class SiteBackup(Backup):
         filename = f"site{STALE_SUFFIX if is_stale else ''}.zip"
         return AdminResult(" ".join(backup.text for backup in backups), file, filename)
 
-    def _add_backup(self, package: ZipFile, alias: str) -> AdminResult:
-        backup = self.sub_operation(Backup, alias).run_in_admin()
+    def _add_backup(self, package: ZipFile, alias: str, run: RunInfo) -> AdminResult:
+        backup = self.sub_operation(Backup, alias).download(run)
         assert backup.file is not None
         with backup.file, package.open(database_backup_path(Path(), alias).name, "w") as member:
             shutil.copyfileobj(backup.file, member)

@@ -171,6 +171,11 @@ class DirectoryLocation(Location):
         self.root = root
         self._mode = mode
 
+    def modified_at(self, name: str) -> float:
+        """Return the Unix time at which a file was last modified."""
+        with self._translate_errors("find", name):
+            return (self.root / name).stat().st_mtime
+
     def remove_abandoned(self, directory: str) -> None:
         """Delete partial files left behind by processes that were killed while writing."""
         unsynced.remove_abandoned(self.root / directory, "*/*.part")
@@ -230,6 +235,11 @@ class StorageLocation(Location):
     def __init__(self, label: str, storage: Storage) -> None:
         super().__init__(label)
         self._storage = storage
+
+    def modified_at(self, name: str) -> float:
+        """Return the Unix time at which a file was stored."""
+        with self._translate_errors("find", name):
+            return self._storage.get_modified_time(name).timestamp()
 
     def size(self, name: str) -> int:
         """Return the size of a stored file in bytes."""

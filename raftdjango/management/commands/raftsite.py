@@ -23,6 +23,7 @@ from raftdjango.management.terminal import Terminal
 from raftdjango.ops.deploy.config import read_config
 from raftdjango.ops.deploy.console import Console
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.subcommands.backup_runs import NEWEST_FILES
 from raftdjango.ops.subcommands.backups import EXCLUDE, TIME_EXAMPLES
 from raftdjango.ops.subcommands.deploying import Deploy, check_can_deploy
 from raftdjango.ops.subcommands.operation import Argument
@@ -96,6 +97,7 @@ SUBCOMMANDS: dict[str, tuple[str, list[Argument]]] = {
                 action="store_true",
                 help="Replace the data of a site that has already been started.",
             ),
+            NEWEST_FILES,
             EXCLUDE,
             HOLD_TASKS,
             *_deploy_arguments("--env", "--env-file", "--skip", "--allow-downtime", "--yes"),
@@ -223,6 +225,7 @@ def _import(session: Session, terminal: Terminal, options: Namespace) -> None:
         ),
         excluded_aliases=options.exclude,
         may_replace=options.replace,
+        may_mix_runs=options.newest_files,
         hold_tasks=options.hold_tasks,
         assume_yes=options.yes,
     )

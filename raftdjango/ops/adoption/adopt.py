@@ -36,6 +36,7 @@ from raftdjango.ops.backups.plain_sqlite import (
     check_and_make_ordinary,
     rewrite_triggers,
 )
+from raftdjango.ops.backups.runs.record import remove_record
 from raftdjango.ops.errors import OperationAborted, OutOfSpace
 from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 from raftdjango.sql.quoting import quote
@@ -130,6 +131,7 @@ def _copy(
                 check_space(file.tell() + len(data), len(data))
                 file.write(data)
                 flusher.flush(file.fileno())
+        remove_record(path)
     else:
         size = source.stat().st_size
         check_space(size, size)

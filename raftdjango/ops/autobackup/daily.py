@@ -1,17 +1,7 @@
-"""Daily backups with retention, for `raftctl autobackup` and the Celery maintenance task.
+"""Daily backups, for `raftctl autobackup` and the Celery maintenance task.
 
-In a directory, a backup is named `GROUP-RUN.sqlite3`, and `restore DIRECTORY --all` selects the
-newest backup of each database. In a remote storage, it is named `RUN/ALIAS.sqlite3`, so that
-`restore RUN --all --storage ALIAS` restores one day's backups.
-
-`RUN` is `TIME-SERIES`, where the series has the cluster id (`backups/nightly_files.py`). Retention
-deletes only backups of the same series, so a staging site that shares the location cannot delete
-production's backups. A recovered site also has a new cluster id, so its earlier backups remain
-until the operator deletes them, as do backups that have no series.
-
-If all machines are lost and the site is started again without a restore, its daily backups are
-empty. They must not displace the backups of the lost site, which may be the only copy of its data.
-Retention therefore stops at the first backup that predates the creation of the current database.
+A backup is named `GROUP-RUN.sqlite3` in a directory, and `RUN/ALIAS.sqlite3` in a remote storage.
+See `backups/runs/names.py` for `RUN`, and `retention.py` for which backups are deleted.
 """
 
 from __future__ import annotations
@@ -20,35 +10,41 @@ import logging
 import os
 import sqlite3
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
-from django.utils import timezone
-
-from raftdjango.archive.reader import main_group
-from raftdjango.client.local_database import local_state
-from raftdjango.conf import database_path, group_of, replicated_aliases
+from raftdjango.conf import backed_up_aliases, database_path, group_of, is_shard, replicated_aliases
 from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import replacing
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
 from raftdjango.fileio.progress import no_progress
+from raftdjango.ops.autobackup.retention import files_of_series, prune
 from raftdjango.ops.backups.backup import back_up, backup_order
-from raftdjango.ops.backups.nightly_files import (
-    files_by_series,
-    format_run_name,
-    format_series,
-    migration_times,
-    series_of_run,
-    was_created_after,
-)
 from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
+from raftdjango.ops.backups.runs.catalog import Catalog
+from raftdjango.ops.backups.runs.grouping import Run, group_into_runs
+from raftdjango.ops.backups.runs.names import (
+    format_series,
+    local_cluster_id,
+    now_ms,
+    series_of_run,
+    zone_in_directories,
+)
+from raftdjango.ops.backups.runs.record import (
+    Record,
+    RunInfo,
+    append_record,
+    delete_with_sidecar,
+    read_new_record,
+    save_sidecar,
+)
 from raftdjango.ops.backups.staleness import catch_up_for_backup
 from raftdjango.ops.backups.storage import (
     check_private_path,
-    downloaded,
     find_private_storage,
     upload,
 )
@@ -56,13 +52,13 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.restore.pending import begin_restore
-from raftdjango.sql.integrity import may_be_corruption
+from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from raftdjango.fileio.locations import StorageLocation
     from raftdjango.ops.autobackup.retry import Retry
-    from raftdjango.ops.backups.nightly_files import Writer
+    from raftdjango.ops.backups.runs.names import Writer
 
 logger = logging.getLogger("raftdjango")
 
@@ -114,32 +110,25 @@ def check_accepts_file(setting: str, where: str | Path) -> None:
 
 def local_series(writer: Writer) -> str:
     """Return the series of this site's backups, which contains its main database's cluster id."""
-    aliases = {group_of(alias): alias for alias in replicated_aliases()}
-    path = database_path(aliases[main_group(aliases)])
-    state = local_state(path)
-    if state is None or not state.cluster_id:
+    cluster_id = local_cluster_id()
+    if cluster_id is None:
         raise OperationAborted(
-            f"No backup was made, because {path} cannot be read or does not belong to a cluster "
-            f"yet. To see whether this machine's raftnode is ready, run: {MANAGE} raftctl status"
+            "No backup was made, because the main database cannot be read or does not belong to a "
+            "cluster yet. To see whether this machine's raftnode is ready, run: "
+            f"{MANAGE} raftctl status"
         )
-    return format_series(writer, state.cluster_id)
+    return format_series(writer, cluster_id)
 
 
 def backups_of_other_series(destination: Path | StorageLocation, series: str) -> list[str]:
     """Return the names of the daily backups that do not belong to `series`."""
-    names: list[str] = []
-    if isinstance(destination, Path):
-        for alias in replicated_aliases():
-            for owner, files in files_by_series(destination, group_of(alias)).items():
-                if owner != series:
-                    names += [file.name for file in files]
-    else:
-        runs, _ = destination.list("")
-        for run in runs:
-            if series_of_run(run) not in {None, series}:
-                _, file_names = destination.list(run)
-                names += [f"{run}/{file_name}" for file_name in file_names]
-    return sorted(names)
+    try:
+        files = _catalog(destination).files(replicated_aliases())
+    except OperationAborted:
+        return []  # The backup itself reports an unusable location.
+    return sorted(
+        file.name for file in files if series_of_run(file.run_in_name) not in {None, series}
+    )
 
 
 def back_up_site(
@@ -154,105 +143,108 @@ def back_up_site(
 
     `series` is included in the names. Only backups with the same value are counted and deleted.
 
-    If `keep` is 0, delete nothing. With `retry`, skip the databases that it does not include.
+    If `keep` is 0, delete nothing. With `retry`, complete the most recent run if possible.
 
     If a database fails, continue with the others and raise `OperationAborted` at the end.
     """
     if keep < 0:
         raise ValueError(f"The number of backups to keep cannot be negative: {keep}.")
-    run_name = _choose_run_name(destination, series, retry)
+    run, aliases = _plan_run(destination, series, retry)
     names = []
+    records = {}
     failures = []
     for alias in backup_order():
-        if retry and not retry.includes(alias):
+        if alias not in aliases:
             continue
         try:
-            if isinstance(destination, Path):
-                names.append(_back_up_to_directory(alias, destination, series, keep, asked_by))
-            else:
-                names.append(_back_up_to_storage(alias, destination, run_name, keep, asked_by))
+            name, records[alias] = _back_up_database(alias, destination, run, asked_by)
+            names.append(name)
+            if is_shard(alias):
+                aliases = [*aliases, KEYS_ALIAS]  # The keys must not be older than any shard.
         except (OperationAborted, Unreachable, LocationError, OSError, sqlite3.Error) as error:
             failures.append(f"The daily backup of database {alias} did not complete: {error}")
+    try:
+        if keep and records:
+            prune(_catalog(destination), series, keep, records)
+    except (OperationAborted, LocationError) as error:
+        failures.append(f"The expired daily backups could not be deleted: {error}")
     if failures:
         raise OperationAborted("\n".join(failures))
     return names
 
 
-def _choose_run_name(destination: Path | StorageLocation, series: str, retry: Retry | None) -> str:
-    """Return a new name, or the run that a retry completes, so that `restore RUN --all` works."""
-    new_name = format_run_name(datetime.now(UTC), series)
-    if retry is None or isinstance(destination, Path):
-        return new_name
-    try:
-        runs, _ = destination.list("")
-    except LocationError as error:
-        raise OperationAborted(f"No backup was made. {error}") from None
-    earliest = format_run_name(datetime.fromtimestamp(retry.since, UTC), series)
-    recent = [run for run in runs if series_of_run(run) == series and earliest <= run <= new_name]
-    return max(recent, default=new_name)
+def _catalog(destination: Path | StorageLocation) -> Catalog:
+    return Catalog(DirectoryLocation(destination) if isinstance(destination, Path) else destination)
 
 
-def _write_restorable_backup(alias: str, target: Path) -> int:
+def _plan_run(
+    destination: Path | StorageLocation, series: str, retry: Retry | None
+) -> tuple[RunInfo, list[str]]:
+    """Return the run to write to, and the databases to back up."""
+    aliases = backed_up_aliases()
+    zone = zone_in_directories() if isinstance(destination, Path) else UTC
+    new_run = RunInfo.start(series, aliases, zone)
+    if retry is None:
+        return new_run, aliases
+    if not any(map(retry.includes, aliases)):
+        return new_run, []  # Another machine has finished the run in the meantime.
+    runs = group_into_runs(files_of_series(_catalog(destination), series))
+    recent = [run for run in runs if retry.since * 1000 <= run.time_ms <= new_run.time_ms]
+    if recent and recent[-1].info and (unfinished := _unfinished_aliases(recent[-1], aliases)):
+        return recent[-1].info, unfinished
+    return new_run, aliases
+
+
+def _unfinished_aliases(run: Run, aliases: list[str]) -> list[str]:
+    unverified = [alias for alias, file in run.files.items() if not file.record]
+    return run.missing(aliases) + unverified
+
+
+def _write_restorable_backup(alias: str, target: Path, run: RunInfo) -> int:
     """Write a backup, check that `restore` would accept it, and return its log index."""
     if warning := catch_up_for_backup(alias, timeout_s=TIMEOUT_S):
         logger.warning("%s", warning)
+    finish = partial(append_record, run=run, time_ms=now_ms())
     # Until the backup has passed the check, neither retention nor `restore` must find it.
     with replacing(target, target.with_suffix(".unverified")) as unverified_path:
-        index = back_up(database_path(alias), unverified_path, no_progress)
+        index = back_up(database_path(alias), unverified_path, no_progress, finish=finish)
         with begin_restore(alias, timeout_s=TIMEOUT_S) as restore:
             restore.prepare(unverified_path, no_progress)
     return index
 
 
+def _back_up_database(
+    alias: str, destination: Path | StorageLocation, run: RunInfo, asked_by: str
+) -> tuple[str, Record]:
+    if isinstance(destination, Path):
+        return _back_up_to_directory(alias, destination, run, asked_by)
+    return _back_up_to_storage(alias, destination, run, asked_by)
+
+
 def _back_up_to_directory(
-    alias: str, directory: Path, series: str, keep: int, asked_by: str
-) -> str:
+    alias: str, directory: Path, run: RunInfo, asked_by: str
+) -> tuple[str, Record]:
     group = group_of(alias)
-    target = directory / f"{group}-{format_run_name(timezone.now(), series)}.sqlite3"
-    unsynced.remove_abandoned(directory, f"{group}-*-{series}.unverified*")
-    index = _write_restorable_backup(alias, target)
+    target = directory / f"{group}-{run.name}.sqlite3"
+    unsynced.remove_abandoned(directory, f"{group}-*-{series_of_run(run.name)}.unverified*")
+    index = _write_restorable_backup(alias, target, run)
+    record = read_new_record(target)
     record_backup(alias, index, str(target), asked_by=asked_by)
-    current_times = migration_times(target)
-    backups = files_by_series(directory, group).get(series, [])
-    for expired in reversed(backups[:-keep]):
-        if _may_be_from_earlier_site(expired, current_times):
-            break
-        if expired != target:  # The new backup sorts first if this machine's clock is far behind.
-            unsynced.remove(expired)  # If it reappears, the next run deletes it again.
-    return str(target)
+    return str(target), record
 
 
 def _back_up_to_storage(
-    alias: str, storage: StorageLocation, run_name: str, keep: int, asked_by: str
-) -> str:
-    def name_in(run: str) -> str:
-        return database_backup_path(Path(run), alias).as_posix()
-
+    alias: str, storage: StorageLocation, run: RunInfo, asked_by: str
+) -> tuple[str, Record]:
+    name = database_backup_path(Path(run.name), alias).as_posix()
     with scratch_directory() as directory:
         path = directory / "backup.sqlite3"
-        index = _write_restorable_backup(alias, path)
-        current_times = migration_times(path)
+        index = _write_restorable_backup(alias, path, run)
+        record = read_new_record(path)
         # A retry may find an upload that was never verified, or shard keys that are outdated now.
-        if storage.exists(name_in(run_name)):
-            storage.delete(name_in(run_name))
-        name = upload(storage, name_in(run_name), path, no_progress, no_progress)
+        if storage.exists(name):
+            delete_with_sidecar(storage, name)
+        name = upload(storage, name, path, no_progress, no_progress)
+    save_sidecar(storage, name, record)
     record_backup(alias, index, f"{name} in {storage.label}", asked_by=asked_by)
-    directories, _ = storage.list("")
-    runs = sorted(run for run in directories if series_of_run(run) == series_of_run(run_name))
-    backups = [name_in(run) for run in runs if storage.exists(name_in(run))]
-    for expired in reversed(backups[:-keep]):
-        with downloaded(storage, expired, no_progress) as path:
-            if _may_be_from_earlier_site(path, current_times):
-                break
-        if expired != name:
-            storage.delete(expired)
-    return name
-
-
-def _may_be_from_earlier_site(backup: Path, current_times: list[str] | None) -> bool:
-    """Return whether the current database may have started without the data in a backup."""
-    try:
-        return was_created_after(current_times, migration_times(backup))
-    except (sqlite3.Error, UnicodeDecodeError) as error:
-        # A corrupt backup cannot be restored, but a file that cannot be opened may be intact.
-        return not may_be_corruption(error)
+    return name, record

@@ -61,7 +61,7 @@ UNSUPPORTED_TYPE_MESSAGES = {
 
 def check_file_type(source: Path) -> bool:
     """Check that `source` contains a SQLite database, and return whether the file is compressed."""
-    with _open_content(source) as (content, file):
+    with open_content(source) as (content, file):
         sample = content.read(SAMPLE_BYTES)
     if sample.startswith(SQLITE_HEADER):
         return content is not file
@@ -79,7 +79,7 @@ def check_file_type(source: Path) -> bool:
 
 def unpack(source: Path, progress: ProgressCallback) -> Iterator[bytes]:
     """Yield the decompressed content of a file in chunks."""
-    with _open_content(source) as (content, file):
+    with open_content(source) as (content, file):
         size = source.stat().st_size
         while data := content.read(CHUNK_BYTES):
             progress(file.tell(), size)
@@ -87,7 +87,7 @@ def unpack(source: Path, progress: ProgressCallback) -> Iterator[bytes]:
 
 
 @contextmanager
-def _open_content(source: Path) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
+def open_content(source: Path) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
     """Open a file, and yield a stream of its decompressed content together with the raw file."""
     try:
         with source.open("rb") as file:

@@ -1,7 +1,7 @@
 """Marks a directory in which `backup --all` has replaced only some of an earlier backup's files.
 
-Each file in such a directory is valid, so nothing else would stop a restore from combining
-databases that were backed up days apart.
+Each file in such a directory is valid. Files from before release 0.7 do not record their runs, so
+nothing else would stop a restore from combining them with the new files.
 """
 
 from __future__ import annotations
@@ -41,16 +41,6 @@ def replacing_backups(directory: Path, aliases: Sequence[str]) -> Iterator[None]
             durable.remove(marker)
         raise
     durable.remove(marker)
-
-
-def check_not_mixed(directory: Path) -> None:
-    """Raise `OperationAborted` if the files in `directory` may belong to different backups."""
-    if _is_marked(directory):
-        raise OperationAborted(
-            f"Nothing was changed, because the latest backup to {directory} has failed or is still "
-            "running, so some of the files may be left over from an earlier backup. Use another "
-            f"backup. To use these files anyway, delete {directory / MARKER}."
-        )
 
 
 def _is_marked(directory: Path) -> bool:

@@ -20,8 +20,10 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE
 from raftdjango.conf import backed_up_aliases, replicated_aliases
-from raftdjango.ops.backups.mixed_marker import check_not_mixed
 from raftdjango.ops.backups.paths import database_backup_path
+from raftdjango.ops.backups.runs.catalog import Catalog
+from raftdjango.ops.backups.runs.grouping import group_into_runs
+from raftdjango.ops.backups.runs.record import size_without_record
 from raftdjango.ops.deploy import environment, preflight
 from raftdjango.ops.deploy.console import errors_of, on_each
 from raftdjango.ops.deploy.deployment import deploy
@@ -81,6 +83,7 @@ class ImportRequest:
     deploy: DeployRequest
     excluded_aliases: Sequence[str] = ()
     may_replace: bool = False
+    may_mix_runs: bool = False
     hold_tasks: bool = False
     assume_yes: bool = False
 
@@ -123,7 +126,6 @@ def _find_files(request: ImportRequest) -> dict[str, Path]:
             f"{min(invalid)} cannot be excluded, because it is not a separate database for "
             "uploaded files or a cache. Correct or remove --exclude."
         )
-    check_not_mixed(directory)
     aliases = [alias for alias in backed_up_aliases() if alias not in request.excluded_aliases]
     files = {alias: database_backup_path(directory, alias) for alias in aliases}
     for alias, path in files.items():
@@ -134,7 +136,19 @@ def _find_files(request: ImportRequest) -> dict[str, Path]:
                 f"{path} cannot be imported, because the site has no replicated database called "
                 f"{path.stem}. Add that database, or move the file out of the directory."
             )
+    if not request.may_mix_runs:
+        _check_single_run(directory, aliases)
     return files
+
+
+def _check_single_run(directory: Path, aliases: list[str]) -> None:
+    found = Catalog.open(str(directory), storage=None).files(aliases)
+    files = [file for file in found if not (file.run_in_name or file.subdirectory)]
+    if len(group_into_runs(files)) > 1 or any(file.may_be_left_over for file in files):
+        raise OperationAborted(
+            f"Nothing was changed, because some of the files in {directory} may be left over from "
+            "an earlier backup. Use another backup, or add --newest-files to use them anyway."
+        )
 
 
 def _check_file(alias: str, path: Path) -> None:
@@ -309,8 +323,11 @@ def _upload_all(machine: Machine, files: dict[str, Path]) -> str:
 
 
 def _upload(machine: Machine, path: Path, directory: str) -> None:
-    machine.say(f"Uploading {path.name} ({format_size(path.stat().st_size)}).")
+    # The run has been checked already. On the machine, `_keep_cutover_records()` could overwrite
+    # the records of some files, and the restore would then take them for a different run.
+    size = size_without_record(path)
+    machine.say(f"Uploading {path.name} ({format_size(size)}).")
     with path.open("rb") as file:
-        while chunk := file.read(transfers.CHUNK_BYTES):
+        while chunk := file.read(min(transfers.CHUNK_BYTES, size - file.tell())):
             data = base64.b64encode(chunk).decode()
             machine.call(transfers.append, f"{directory}/{path.name}", data)

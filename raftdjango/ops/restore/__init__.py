@@ -11,6 +11,7 @@ The stages print nothing. They report their progress to a listener, which `liste
 
 `source.py` provides one SQLite file per database: local, downloaded, or replayed up to the entry
 that `ops/timelines/` chooses. The `backup --as-of` and `clone` subcommands use it too.
+`backup_files.py` chooses those files from a directory of backups.
 
 These modules check and preview the restore during planning:
 

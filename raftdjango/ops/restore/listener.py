@@ -26,6 +26,9 @@ class SourceListener(Protocol):
     def step(self, label: str) -> ProgressCallback:
         """Return the callback through which a long step reports its progress."""
 
+    def backup_selected(self, alias: str, name: str, time_ms: int, *, is_time_known: bool) -> None:
+        """Report when a backup was made. If that is not known, `time_ms` is an upper bound."""
+
     def restore_point_found(self, alias: str, point: RestorePoint) -> None:
         """Report the log entry that `--as-of` resolved to, before the replay starts."""
 

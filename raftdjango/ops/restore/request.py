@@ -15,6 +15,9 @@ class Source:
     """The path of the backup, or of a directory of backups if the command covers all databases."""
     storage: str | None = None
     """The `STORAGES` alias of the storage that contains `file`, or None for a local file."""
+    run: str | None = None
+    """The value of `--run`. If it is set, `file` is a directory."""
+    newest_files: bool = False
     as_of: str | None = None
     """The value of `--as-of`: a time, a log index or "latest"."""
     archive: str | None = None
@@ -23,6 +26,14 @@ class Source:
     """The value of `--timeline`: the name of a timeline or a prefix of that name."""
     excluded_aliases: tuple[str, ...] = ()
     """The databases that `--exclude` names."""
+
+    @property
+    def location(self) -> str:
+        """The description of `file` for messages."""
+        if self.storage is None:
+            return str(self.file)
+        storage = f"the storage {self.storage}"
+        return storage if self.file == "." else f"{self.file} in {storage}"
 
     @property
     def aliases(self) -> list[str]:

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import os
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of
-from raftdjango.ops.backups.mixed_marker import check_not_mixed
-from raftdjango.ops.backups.nightly_files import newest_file
-from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
+from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import back_up_as_of, describe_skipped_files
+from raftdjango.ops.backups.runs.record import RunInfo, append_record, read_record
 from raftdjango.ops.backups.storage import downloaded, find_storage
-from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.errors import OperationAborted, OutOfSpace
+from raftdjango.ops.restore.backup_files import ChosenFiles
 from raftdjango.ops.site_databases import excludable_aliases
 from raftdjango.ops.timelines import restore_points
 from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
@@ -48,12 +50,7 @@ class SourceReader:
         self._covers_all_databases = bool(all_aliases)
         self._started_ms = restore_points.now_ms()
         self._resolver = self._create_resolver(scope)
-        self._files_by_alias: dict[str, str] = {}
-        if source.file and all_aliases:
-            if source.storage is None:
-                check_not_mixed(Path(source.file))
-            for alias in all_aliases:
-                self._files_by_alias[alias] = str(self._find_file(Path(source.file), alias))
+        self._chosen = ChosenFiles(source, all_aliases) if source.file and all_aliases else None
 
     @contextmanager
     def open(self, alias: str, listener: SourceListener) -> Iterator[SourceFile]:
@@ -67,7 +64,7 @@ class SourceReader:
             try:
                 file = resources.enter_context(self._open(alias, listener))
             except (OperationAborted, ArchiveError) as error:
-                if not is_excludable:
+                if not is_excludable or isinstance(error, OutOfSpace):
                     raise
                 raise OperationAborted(f"{error}\n{advice}") from error
             if is_excludable and not os.path.exists(file.path):  # noqa: PTH110
@@ -84,17 +81,31 @@ class SourceReader:
                 time_ms = point.requested_ms or point.position.time_ms
                 yield SourceFile(path, f"log index {point.position.index}", time_ms)
             return
-        name = self._files_by_alias.get(alias, source.file)
+        if self._chosen is None and (source.run or source.newest_files):
+            self._chosen = ChosenFiles(source, [alias])
+        name = self._chosen.name(alias) if self._chosen else source.file
         assert name is not None
-        if source.storage is None:
-            yield SourceFile(Path(name), name)
-            return
-        progress = listener.step("Downloading the file")
-        with downloaded(find_storage(source.storage), name, progress) as path:
+        with self._local_copy(name, listener) as path:
+            self._identify(alias, name, path, listener)
             yield SourceFile(path, name)
 
+    def _local_copy(self, name: str, listener: SourceListener) -> AbstractContextManager[Path]:
+        if self._source.storage is None:
+            return nullcontext(Path(name))
+        progress = listener.step("Downloading the file")
+        return downloaded(find_storage(self._source.storage), name, progress)
+
+    def _identify(self, alias: str, name: str, path: Path, listener: SourceListener) -> None:
+        """Report the age of a file, and check that it is still the file that was chosen."""
+        if record := read_record(path):
+            if self._chosen:
+                self._chosen.check(alias, record)
+            listener.backup_selected(alias, name, record.time_ms, is_time_known=True)
+        elif self._chosen and (file := self._chosen.files.get(alias)):
+            listener.backup_selected(alias, name, file.time_ms, is_time_known=file.is_time_known)
+
     def replay(
-        self, alias: str, path: Path, listener: SourceListener
+        self, alias: str, path: Path, listener: SourceListener, run: RunInfo | None = None
     ) -> restore_points.RestorePoint:
         """Rebuild the database as of the `--as-of` restore point, and write it to `path`."""
         assert self._source.as_of
@@ -108,12 +119,18 @@ class SourceReader:
         listener.restore_point_found(alias, point)
         timeline = point.position.timeline
         unpack_progress = listener.step("Unpacking the base backup")
+        finish = None
+        if run:
+            # A backup of an earlier state must not count as the newest run.
+            time_ms = point.requested_ms or point.position.time_ms
+            finish = partial(append_record, run=replace(run, time_ms=time_ms), time_ms=time_ms)
         back_up_as_of(
             timeline,
             point.position.index,
             path,
             unpack_progress,
             listener.step("Replaying the log"),
+            finish=finish,
         )
         listener.archive_replayed(alias, describe_skipped_files(timeline))
         return point
@@ -132,11 +149,3 @@ class SourceReader:
                     time_ms=None if is_now else target.time_ms,
                 )
         return TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)
-
-    def _find_file(self, directory: Path, alias: str) -> Path:
-        """Return the file written by `backup --all`, falling back to the newest nightly backup."""
-        file = database_backup_path(directory, alias)
-        # Unlike `Path.exists()`, `os.path.exists()` does not raise on errors such as EACCES.
-        if self._source.storage is not None or os.path.exists(file):  # noqa: PTH110
-            return file
-        return newest_file(directory, group_of(alias)) or file

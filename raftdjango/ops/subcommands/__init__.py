@@ -9,6 +9,7 @@ from __future__ import annotations
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.subcommands.backup_runs import ListBackups
 from raftdjango.ops.subcommands.backups import Backup, ShowHistory
 from raftdjango.ops.subcommands.cloning import Clone
 from raftdjango.ops.subcommands.deploying import Deploy
@@ -32,6 +33,7 @@ OPERATIONS: tuple[type[Operation], ...] = (
     Transfer,
     Backup,
     AutoBackup,
+    ListBackups,
     Restore,
     Adopt,
     Clone,

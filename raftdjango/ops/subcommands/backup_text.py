@@ -5,6 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.archive.reader import describe_timelines
+from raftdjango.ops.backups.runs.names import now_ms
+from raftdjango.ops.backups.runs.selection import format_backup_time
+from raftdjango.ops.health.queues import format_age
 from raftdjango.ops.history.summary import describe_change, tables_to_restore
 from raftdjango.ops.subcommands.formatting import format_number, format_table, shell_quote
 from raftdjango.ops.text.escaping import escape_unprintable
@@ -35,6 +38,26 @@ def restore_command(*arguments: object, **options: object) -> str:
             words += [f"--{name}", value]
     words += arguments
     return " ".join([f"{MANAGE} raftctl restore", *(shell_quote(str(word)) for word in words)])
+
+
+def backup_json(name: str, time_ms: int, *, is_known: bool) -> dict[str, Any]:
+    """Return the `backup` object of the JSON output."""
+    return {"file": name, "time": local_time(time_ms).isoformat(), "is_time_known": is_known}
+
+
+def format_backup(name: str, time_ms: int, *, is_known: bool) -> str:
+    """Say how old the backup is that a command has selected."""
+    name = escape_unprintable(name)
+    age = format_backup_age(time_ms, is_known=is_known)
+    if not is_known:
+        return f"{name} does not record its time. Based on its last modification, it is {age} old."
+    return f"{name} is a backup as of {format_backup_time(time_ms)}, and is {age} old."
+
+
+def format_backup_age(time_ms: int, *, is_known: bool) -> str:
+    """Format the age of a backup, such as "3 h 5 min" or "at least 2 d 1 h"."""
+    age = format_age(max(now_ms() - time_ms, 0) / 1000)
+    return age if is_known else f"at least {age}"
 
 
 def restore_point_json(point: RestorePoint) -> dict[str, Any]:

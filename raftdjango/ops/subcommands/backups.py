@@ -7,6 +7,7 @@ import shutil
 from argparse import ArgumentTypeError
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,12 +19,28 @@ from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of, raftctl
 from raftdjango.exceptions import ReplicationError
 from raftdjango.fileio import durable
-from raftdjango.fileio.locations import SAFE_LOCATION_ADVICE, get_storage, unsafe_backend_reason
+from raftdjango.fileio.locations import (
+    SAFE_LOCATION_ADVICE,
+    LocalStorageLocation,
+    LocationError,
+    get_storage,
+    unsafe_backend_reason,
+)
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
+from raftdjango.fileio.space import FULL_ERRNOS
 from raftdjango.ops.backups.backup import back_up, backup_order
 from raftdjango.ops.backups.mixed_marker import replacing_backups
 from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
+from raftdjango.ops.backups.runs.names import (
+    UNKNOWN_CLUSTER,
+    Writer,
+    format_series,
+    local_cluster_id,
+    now_ms,
+)
+from raftdjango.ops.backups.runs.record import RunInfo, append_record, read_new_record, save_sidecar
+from raftdjango.ops.backups.runs.selection import ChoiceRequired
 from raftdjango.ops.backups.staleness import catch_up_for_backup
 from raftdjango.ops.backups.storage import (
     NameAlreadyExists,
@@ -35,7 +52,7 @@ from raftdjango.ops.backups.storage import (
     seal,
     upload,
 )
-from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.errors import OperationAborted, OutOfSpace, UsageError
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.history.reading import HistoryReader
 from raftdjango.ops.history.summary import summarize
@@ -45,6 +62,7 @@ from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.site_databases import excludable_aliases, omits_uploads
 from raftdjango.ops.subcommands import backup_text
+from raftdjango.ops.subcommands.backup_runs import default_to_backups_setting, format_choice
 from raftdjango.ops.subcommands.formatting import format_size, shell_quote
 from raftdjango.ops.subcommands.operation import (
     ALL_DATABASES,
@@ -166,6 +184,24 @@ class FileOperation(Operation):
             self.options.file = words.pop()
         self.options.as_of = _join_words(words)
 
+    @property
+    def selects_run(self) -> bool:
+        """Whether `--run` or `--newest-files` was given, which makes `file` a directory."""
+        return self.source.run is not None or self.source.newest_files
+
+    def run_in_terminal(self) -> None:
+        source = self.source
+        if self.selects_run:
+            if source.as_of is not None:
+                raise UsageError("--as-of cannot be combined with --run or --newest-files.")
+            if source.run == "":
+                raise UsageError("--run must not be empty. Specify a date or the name of a run.")
+            default_to_backups_setting(self.options)
+        try:
+            super().run_in_terminal()
+        except ChoiceRequired as error:
+            raise OperationAborted(format_choice(error, self.name, self.options)) from None
+
     def check_usage(self) -> None:
         """Raise `UsageError` if the options are incompatible or incomplete."""
         options = self.options
@@ -208,8 +244,8 @@ class FileOperation(Operation):
             values["as_of"] = "TIME"
         return "".join(
             f" {_format_flag(option)} {shell_quote(str(values[option]))}"
-            for option in ("as_of", "archive", "timeline", "storage")
-            if values[option]
+            for option in ("as_of", "archive", "timeline", "storage", "run")
+            if values.get(option)
         )
 
     @property
@@ -219,6 +255,8 @@ class FileOperation(Operation):
         return Source(
             file=options.file,
             storage=options.storage,
+            run=getattr(options, "run", None),
+            newest_files=getattr(options, "newest_files", False),
             as_of=options.as_of,
             archive=options.archive,
             timeline=options.timeline,
@@ -295,8 +333,16 @@ class Backup(FileOperation):
         if reason and self.options.verbosity >= 1:
             self.dialog.warn(f"The storage {storage} is not safe. {reason} {SAFE_LOCATION_ADVICE}")
 
+    def start_run(self, writer: Writer, aliases: list[str]) -> RunInfo:
+        """Return the description of a run that starts now."""
+        may_be_another_site = self.options.archive or self.options.timeline
+        cluster_id = None if may_be_another_site else local_cluster_id()
+        series = format_series(writer, cluster_id or UNKNOWN_CLUSTER)
+        return RunInfo.start(series, aliases)
+
     def _back_up_one(self) -> None:
-        self._back_up(self._check_destination(), self._archive_reader(Scope.DATABASE))
+        run = self.start_run("single", [self.alias])
+        self._back_up(self._check_destination(), self._archive_reader(Scope.DATABASE), run)
         if not self.dialog.is_stdout_reserved:
             self.dialog.report(self.result)
 
@@ -321,6 +367,7 @@ class Backup(FileOperation):
                 failures.append(f"Database {alias} was not backed up: {error}")
 
         reader = self._archive_reader(Scope.READ_SITE, self.aliases)
+        run = self.start_run("manual", self.aliases)
         # Check all destinations before writing any backup. A file that appears after this check
         # must come from a concurrent run on another machine, so it is an up-to-date backup.
         backups_by_alias = {}
@@ -334,7 +381,7 @@ class Backup(FileOperation):
                 continue
             backup, location = backups_by_alias[alias]
             with record_failure(alias):
-                backup._back_up(location, reader)
+                backup._back_up(location, reader, run)
                 self.result[alias] = backup.result
         self.dialog.report(self.result)
         if failures:
@@ -361,7 +408,9 @@ class Backup(FileOperation):
             )
         return None
 
-    def _back_up(self, location: StorageLocation | None, reader: SourceReader) -> None:
+    def _back_up(
+        self, location: StorageLocation | None, reader: SourceReader, run: RunInfo
+    ) -> None:
         """Write a backup to a storage, to standard output or to a local file."""
         file = self.options.file
         to_stdout = self.options.storage is None and file == STANDARD_OUTPUT
@@ -371,28 +420,29 @@ class Backup(FileOperation):
         # SQLite can only write to a local file, so other destinations need a temporary file.
         with nullcontext() if to_local_file else scratch_directory() as directory:
             path = Path(file) if directory is None else directory / database_path(self.alias).name
-            index = self._write_file(path, reader)
+            index = self._write_file(path, reader, run)
             size = path.stat().st_size
             if location is not None:
                 file = self._upload(location, path, index)
                 if file is None:
                     return
+                self._save_sidecar(location, file, path)
             elif to_stdout:
-                with path.open("rb") as backup:
-                    shutil.copyfileobj(backup, command_output().buffer)
-                durable.sync_stream(command_output().buffer)
+                _copy_to_stdout(path)
         self._record_in_audit_trail(file, index, to_stdout=to_stdout)
         if not to_stdout:
             self._report_backup(file, index, size, replaced=overwrites_file)
 
-    def _write_file(self, path: Path, reader: SourceReader) -> int:
+    def _write_file(self, path: Path, reader: SourceReader, run: RunInfo) -> int:
         """Write the backup to a local path, and return its log index."""
         alias = self.alias
         if self.options.as_of:
             printer = SourcePrinter(self.dialog, {alias: self.result})
-            return reader.replay(alias, path, printer).position.index
+            return reader.replay(alias, path, printer, run).position.index
         warning = catch_up_for_backup(alias, timeout_s=self.options.timeout)
-        index = back_up(database_path(alias), path, self.dialog.step("Copying and verifying"))
+        progress = self.dialog.step("Copying and verifying")
+        finish = partial(append_record, run=run, time_ms=now_ms())
+        index = back_up(database_path(alias), path, progress, finish=finish)
         if warning:
             self.result["warning"] = warning
             self.dialog.warn(warning)
@@ -448,6 +498,17 @@ class Backup(FileOperation):
         )
         return None
 
+    def _save_sidecar(self, location: StorageLocation, name: str, path: Path) -> None:
+        may_be_in_run = Path(name) == database_backup_path(Path(name).parent, self.alias)
+        if not may_be_in_run or isinstance(location, LocalStorageLocation):
+            return
+        try:
+            save_sidecar(location, name, read_new_record(path))
+        except LocationError as error:
+            self.dialog.warn(
+                f"{name} can be restored, but a list of the backups may not show its time. {error}"
+            )
+
     @classmethod
     def offers(cls, overview: Overview) -> Iterator[Offer]:
         status = overview.status
@@ -465,6 +526,10 @@ class Backup(FileOperation):
         yield cls.offer(restore=raftctl("restore FILE", overview.alias), note=note)
 
     def run_in_admin(self) -> AdminResult:
+        return self.download(self.start_run("single", [self.alias]))
+
+    def download(self, run: RunInfo) -> AdminResult:
+        """Make a backup for the admin to send to the browser."""
         alias = self.alias
         database = database_path(alias)
         warning = catch_up_for_backup(alias, timeout_s=self.options.timeout)
@@ -480,7 +545,8 @@ class Backup(FileOperation):
                 }
             )
         with scratch_directory() as directory:
-            index = back_up(database, directory / database.name, no_progress)
+            finish = partial(append_record, run=run, time_ms=now_ms())
+            index = back_up(database, directory / database.name, no_progress, finish=finish)
             # The open file remains readable after its directory is deleted.
             file = (directory / database.name).open("rb")
         record_backup(
@@ -492,6 +558,19 @@ class Backup(FileOperation):
         if warning:
             message = f"{message} {warning}"
         return AdminResult(message, file, filename)
+
+
+def _copy_to_stdout(path: Path) -> None:
+    try:
+        with path.open("rb") as backup:
+            shutil.copyfileobj(backup, command_output().buffer)
+        durable.sync_stream(command_output().buffer)
+    except OSError as error:
+        if error.errno not in FULL_ERRNOS:
+            raise
+        raise OutOfSpace(
+            "The disk that receives standard output is full. Free some space, and try again."
+        ) from error
 
 
 def _create_backup_directory(directory: Path) -> None:

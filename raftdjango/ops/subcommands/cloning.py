@@ -14,6 +14,7 @@ from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore.source import SourceReader
+from raftdjango.ops.subcommands.backup_runs import NEWEST_FILES, RUN
 from raftdjango.ops.subcommands.backups import (
     ARCHIVE,
     AS_OF,
@@ -60,6 +61,8 @@ class Clone(FileOperation):
             help="Node that provides the data to the other nodes. Defaults to the node with the "
             "lowest ID in NODES.",
         ),
+        RUN,
+        NEWEST_FILES,
         EXCLUDE,
         AS_OF,
         ARCHIVE,
@@ -152,6 +155,8 @@ class Clone(FileOperation):
         name = self.options.file
         if not name:
             return False, False
+        if self.selects_run:
+            return False, True
         if self.options.storage is None:
             return Path(name).is_file(), Path(name).is_dir()
         # Object storage has no real directories, so look for the files of the databases instead.

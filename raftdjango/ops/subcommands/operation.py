@@ -19,7 +19,7 @@ from raftdjango.wire.advice import MANAGE
 if TYPE_CHECKING:
     from argparse import Action
     from collections.abc import Iterator, Mapping, Sequence
-    from typing import BinaryIO
+    from typing import IO
 
     from django_stubs_ext import StrOrPromise
 
@@ -120,7 +120,7 @@ class AdminResult(NamedTuple):
     """The message that the admin displays after an operation, and an optional file to download."""
 
     text: str
-    file: BinaryIO | None = None
+    file: IO[bytes] | None = None
     filename: str = ""
 
 

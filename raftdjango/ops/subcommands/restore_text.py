@@ -43,6 +43,12 @@ class SourcePrinter:
     def step(self, label: str) -> ProgressCallback:
         return self._dialog.step(label)
 
+    def backup_selected(self, alias: str, name: str, time_ms: int, *, is_time_known: bool) -> None:
+        self._results[alias]["backup"] = backup_text.backup_json(
+            name, time_ms, is_known=is_time_known
+        )
+        self._dialog.say(backup_text.format_backup(name, time_ms, is_known=is_time_known))
+
     def restore_point_found(self, alias: str, point: RestorePoint) -> None:
         self._results[alias]["as_of"] = backup_text.restore_point_json(point)
         self._dialog.say(backup_text.format_restore_point(point))

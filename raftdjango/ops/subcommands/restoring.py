@@ -11,6 +11,7 @@ from raftdjango.ops.restore.execution import execute
 from raftdjango.ops.restore.plan import plan_restore
 from raftdjango.ops.restore.request import RestoreRequest
 from raftdjango.ops.site_databases import omits_uploads
+from raftdjango.ops.subcommands.backup_runs import NEWEST_FILES, RUN
 from raftdjango.ops.subcommands.backups import (
     ARCHIVE,
     AS_OF,
@@ -40,7 +41,7 @@ class Restore(FileOperation):
         "lost. With --as-of, the data is read from the archive instead of from a file."
     )
     arguments = (
-        Argument("file", nargs="?", help="Backup file to restore."),
+        Argument("file", nargs="?", help="Backup file to restore, or directory of backups."),
         Argument(
             "--all",
             action="store_true",
@@ -66,12 +67,15 @@ class Restore(FileOperation):
             help="With --missing-rows, assume that the data migrations applied since the backup "
             "either do not touch these tables or convert each row independently of other rows.",
         ),
+        RUN,
+        NEWEST_FILES,
         EXCLUDE,
         HOLD_TASKS,
         AS_OF,
         ARCHIVE,
         TIMELINE,
         STORAGE,
+        Argument("--dry-run", action="store_true", help="Show the preview, and change nothing."),
         YES,
     )
     skips_cache = True
@@ -87,6 +91,10 @@ class Restore(FileOperation):
         command = "restore DIRECTORY --all" if options.file else "restore --all"
         if options.hold_tasks:
             command += " --hold-tasks"
+        if options.newest_files:
+            command += " --newest-files"
+        if options.dry_run:
+            command += " --dry-run"
         return command + self.source_options_for_all()
 
     def run(self, *, is_adoption: bool = False) -> None:
@@ -98,6 +106,11 @@ class Restore(FileOperation):
             undo_needs_database=request.all_databases or bool(self.options.database),
         )
         with plan_restore(request, printer) as plan:
+            if self.options.dry_run:
+                printer.preview_plan(plan)
+                self.dialog.say("This was a dry run, so nothing was changed.")
+                self.dialog.report(self.result)
+                return
             printer.confirm_plan(plan)
             execute(plan, printer)
         printer.print_next_steps(plan)

@@ -17,9 +17,9 @@ from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups import database_mark
 from raftdjango.ops.backups.database_mark import check_source_database
-from raftdjango.ops.backups.nightly_files import newest_file
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.restore.backup_files import ChosenFiles
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
@@ -133,6 +133,10 @@ def create_file(path, script):
     return path
 
 
+def newest_file(directory, alias):
+    return ChosenFiles(Source(file=str(directory)), [alias]).name(alias)
+
+
 def test_a_nightly_backup_with_only_a_cache_does_not_hide_an_earlier_site(tmp_path):
     create_file(tmp_path / "default-20250601T03.sqlite3", "CREATE TABLE t (id PRIMARY KEY)")
     create_file(tmp_path / "default-20250602T03.sqlite3", ";".join(SCHEMA))
@@ -143,7 +147,7 @@ def test_a_nightly_backup_with_only_a_cache_does_not_hide_an_earlier_site(tmp_pa
 def test_a_nightly_backup_of_an_unused_cache_follows_one_of_a_used_cache(tmp_path):
     create_file(tmp_path / "other-20250601T03.sqlite3", ";".join(SCHEMA))
     newest = create_file(tmp_path / "other-20250602T03.sqlite3", "PRAGMA user_version = 1")
-    assert newest_file(tmp_path, "other") == newest
+    assert newest_file(tmp_path, "other") == str(newest)
 
 
 def test_the_caches_tables_do_not_identify_the_database_of_a_backup(tmp_path, monkeypatch):

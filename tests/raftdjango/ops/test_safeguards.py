@@ -185,10 +185,10 @@ import os, django
 django.setup()
 from raftdjango.ops.subcommands import backups
 original = backups.back_up
-def back_up(database, target, progress):
+def back_up(database, target, progress, finish):
     if target.stem in {aliases}:
         {fault}
-    return original(database, target, progress)
+    return original(database, target, progress, finish=finish)
 backups.back_up = back_up
 """
 DISK_FULL = "raise backups.OperationAborted('The disk is full.')"
@@ -203,12 +203,28 @@ def test_partly_replaced_backup_is_restored_only_on_request(two_databases, fault
     setup = FAILING_BACKUP.format(aliases=["other"], fault=fault)
     assert "Nothing was changed" not in site.raftctl("backup all --all", setup=setup, status=1)
 
-    assert "delete all/INCOMPLETE" in site.raftctl("restore all --all --yes", status=1)
+    assert "restore all --all --newest-files" in site.raftctl("restore all --all --yes", status=1)
     assert "pad" in site.names("other.sqlite3")
 
-    (site.root / "all/INCOMPLETE").unlink()
-    site.raftctl("restore all --all --yes")
+    site.raftctl("restore all --all --newest-files --yes")
     assert "pad" in site.names() - site.names("other.sqlite3")
+
+
+def test_daily_backup_supersedes_an_earlier_manual_backup(two_databases):
+    site = two_databases
+    site.add_settings("RAFTDJANGO['BACKUPS'] = BASE_DIR / 'all'")
+    site.raftctl("backup all --all")
+    site.write("INSERT INTO shop_item (name) VALUES ('pad')")
+    site.raftctl("autobackup --force")
+    site.write("DELETE FROM shop_item WHERE name IN ('nib', 'pad')")
+
+    for arguments in ("all --all", "all --all --yes", "--run latest --missing-rows shop_item"):
+        assert "shop_item" in site.raftctl(f"restore {arguments} --dry-run")
+    assert site.names() == {"pen", "ink"}
+    assert not site.files("before-restore-*")
+
+    site.raftctl("restore all --all --yes")
+    assert site.names() == {"pen", "ink", "nib", "pad"}
 
 
 def test_backup_is_marked_only_while_its_files_are_mixed(two_databases):

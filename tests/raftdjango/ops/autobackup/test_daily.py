@@ -9,7 +9,6 @@ import re
 import sqlite3
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -20,14 +19,15 @@ from django.core.management import CommandError, call_command
 from raftdjango.checks import check_backups
 from raftdjango.fileio.locations import StorageLocation
 from raftdjango.ops.autobackup import daily
-from raftdjango.ops.backups.nightly_files import newest_file
-from raftdjango.ops.dialog import Dialog
+from raftdjango.ops.backups.runs.catalog import Catalog
+from raftdjango.ops.backups.runs.record import append_record
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.subcommands import services
 from raftdjango.ops.timelines.resolver import Scope
+from tests.raftdjango.ops.databases import stock_database
 
 SERIES = "task-0123abcd"
 
@@ -42,12 +42,13 @@ def migration():
 def failing_aliases(monkeypatch, migration):
     failing = {}
 
-    def write(alias, target):
+    def write(alias, target, run):
         if alias in failing:
             raise failing[alias]
         with closing(sqlite3.connect(target)) as backup:
             sql = "CREATE TABLE django_migrations AS SELECT ? AS app, ? AS applied"
             backup.execute(sql, (alias, migration["applied"]))
+        append_record(target, run, run.time_ms)
         return 7
 
     monkeypatch.setattr(daily, "backup_order", lambda: ["default", "other"])
@@ -63,12 +64,13 @@ def test_failing_database_keeps_its_backups_and_does_not_stop_the_others(failing
     location = StorageLocation("the bucket", storage)
     old_default, old_other = daily.back_up_site(location, 1, asked_by="", series=SERIES)
     failing_aliases["default"] = error("The disk is full.")
-    with pytest.raises(OperationAborted, match=r"database default .* The disk is full"):
-        daily.back_up_site(location, 1, asked_by="", series=SERIES)
+    for _ in range(2):
+        with pytest.raises(OperationAborted, match=r"database default .* The disk is full"):
+            daily.back_up_site(location, 1, asked_by="", series=SERIES)
     assert storage.exists(old_default)
-    assert not storage.exists(old_other)
+    assert storage.exists(old_other)
     runs, _ = storage.listdir("")
-    assert sum(storage.exists(f"{run}/other.sqlite3") for run in runs) == 2
+    assert sum(storage.exists(f"{run}/other.sqlite3") for run in runs) == 3
     assert storage.exists("by-hand/other.sqlite3")
 
 
@@ -127,27 +129,6 @@ def test_only_own_abandoned_unverified_backups_are_deleted(failing_aliases, tmp_
     assert set(tmp_path.glob("*.unverified")) == {in_progress, foreign}
 
 
-@pytest.mark.parametrize(
-    ("earlier", "later", "is_one_site"),
-    [
-        ("", "-task-aaaaaaaa", True),
-        ("-task-aaaaaaaa", "-cluster-aaaaaaaa", True),
-        ("-task-aaaaaaaa", "", False),
-        ("", "-cluster-aaaaaaaa", False),
-        ("-task-aaaaaaaa", "-task-bbbbbbbb", False),
-    ],
-)
-def test_restore_accepts_several_series_only_from_one_site(tmp_path, earlier, later, is_one_site):
-    (tmp_path / f"default-20250101T030000000000{earlier}.sqlite3").touch()
-    newest = tmp_path / f"default-20250102T030000000000{later}.sqlite3"
-    newest.touch()
-    if is_one_site:
-        assert newest_file(tmp_path, "default") == newest
-    else:
-        with pytest.raises(OperationAborted, match="more than one site"):
-            newest_file(tmp_path, "default")
-
-
 def test_corrupt_backup_is_deleted_when_it_expires(failing_aliases, tmp_path):
     backup = tmp_path / f"default-20250101T030000000000-{SERIES}.sqlite3"
     backup.write_bytes(b"This is not a database." * 100)
@@ -189,7 +170,7 @@ def test_restore_finds_the_backups_of_a_run_in_a_bucket(failing_aliases, setting
     source = Source(file=names[0].split("/")[0], storage="bucket")
     reader = SourceReader(source, Scope.READ_SITE, ["default", "other"])
     for alias in ("default", "other"):
-        with reader.open(alias, Dialog()) as file, closing(sqlite3.connect(file.path)) as backup:
+        with reader.open(alias, mock.Mock()) as file, closing(sqlite3.connect(file.path)) as backup:
             assert backup.execute("SELECT app FROM django_migrations").fetchall() == [(alias,)]
 
 
@@ -200,8 +181,7 @@ def autobackup(failing_aliases, monkeypatch, settings, tmp_path):
     monkeypatch.setattr(services, "check_not_diverged", lambda alias, timeout_s: None)
 
     def run(cluster_id):
-        state = SimpleNamespace(cluster_id=cluster_id * 16)
-        monkeypatch.setattr(daily, "local_state", lambda path: state, raising=False)
+        monkeypatch.setattr(daily, "local_cluster_id", lambda: cluster_id * 16)
         out, err = io.StringIO(), io.StringIO()
         arguments = ["autobackup", "--force", "--json", "--skip-checks"]
         call_command("raftctl", *arguments, stdout=out, stderr=err)
@@ -231,34 +211,21 @@ def test_site_deletes_only_its_own_backups_and_warns_about_others(
     assert warning == ""
 
 
-@pytest.mark.parametrize("uses_celery_task", [False, True])
-def test_restore_does_not_choose_between_sites(autobackup, tmp_path, uses_celery_task):
-    if uses_celery_task:
-        production = daily.back_up_site(tmp_path, 1, asked_by="", series=SERIES)
-    else:
-        production, _ = autobackup(b"p")
-    staging, _ = autobackup(b"s")
-    with pytest.raises(OperationAborted, match="move the backups of the other clusters") as error:
-        newest_file(tmp_path, "default")
-    assert Path(production[0]).name in str(error.value)
-    assert Path(staging[0]).name in str(error.value)
-
-    for name in staging:
-        Path(name).unlink()
-    assert newest_file(tmp_path, "default") == Path(production[0])
-
-
 def test_backup_that_fails_the_restore_check_is_never_selected(monkeypatch, tmp_path):
     monkeypatch.setattr(daily, "backup_order", lambda: ["default"])
     monkeypatch.setattr(daily, "catch_up_for_backup", mock.Mock(return_value=None))
     monkeypatch.setattr(daily, "record_backup", mock.Mock())
-    monkeypatch.setattr(daily, "back_up", lambda database, target, progress: target.touch())
+    monkeypatch.setattr(
+        daily, "back_up", lambda database, target, progress, finish: finish(stock_database(target))
+    )
     monkeypatch.setattr(daily, "begin_restore", mock.MagicMock())
     (good,) = map(Path, daily.back_up_site(tmp_path, 2, asked_by="", series=SERIES))
     selected_during_check = []
 
     def reject(source, progress):
-        selected_during_check.append(newest_file(tmp_path, "default"))
+        selected_during_check.extend(
+            tmp_path / file.name for file in Catalog.open(tmp_path, None).files(["default"])
+        )
         raise OperationAborted("The file cannot be replicated.")
 
     daily.begin_restore().__enter__().prepare = reject

@@ -180,6 +180,12 @@ def test_a_failed_preparation_prevents_the_restore(backup, hosts, capfd):
     assert steps(capfd) == []
 
 
+def test_a_partly_replaced_backup_is_imported_on_request(backup, capfd):
+    (backup / "INCOMPLETE").touch()
+    run("import", backup, "--replace", "--newest-files", "--skip=n2")
+    assert steps(capfd) == ["restore default.sqlite3"]
+
+
 def test_tasks_are_held_on_request(backup, capfd):
     run("import", backup, "--replace", "--hold-tasks", "--skip=n2")
     assert steps(capfd) == ["restore default.sqlite3 --hold-tasks"]

@@ -1,0 +1,148 @@
+"""The `backups` subcommand, and the options with which `restore` and `clone` select a run."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftdjango.conf import backed_up_aliases, get_settings
+from raftdjango.fileio.locations import is_alias
+from raftdjango.ops.backups.runs.catalog import Catalog
+from raftdjango.ops.backups.runs.grouping import group_into_runs
+from raftdjango.ops.backups.runs.selection import format_backup_time
+from raftdjango.ops.errors import UsageError
+from raftdjango.ops.subcommands.backup_text import format_backup_age
+from raftdjango.ops.subcommands.formatting import format_table, shell_quote
+from raftdjango.ops.subcommands.operation import (
+    DATABASE_OPTION,
+    NOTHING_CHANGED,
+    Argument,
+    Operation,
+)
+from raftdjango.ops.text.times import local_time
+from raftdjango.wire.advice import MANAGE
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from raftdjango.ops.backups.runs.grouping import Run
+    from raftdjango.ops.backups.runs.selection import ChoiceRequired
+
+RUN = Argument(
+    "--run",
+    metavar="RUN",
+    help='Backup run to read: "latest", a date such as 2026-12-26, or a name that the backups '
+    "subcommand lists. The directory defaults to the BACKUPS setting.",
+)
+NEWEST_FILES = Argument(
+    "--newest-files",
+    action="store_true",
+    help="Read the newest file of each database, even if the files are from different runs.",
+)
+_REPEATED_FLAGS = ("hold_tasks", "skip_conflicts", "trust_migrations", "dry_run")
+"""The flags that a suggested command keeps. It never has `--yes`, because its data is different."""
+
+
+def default_to_backups_setting(options: Namespace) -> None:
+    """Set `options.file` and `options.storage` if the operator has not named a directory."""
+    if options.file is not None:
+        return
+    if options.storage is None:
+        where = get_settings().backups
+        if not where:
+            raise UsageError(
+                "Specify the directory of the backups or --storage, because "
+                "RAFTDJANGO['BACKUPS'] is not set."
+            )
+        if not is_alias(where):
+            options.file = str(where)
+            return
+        options.storage = where
+    options.file = "."
+
+
+def format_choice(error: ChoiceRequired, subcommand: str, options: Namespace) -> str:
+    """Return the error's message, followed by a command for each alternative."""
+    repeated = _repeated_arguments(vars(options))
+    if subcommand == "restore" and options.all:
+        repeated.insert(0, "--all")
+    lines = [str(error)]
+    for introduction, arguments in error.alternatives:
+        lines += [introduction, _command(subcommand, options, *repeated, *arguments)]
+    lines += ["To list all backups, run:", _command(ListBackups.name, options)]
+    return "\n".join(lines)
+
+
+def _repeated_arguments(values: dict[str, Any]) -> list[str]:
+    words = [f"--{flag.replace('_', '-')}" for flag in _REPEATED_FLAGS if values.get(flag)]
+    for option in ("database", "first"):
+        if values.get(option):
+            words += [f"--{option}", values[option]]
+    for alias in values["exclude"]:
+        words += ["--exclude", alias]
+    if values.get("missing_rows"):
+        words += ["--missing-rows", *values["missing_rows"]]
+    return words
+
+
+def _command(subcommand: str, options: Namespace, *arguments: str) -> str:
+    words = [subcommand]
+    if options.storage is None or options.file != ".":
+        words.append(options.file)
+    if options.storage is not None:
+        words += ["--storage", options.storage]
+    return f"    {MANAGE} raftctl " + " ".join(map(shell_quote, [*words, *arguments]))
+
+
+class ListBackups(Operation):
+    name = "backups"
+    help = "List the backup runs that can be restored."
+    description = (
+        "Lists the backup runs in a directory or a storage, oldest first. The command downloads no "
+        "backups, and does not require a running cluster."
+    )
+    arguments = (
+        Argument(
+            "file",
+            nargs="?",
+            metavar="DIRECTORY",
+            help="Directory that contains the backups. Defaults to the BACKUPS setting.",
+        ),
+        Argument("--storage", metavar="ALIAS", help="Alias of the storage in STORAGES to list."),
+    )
+    unsupported_options = (DATABASE_OPTION,)
+    works_on_replica = True
+    interrupt_message = NOTHING_CHANGED
+
+    def run(self) -> None:
+        options = self.options
+        default_to_backups_setting(options)
+        catalog = Catalog.open(options.file, options.storage)
+        runs = group_into_runs(catalog.files(backed_up_aliases()))
+        self.dialog.report({"runs": list(map(_run_json, runs))})
+        if not runs:
+            self.dialog.say(f"No backups were found in {catalog.location.label}.")
+            return
+        headings = ["time", "age", "run", "contents"]
+        self.dialog.say(format_table(headings, list(map(_table_row, runs))))
+        self.dialog.say("To preview a restore, replace RUN with a date or a name in this command:")
+        self.dialog.say(_command("restore", options, "--all", "--run", "RUN", "--dry-run"))
+
+
+def _table_row(run: Run) -> list[str]:
+    missing = run.missing(backed_up_aliases())
+    contents = f"missing {', '.join(missing)}" if missing else "complete"
+    subdirectory = next(iter(run.files.values())).subdirectory
+    if subdirectory and not run.name.startswith(subdirectory):
+        contents += f" (in {subdirectory})"
+    age = format_backup_age(run.time_ms, is_known=run.is_time_known)
+    return [format_backup_time(run.time_ms), age, run.name, contents]
+
+
+def _run_json(run: Run) -> dict[str, Any]:
+    return {
+        "name": run.name,
+        "time": local_time(run.time_ms).isoformat(),
+        "is_time_known": run.is_time_known,
+        "missing": run.missing(backed_up_aliases()),
+        "files": {alias: file.name for alias, file in run.files.items()},
+    }

@@ -14,7 +14,6 @@ from bisect import bisect_right
 from copy import copy
 from dataclasses import dataclass
 from datetime import datetime
-from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive import files
@@ -22,6 +21,7 @@ from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt, ArchiveF
 from raftdjango.fileio import unsynced
 from raftdjango.fileio.locations import CHUNK_BYTES
 from raftdjango.fileio.progress import no_progress
+from raftdjango.fileio.temporary import temporary_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -348,7 +348,7 @@ class Timeline:
             self.check_reachable(index)
             base = self.bases_for(index)[0]
             try:
-                with TemporaryFile(dir=path.parent) as compressed:
+                with temporary_file(path.parent) as compressed:
                     self.check(base, compressed)
                     _decompress(compressed, path, progress)
             except (ArchiveFileMissing, ArchiveFileCorrupt):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -62,3 +63,21 @@ def test_a_machine_without_a_majority_may_be_behind_the_archive(shop, node):
 
     node.refresh = refresh
     node.check(shop.last.index + 3)
+
+
+@pytest.mark.parametrize(
+    ("status", "proposals"),
+    [({"deferred_entries": 3}, 2), ({"deferred_entries": 0}, 0), ({"lag_s": 0}, 0)],
+)
+def test_waiting_for_a_site_commits_one_barrier_if_entries_are_deferred(
+    shop, node, monkeypatch, status, proposals
+):
+    replication = mock.Mock()
+    replication.proposer.propose.side_effect = [ClusterUnavailable("no leader"), None]
+    monkeypatch.setattr(local_cluster, "replication_of", lambda connection: replication)
+    monkeypatch.setattr(local_cluster, "archive_status", lambda alias: status)
+    monkeypatch.setattr(local_cluster, "polling", lambda seconds, interval_s: range(4))
+    for _ in range(5):
+        shop.order()
+    assert not local_cluster.wait_for_all_archives({"default": shop.archive}, "default")
+    assert replication.proposer.propose.call_count == proposals

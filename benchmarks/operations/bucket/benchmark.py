@@ -58,7 +58,11 @@ def has_base(cluster: Cluster, name: str, alias: str = "default") -> bool:
 def maintain(cluster: Cluster, counters: memoryview) -> None:
     """Wait until all entries are archived, and run the archive's maintenance once."""
     index = cluster.await_status("n1")["applied_index"]
-    wait_until(lambda: cluster.await_status("n1")["archive"]["index"] >= index, "the last entry")
+    wait_until(
+        lambda: cluster.await_status("n1")["archive"]["index"] >= index,
+        "the last entry",
+        pause_s_min=0.1,
+    )
     counters[REQUESTED_RUNS] += 1
     wait_until(lambda: counters[FINISHED_RUNS] == counters[REQUESTED_RUNS], "the maintenance")
 

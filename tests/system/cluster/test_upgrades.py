@@ -84,6 +84,9 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
     cluster.files.append("ledger.sqlite3")
     cluster.add_replica("r1", follow="n1", start=False)
     cluster.add_replica("r2", follow="n2", start=False)
+    # Start the harness's fork server now. Under load, its imports could delay the first upgraded
+    # raftnode for longer than a write waits.
+    assert cluster.manage("n1", "version").returncode == 0
     cluster.roots = dict.fromkeys(cluster.machines, previous)
     cluster.start(*cluster.machines)
     cluster.await_level("n1")

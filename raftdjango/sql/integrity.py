@@ -15,6 +15,7 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
+from raftdjango.fileio.memory import available_memory
 from raftdjango.sql.computed_indexes import computed_indexes
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import names
@@ -31,6 +32,13 @@ _KEY_ORDER_FINDING_PREFIX = "row not in PRIMARY KEY order"
 _IMPRECISE_VALUE_FINDING = re.compile(r"index (.+) stores an imprecise floating-point value")
 """Reported by SQLite 3.53 and newer. All other findings about an index end with its name."""
 _FINDINGS_MAX = 2**31 - 1
+
+CACHE_BYTES_MIN = 64 * 1024 * 1024
+CACHE_BYTES_MAX = 512 * 1024 * 1024
+CACHE_MEMORY_FRACTION = 1 / 8
+"""The share of the available memory that a check may use. Several checks can run at once."""
+INDEX_ENTRY_BYTES = 24
+"""The typical size of an entry, between that of a foreign key and that of a timestamp."""
 
 
 def may_be_corruption(error: BaseException | None) -> bool:
@@ -67,9 +75,7 @@ def find_corruption(
     """
     try:
         connection.execute("PRAGMA ignore_check_constraints = ON")
-        # The check looks up every row in every index, which takes twice as long with SQLite's
-        # default cache size of 2 MB.
-        connection.execute("PRAGMA cache_size = -65536")
+        connection.execute(f"PRAGMA cache_size = -{_cache_bytes(connection) // 1024}")
         computed_names = set(computed_indexes(connection))
         ordinary_names = set(names(connection, "index")) - computed_names
         for finding in _findings(connection):
@@ -85,6 +91,30 @@ def find_corruption(
             raise
         return describe_corruption(error)
     return ""
+
+
+def _cache_bytes(connection: sqlite3.Connection) -> int:
+    """Return a cache size that holds the indexes of any one table, if there is enough memory.
+
+    The check looks up every row in each index of its table, which takes twice as long if those
+    indexes exceed the cache. The file's size would be a poor guide: SQLite fills any cache that it
+    is given, although a database of uploads has tiny indexes.
+    """
+    tables_sql = """
+        SELECT t.name, count(*) FROM main.sqlite_master AS t, pragma_index_list(t.name, 'main')
+        WHERE t.type = 'table' AND t.rootpage GROUP BY t.name
+    """
+    entries = 0
+    try:
+        for table, indexes in connection.execute(tables_sql).fetchall():
+            ((rows,),) = connection.execute(f"SELECT count(*) FROM main.{quote(table)}").fetchall()
+            entries = max(entries, rows * indexes)
+    except sqlite3.Error as error:
+        # Leave other errors to the check, which describes corruption in more detail.
+        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_INTERRUPT:
+            raise
+    affordable = int(available_memory() * CACHE_MEMORY_FRACTION)
+    return max(CACHE_BYTES_MIN, min(entries * INDEX_ENTRY_BYTES, affordable, CACHE_BYTES_MAX))
 
 
 def index_named_in(finding: str) -> str:

@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pytest
 
+from raftdjango.sql import integrity
 from raftdjango.sql.integrity import find_corruption
 
 SCHEMA = """
@@ -68,3 +69,20 @@ def test_an_index_whose_values_differ_in_the_last_bit_is_stale(name):
         results.append(math.nextafter(1.1, 2))
         assert find_corruption(connection, on_stale=stale.append) == ""
     assert stale == [name]
+
+
+@pytest.mark.parametrize(
+    ("rows", "available_mib", "cache_mib"),
+    [(1, 8000, 64), (100, 8000, 200), (1000, 8000, 512), (1000, 800, 100), (1000, 0, 64)],
+)
+def test_the_cache_grows_with_the_indexes_within_the_available_memory(
+    monkeypatch, rows, available_mib, cache_mib
+):
+    monkeypatch.setattr(integrity, "INDEX_ENTRY_BYTES", 1 << 20)
+    monkeypatch.setattr(integrity, "available_memory", lambda: available_mib << 20)
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.executescript("CREATE TABLE t (a UNIQUE, b UNIQUE); CREATE TABLE unindexed (a);")
+        connection.executemany("INSERT INTO t DEFAULT VALUES", [()] * rows)
+        connection.executemany("INSERT INTO unindexed DEFAULT VALUES", [()] * 1000)
+        assert find_corruption(connection) == ""
+        assert connection.execute("PRAGMA cache_size").fetchone() == (-1024 * cache_mib,)

@@ -20,7 +20,7 @@ from django.core.files.storage import FileSystemStorage, storages
 
 from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.progress import no_progress
-from raftdjango.fileio.s3_checksums import omit_optional_checksums
+from raftdjango.fileio.s3_checksums import explaining_checksum_errors, omit_optional_checksums
 from raftdjango.fileio.space import FULL_ERRNOS
 from raftdjango.fileio.temporary import (
     DiskFull,
@@ -276,7 +276,8 @@ class StorageLocation(Location):
         return sorted(directory_names), file_names
 
     def _save(self, name: str, file: _Upload) -> str:
-        return self._storage.save(name, file)
+        with explaining_checksum_errors():
+            return self._storage.save(name, file)
 
     def _open(self, name: str) -> IO[bytes]:
         # A remote storage downloads the whole file to a temporary file, either in `open()` or when

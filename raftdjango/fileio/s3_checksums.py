@@ -7,8 +7,13 @@ Backups don't depend on them: each backup is read back, and archive files have t
 from __future__ import annotations
 
 import os
-from typing import Any
+import re
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 CHECKSUM_OPTIONS = ("request_checksum_calculation", "response_checksum_validation")
 AMAZON_DOMAINS = (".amazonaws.com", ".amazonaws.com.cn")
@@ -29,6 +34,20 @@ def omit_optional_checksums(storage: Any) -> None:
         setattr(storage, attribute, config.merge(Config(**options)))
         # This discards any connections that were opened with the previous configuration.
         storage.__setstate__(storage.__getstate__())
+
+
+@contextmanager
+def explaining_checksum_errors() -> Iterator[None]:
+    """Add advice to an upload's error if it mentions a checksum header."""
+    try:
+        yield
+    except Exception as error:
+        if not re.search("content-md5|x-amz-checksum", str(error), re.IGNORECASE):
+            raise
+        raise OSError(
+            f"{str(error).rstrip('.')}. If the bucket requires checksums, set the environment "
+            "variable AWS_REQUEST_CHECKSUM_CALCULATION=when_supported."
+        ) from error
 
 
 def _choose_options(storage: Any, names: list[str]) -> dict[str, str]:

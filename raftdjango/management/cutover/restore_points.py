@@ -12,6 +12,7 @@ from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.fileio import durable
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up
+from raftdjango.ops.health.audit_trail import has_failed_rehearsal
 from raftdjango.ops.health.status import get_status
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ def prune(alias: str) -> None:
 
 def _is_archived(alias: str) -> bool:
     archive = get_status(alias, timeout_s=STATUS_TIMEOUT_S).get("archive")
-    if not archive or archive["error"] or archive["problem"]:
+    if not archive or archive["error"] or archive["problem"] or has_failed_rehearsal(alias):
         return False
     return archive["complete_since"] is not None
 

@@ -287,7 +287,8 @@ class ProblemKind(Enum):
         Severity.NOTICE,
         text=_DETAIL_ONLY,
         next_step="Fix the cause on {peer}. If the archive's files are at fault, wait until the "
-        f"nodes have written a new base backup. Then run '{MANAGE} raftctl autobackup --rehearse'.",
+        f"nodes have written a new base backup. Then run '{MANAGE} raftctl autobackup --rehearse' "
+        "on a member.",
     )
 
     # -- Notes. `ops/health/status.py` derives them from the status. ----------------------------

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from raftdjango.conf import get_settings, group_of
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
+from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal
 from raftdjango.ops.health.status import polling
 
 if TYPE_CHECKING:
@@ -22,6 +23,12 @@ PICKUP_TIMEOUT_S = 2.0
 def read_audit_trail(alias: str) -> list[Event]:
     """Return the events that are stored on this machine, newest first."""
     return read_all_events(get_settings().group_dir(group_of(alias)))
+
+
+def has_failed_rehearsal(alias: str) -> bool:
+    """Return whether the last restore rehearsal failed, so that the archive cannot be trusted."""
+    last = last_rehearsal(read_audit_trail(alias))
+    return last is not None and last.has_failed
 
 
 def record_event(

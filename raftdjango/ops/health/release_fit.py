@@ -35,11 +35,6 @@ class DeployRecords(NamedTuple):
     results: dict[str, str]
     """The result of each cutover, as JSON. Only the main database has these records."""
 
-    @property
-    def cutovers(self) -> set[str]:
-        """The ids of the cutovers that the database has been through."""
-        return set(self.retired.values())
-
 
 class Differences(NamedTuple):
     """How the applied migrations differ from the migrations of the code."""

@@ -6,7 +6,8 @@ rehearsal therefore downloads one or two copies of the database.
 
 The result is recorded in the audit trail. A failure makes the cluster degraded, and makes the
 archiver take a new base backup. Nobody can repair the log that precedes that base backup, so the
-rehearsal after a failure omits the comparison.
+rehearsal after a failure omits the comparison. A rehearsal that could not start or was killed says
+nothing about the archive's files, so it neither causes a base backup nor cancels the comparison.
 """
 
 from __future__ import annotations
@@ -23,7 +24,11 @@ from raftdjango.fileio.progress import no_progress
 from raftdjango.fileio.space import describe_shortage
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.node.status.audit_trail.files import submit_event
-from raftdjango.node.status.audit_trail.rehearsals import Rehearsal, last_rehearsal
+from raftdjango.node.status.audit_trail.rehearsals import (
+    Rehearsal,
+    last_completed_rehearsal,
+    last_rehearsal,
+)
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import Replay, describe_skipped_files, replay_to
@@ -94,13 +99,26 @@ def rehearse(alias: str, timeline: Timeline) -> int:
         if base_digests is not None:
             _check_replay_matches_base(timeline, base_index, base_digests, path)
         _check_nothing_was_skipped(timeline)
-    _record(alias, describe_success(alias, index), timeline.name, base_index, has_failed=False)
+    text = describe_success(alias, index)
+    node = get_settings().node_id
+    result = Rehearsal(node, text, has_failed=False, timeline=timeline.name, base_index=base_index)
+    _record(alias, result)
     return index
 
 
 def describe_success(alias: str, index: int) -> str:
     """Return the message for a rehearsal that has reached the given log index."""
     return f"The restore rehearsal for the database {alias} succeeded at log index {index:,}."
+
+
+def record_unfinished(alias: str, node: str) -> str:
+    """Record a failure for a rehearsal on `node` that left no result, and return the message."""
+    text = (
+        f"The restore rehearsal for the database {alias} did not finish on {node}. It may have run "
+        "out of memory or time, or the machine may have restarted."
+    )
+    _record(alias, Rehearsal(node, text, has_failed=True))
+    return text
 
 
 @contextmanager
@@ -110,15 +128,16 @@ def _recording_failure(alias: str, timeline: str = "", base_index: int = 0) -> I
     except Exception as error:  # An unexpected error would make a real restore fail too.
         reason = str(error) if isinstance(error, ArchiveError | OperationAborted) else f"{error!r}."
         text = f"The restore rehearsal for the database {alias} failed: {reason}"
-        _record(alias, text, timeline, base_index, has_failed=True)
+        node = get_settings().node_id
+        result = Rehearsal(node, text, has_failed=True, timeline=timeline, base_index=base_index)
+        _record(alias, result)
         raise OperationAborted(text) from error
 
 
-def _record(alias: str, text: str, timeline: str, base_index: int, *, has_failed: bool) -> None:
+def _record(alias: str, result: Rehearsal) -> None:
     settings = get_settings()
     if is_replica(settings.data_dir):  # Only members store the audit trail.
         return
-    result = Rehearsal(settings.node_id, text, has_failed, timeline, base_index)
     event = result.to_event(previous=last_rehearsal(read_audit_trail(alias)))
     with suppress(OSError):  # The raftnode itself reports a full disk.
         submit_event(settings.group_dir(group_of(alias)), event)
@@ -139,9 +158,9 @@ def _check_nothing_was_skipped(timeline: Timeline) -> None:
 
 def _needs_comparison(alias: str, timeline: Timeline) -> bool:
     base_index = timeline.bases[-1].last
-    if base_index == timeline.bases[0].last:
-        return False
-    previous = last_rehearsal(read_audit_trail(alias))
+    if not timeline.bases_for(base_index - 1):
+        return False  # This base backup is the first, or the archive resumed with it after a gap.
+    previous = last_completed_rehearsal(read_audit_trail(alias))
     return previous is None or (not previous.has_failed and previous.base_index != base_index)
 
 

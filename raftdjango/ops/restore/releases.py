@@ -1,13 +1,10 @@
 """Decides whether the deployed release may run on the restored data.
 
 A backup lists the releases that were retired when it was made. That list can be wrong for today's
-code: the site may have been rolled back to one of those releases, or may run a newer release that
-the list does not know. So the migrations decide, for all restored databases together:
-
-* If they match the release, it keeps running.
-* If they differ, and there has been a cutover since the backup, the release is retired. Otherwise,
-  it could write rows in the wrong form, which the next deploy would then migrate.
-* In any other case, the backup's list stays as it is.
+code, because the site may have been rolled back to one of those releases. So the release is
+reinstated if the migrations of all restored databases match it. Otherwise, the backup's list stays
+as it is. A restore never adds the release to that list, because `restore` followed by `migrate`
+must leave a working site, and only a deploy could reinstate the release.
 
 The decision is written into the prepared files, so that it takes effect together with the restore.
 """
@@ -15,15 +12,17 @@ The decision is written into the prepared files, so that it takes effect togethe
 from __future__ import annotations
 
 import json
+import sqlite3
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import open_for_editing
 from raftdjango.client import retirement
 from raftdjango.conf import backed_up_aliases, database_path
+from raftdjango.migration_analysis.reports import format_keys
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.health import release_fit
 from raftdjango.ops.health.release_fit import is_retired_in, read_records
-from raftdjango.ops.restore.preview import translate_read_errors
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.sql.schema import has_table
 
@@ -45,30 +44,22 @@ def prepare_for_release(files: Mapping[str, Path], *, is_new_cluster: bool = Fal
     restored = {alias: read_records(files[alias]) for alias in files.keys() & backed_up_aliases()}
     working = {} if is_retired_in(live, release) else live
     differences = release_fit.compare(restored, working)
-    if differences.missing or differences.unknown:
-        _retire_after_later_cutover(release, restored, live)
-    elif _may_reinstate(release, restored, live):
+    was_retired = is_retired_in(restored, release)
+    if _migrations_match(differences) and _may_reinstate(release, restored, live):
         _reinstate(release, restored, working)
     for alias, records in restored.items():
         _write_records(files[alias], records)
-    return _describe(release, differences, is_retired=is_retired_in(live | restored, release))
+    is_retired = is_retired_in(live | restored, release)
+    return _describe(release, differences, was_retired=was_retired, is_retired=is_retired)
 
 
 def _read_live_records() -> dict[str, DeployRecords]:
     records = {}
     for alias in backed_up_aliases():
-        with translate_read_errors(database_path(alias)):
+        # An unreadable database must not prevent the restore of another database.
+        with suppress(sqlite3.Error, OSError, UnicodeDecodeError):
             records[alias] = read_records(database_path(alias))
     return records
-
-
-def _retire_after_later_cutover(
-    release: str, restored: RecordsByAlias, live: RecordsByAlias
-) -> None:
-    for alias in restored.keys() & live.keys():
-        records = restored[alias]
-        if records.cutovers < live[alias].cutovers:
-            records.retired.setdefault(release, min(live[alias].cutovers - records.cutovers))
 
 
 def _may_reinstate(release: str, restored: RecordsByAlias, live: RecordsByAlias) -> bool:
@@ -109,19 +100,33 @@ def _write_records(path: Path, records: DeployRecords) -> None:
                 database.execute("COMMIT")
 
 
-def _describe(release: str, differences: Differences, *, is_retired: bool) -> str | None:
+def _describe(
+    release: str, differences: Differences, *, was_retired: bool, is_retired: bool
+) -> str | None:
     if is_retired:
         effect = (
             f"Release {release} does not fit this data, so requests will fail until you deploy."
         )
-    elif differences.missing or _has_unknown_migration_of_installed_app(differences):
+    elif differences.missing:
+        effect = (
+            f"Release {release} needs migrations that this data does not have. Until they are "
+            "applied, requests may fail, and rows that the site writes may later be migrated "
+            "incorrectly. Apply the migrations immediately after the restore."
+        )
+    elif not _migrations_match(differences):
         effect = f"Release {release} may not fit this data, so requests may fail until you deploy."
+    elif was_retired and differences.unknown:
+        return escape_unprintable(
+            f"The data has migrations of apps that release {release} does not have: "
+            f"{format_keys(differences.unknown)}. That is harmless if you have removed those apps. "
+            "If a later release added them, some requests may fail until you deploy."
+        )
     else:
         return None
     return escape_unprintable(f"{effect} {release_fit.explain(differences)}")
 
 
-def _has_unknown_migration_of_installed_app(differences: Differences) -> bool:
+def _migrations_match(differences: Differences) -> bool:
     # The tables of an app that was removed, or is installed only in development, do no harm.
     apps = {app for app, _ in release_fit.code_migrations() or ()}
-    return any(app in apps for app, _ in differences.unknown)
+    return not differences.missing and not any(app in apps for app, _ in differences.unknown)

@@ -26,6 +26,7 @@ from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.ops.backups.backup import write_backup
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.audit_trail import has_failed_rehearsal
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.timelines.local_cluster import (
     check_entries_are_own,
@@ -135,7 +136,7 @@ def create_undo_point(
     with closing(connect_read_only(database)) as connection:
         if not project_tables_and_views(connection):
             return UndoPoint()
-    if timeline := _complete_timeline(alias):
+    if not has_failed_rehearsal(alias) and (timeline := _complete_timeline(alias)):
         return UndoPoint(timeline)
     if reason := describe_restore_shortage(
         directory, database, restored_bytes, stored=database.stat().st_size

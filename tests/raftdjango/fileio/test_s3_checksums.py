@@ -4,13 +4,14 @@ import os
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from io import BytesIO
+from unittest import mock
 
 import pytest
 from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from django.core.files.storage import storages
 
-from raftdjango.fileio.locations import open_storage
+from raftdjango.fileio.locations import LocationError, StorageLocation, open_storage
 from tests.support.archive.s3 import ENVIRONMENT
 
 pytestmark = pytest.mark.extended
@@ -100,3 +101,16 @@ def test_amazon_and_other_options_are_unaffected(options, endpoint, expected):
     config = storages["bucket"].client_config
     assert config.request_checksum_calculation == expected
     assert config.s3 == {"addressing_style": "path"}
+
+
+@pytest.mark.parametrize(
+    ("header", "has_advice"), [("Content-MD5", True), ("x-amz-checksum-*", True), ("Date", False)]
+)
+def test_error_about_a_missing_checksum_has_advice(header, has_advice):
+    storage = mock.Mock()
+    storage.save.side_effect = ValueError(f"Missing required header: {header}")
+    with pytest.raises(LocationError, match="Missing required header") as caught:
+        StorageLocation("the bucket", storage).save("file", BytesIO(b"x"))
+    # The archive reports the error itself, whereas a backup reports its cause.
+    for error in (caught.value, caught.value.__cause__):
+        assert ("AWS_REQUEST_CHECKSUM_CALCULATION=when_supported" in str(error)) == has_advice

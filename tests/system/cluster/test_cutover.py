@@ -186,7 +186,7 @@ def test_a_backup_from_before_a_rollback_does_not_retire_a_release_that_fits(clu
     assert_in_service(cluster, old)
 
 
-def test_a_backup_from_before_a_cutover_stops_the_release_until_it_is_deployed(cluster, tmp_path):
+def test_a_backup_from_before_a_cutover_needs_only_its_migrations(cluster, tmp_path):
     worker = cluster.worker("n1")
     cluster.raftctl("n1", "backup", str(tmp_path), "--all")
     job = new_job()
@@ -196,10 +196,12 @@ def test_a_backup_from_before_a_cutover_stops_the_release_until_it_is_deployed(c
 
     assert advice in raftctl_as(new, cluster, "restore", str(tmp_path), "--all", "--yes")
 
-    assert_retired(cluster, new)
     cluster.settle()
     assert advice in raftctl_as(new, cluster, "status", "--check")
-    worker.call("raftcutover", "migrate", new_job(release=new))
+    with mock.patch.dict("os.environ", RAFTDJANGO_RELEASE=new):
+        for alias in job["aliases"]:
+            done = cluster.manage("n1", "migrate", "--database", alias)
+            assert done.returncode == 0, done.stderr
     assert "does not fit" not in raftctl_as(new, cluster, "status")
     assert worker.call("prices") == [[500], [500]]
     assert_in_service(cluster, new)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.node.status.audit_trail.files import new_event, read_all_events, wall_time
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
     from raftdjango.node.status.audit_trail.files import Event
@@ -25,7 +25,7 @@ class Rehearsal(NamedTuple):
     text: str
     has_failed: bool
     timeline: str = ""
-    """The name of the timeline that was read, or "" if the rehearsal could not start."""
+    """The name of the timeline that was read, or "" if the rehearsal never ran or was killed."""
     base_index: int = 0
     """The log index of that timeline's newest base backup."""
     time: float = 0.0
@@ -40,9 +40,19 @@ class Rehearsal(NamedTuple):
 
 def last_rehearsal(events: Iterable[Event]) -> Rehearsal | None:
     """Return the newest result among the events, which must be sorted newest first."""
+    return next(rehearsal_results(events), None)
+
+
+def last_completed_rehearsal(events: Iterable[Event]) -> Rehearsal | None:
+    """Return the newest result of a rehearsal that tested the archive's files."""
+    return next((result for result in rehearsal_results(events) if result.timeline), None)
+
+
+def rehearsal_results(events: Iterable[Event]) -> Iterator[Rehearsal]:
+    """Yield the results among the events, in the same order."""
     for event in events:
         if event.kind == EVENT_KIND and (key := KEY_PATTERN.match(event.key)):
-            return Rehearsal(
+            yield Rehearsal(
                 node=event.node,
                 text=event.text,
                 has_failed=key["outcome"] == "failed",
@@ -50,7 +60,6 @@ def last_rehearsal(events: Iterable[Event]) -> Rehearsal | None:
                 base_index=int(key["base"]),
                 time=event.time,
             )
-    return None
 
 
 def failed_base_index(group_dir: Path, timeline: str) -> int:
@@ -58,5 +67,5 @@ def failed_base_index(group_dir: Path, timeline: str) -> int:
 
     The archiver then takes a newer base backup, which does not depend on the faulty files.
     """
-    last = last_rehearsal(read_all_events(group_dir))
+    last = last_completed_rehearsal(read_all_events(group_dir))
     return last.base_index if last and last.has_failed and last.timeline == timeline else 0

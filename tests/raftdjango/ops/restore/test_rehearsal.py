@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+from itertools import count
 from pathlib import Path
 from unittest import mock
 
 import pytest
+from django.core.management import CommandError
 
 from raftdjango.archive import Timeline
 from raftdjango.celery import tasks
 from raftdjango.conf import get_settings
+from raftdjango.management.cutover import restore_points
+from raftdjango.node.status.audit_trail import rehearsals
+from raftdjango.ops import subcommands
 from raftdjango.ops.autobackup import weekly
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.audit_trail import has_failed_rehearsal
 from raftdjango.ops.restore import rehearsal
 from tests.raftdjango.ops.archives import Shop, corrupt
+from tests.raftdjango.ops.commands import raftctl
+from tests.raftdjango.ops.restore.local_database import create_undo_point
 
 
 @pytest.fixture
@@ -38,7 +46,7 @@ def downloads(shop, on_a_node, monkeypatch):
         ("lag", "is missing entries"),
         ("base", "is corrupt"),
         ("rows", "these tables: shop_line"),
-        ("gap", "Entries 3 to 3 are missing"),
+        ("gap", ""),
     ],
 )
 def test_rehearsal_detects_faults_that_would_break_a_restore(
@@ -56,7 +64,7 @@ def test_rehearsal_detects_faults_that_would_break_a_restore(
         shop.flush()
     if fault == "base":
         corrupt(shop, base)
-    if not fault:
+    if not reason:
         assert rehearsal.rehearse_all() == {"default": last}
         return
     with pytest.raises(OperationAborted, match=reason):
@@ -69,14 +77,16 @@ def test_rehearsal_detects_faults_that_would_break_a_restore(
 
 
 def run_timer(day, monkeypatch):
-    monkeypatch.setattr(weekly, "wall_time", lambda: 1_800_000_000 + day * weekly.DAY_S)
+    clock = count(1_800_000_000 + day * weekly.DAY_S)
+    for module in (weekly, rehearsals):
+        monkeypatch.setattr(module, "wall_time", lambda: next(clock))
     dialog = Dialog()
     weekly.rehearse_if_due(dialog)
     return " ".join(dialog.messages)
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize(("case", "copies"), [("changing", 10), ("unchanged", 5), ("failing", 5)])
+@pytest.mark.parametrize(("case", "copies"), [("changing", 10), ("unchanged", 5), ("failing", 6)])
 def test_downloads_in_a_month(shop, downloads, monkeypatch, case, copies):
     if case == "failing":
         monkeypatch.setattr(rehearsal, "prepare_file", mock.Mock(side_effect=MemoryError))
@@ -90,7 +100,7 @@ def test_downloads_in_a_month(shop, downloads, monkeypatch, case, copies):
         if output := run_timer(day, monkeypatch):
             assert ("failed: MemoryError" if case == "failing" else "succeeded") in output
             days.append(day)
-    assert days == [0, 7, 14, 21, 28]
+    assert days == ([0, 1, 8, 15, 22, 29] if case == "failing" else [0, 7, 14, 21, 28])
     assert downloads.call_count == copies
 
 
@@ -126,3 +136,66 @@ def test_timer_replaces_only_the_scheduled_task_and_only_while_it_runs(
 def test_rehearsal_continues_after_a_failure_and_reports_each_database() -> None:
     with pytest.raises(OperationAborted, match=r"(?s)database default failed.*database \w+ failed"):
         rehearsal.rehearse_all()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_transient_failure_is_retried_the_next_day(shop, downloads, monkeypatch):
+    shop.flush()
+    with mock.patch.object(rehearsal, "replay_to", side_effect=ConnectionError):
+        assert "failed" in run_timer(0, monkeypatch)
+    assert not run_timer(0.1, monkeypatch)
+    assert "succeeded" in run_timer(1, monkeypatch)
+    assert not run_timer(2, monkeypatch)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_killed_rehearsal_is_reported_before_it_is_retried(shop, downloads, monkeypatch):
+    shop.flush()
+    downloads.side_effect = SystemExit
+    with pytest.raises(SystemExit):
+        run_timer(0, monkeypatch)
+    assert not run_timer(0.1, monkeypatch)  # The rehearsal might still be running.
+    with pytest.raises(SystemExit):
+        run_timer(1, monkeypatch)
+    assert has_failed_rehearsal("default")
+    assert "did not finish" in run_timer(2, monkeypatch)
+    assert not run_timer(3, monkeypatch)
+
+
+@pytest.mark.django_db
+def test_rehearsal_that_cannot_start_does_not_cancel_the_comparison(shop, downloads):
+    shop.order()
+    shop.connection.execute("INSERT INTO shop_line VALUES (1, 1)")
+    shop.flush()
+    shop.base()
+    shop.order()
+    with pytest.raises(OperationAborted, match="is missing entries"):
+        rehearsal.rehearse_all()
+    shop.flush()
+    with pytest.raises(OperationAborted, match="these tables: shop_line"):
+        rehearsal.rehearse_all()
+
+
+@pytest.mark.django_db
+def test_restore_and_cutover_distrust_the_archive_after_a_failure(shop, downloads, monkeypatch):
+    status = {"archive": {"error": "", "problem": "", "complete_since": 1}}
+    monkeypatch.setattr(restore_points, "get_status", mock.Mock(return_value=status))
+    shop.flush()
+    with (
+        mock.patch.object(rehearsal, "replay_to", side_effect=ConnectionError),
+        pytest.raises(OperationAborted),
+    ):
+        rehearsal.rehearse_all()
+    assert create_undo_point().file
+    assert not restore_points._is_archived("default")
+
+    rehearsal.rehearse_all()
+    assert create_undo_point().timeline
+    assert restore_points._is_archived("default")
+
+
+@pytest.mark.parametrize("options", [[], ["--retry"], ["--rehearse"]])
+def test_replica_cannot_claim_a_rehearsal(monkeypatch, options):
+    monkeypatch.setattr(subcommands, "is_replica", lambda directory: True)
+    with pytest.raises(CommandError, match="must be run on a member"):
+        raftctl("autobackup", *options)

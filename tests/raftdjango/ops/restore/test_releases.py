@@ -1,4 +1,4 @@
-"""A restore lets the deployed release, A, run only on data that it fits."""
+"""A restore reinstates the deployed release, A, if it fits the data, and otherwise warns."""
 
 import json
 import sqlite3
@@ -63,8 +63,7 @@ def site(tmp_path, monkeypatch):
         pytest.param(("123", {"A": "c"}), ("12", {"B": "d"}), "B", None, id="undo"),
         pytest.param(("123", {"A": "c"}), ("123", {"A": "c"}), "A", 3, id="repeated"),
         pytest.param(("12", {"B": "d"}), ("123", {"A": "c"}), "A", 3, id="reversed"),
-        pytest.param(("12", {"Z": "c", "B": "d"}), ("123", {"Z": "c"}), "AZ", 3, id="reverted"),
-        pytest.param(("12", {"Z": "c"}), ("1",), "A", 2, id="before a cutover"),
+        pytest.param(("12", {"Z": "c"}), ("1",), "", 2, id="before a cutover"),
         pytest.param(("12",), ("1",), "", 2, id="before a rolling deploy"),
         pytest.param(None, ("12", {"A": "c"}), "", None, id="empty machine, fits"),
         pytest.param(None, ("123", {"A": "c"}), "A", 3, id="empty machine, does not fit"),
@@ -99,3 +98,30 @@ def test_half_migrated_data_does_not_fit(site):
     site.write("default.backup", "12", {"A": "c"}, {"c": json.dumps({"partial_step": {"name": 3}})})
     assert "requests will fail" in site.restore()
     assert site.retired() == {"A"}
+
+
+@pytest.mark.parametrize(
+    ("migrations", "warning"), [("1", "migrated incorrectly"), ("123", "may not fit")]
+)
+def test_later_cutover_causes_only_a_warning(site, migrations, warning):
+    site.write("default", "12", {"Z": "c", "B": "d"})
+    site.write("default.backup", migrations, {"Z": "c"})
+    assert warning in site.restore()
+    assert site.retired() == {"Z"}
+
+
+@pytest.mark.parametrize("is_new_cluster", [False, True])
+def test_removed_app_does_not_keep_the_release_retired(site, is_new_cluster):
+    site.write("default", "123", {"A": "c"})
+    site.write("default.backup", "12", {"A": "c"})
+    with closing(sqlite3.connect(site.directory / "default.backup")) as database, database:
+        database.execute("INSERT INTO django_migrations VALUES ('removed', '1')")
+    assert "removed.1. That is harmless if" in site.restore(is_new_cluster=is_new_cluster)
+    assert site.retired() == set()
+
+
+def test_unreadable_database_does_not_block_the_restore_of_another(site):
+    (site.directory / "other").write_bytes(b"corrupt" * 1000)
+    site.write("default.backup", "12", {"A": "c"})
+    assert site.restore() is None
+    assert site.retired() == set()

@@ -8,8 +8,8 @@ import logging
 import os
 import shutil
 import weakref
-from contextlib import ExitStack, nullcontext, suppress
-from typing import IO, TYPE_CHECKING, Self
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from typing import IO, TYPE_CHECKING, Any, Self
 
 from django.core.exceptions import SynchronousOnlyOperation
 from django.core.files import File
@@ -17,7 +17,7 @@ from django.core.files import File
 from raftdjango.fileio.temporary import RawTemporaryFile
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from _typeshed import WriteableBuffer
 
@@ -74,6 +74,29 @@ class ContentReader(io.RawIOBase):
         return len(data)
 
 
+class _RawDraft(RawTemporaryFile):
+    """Remembers a failed write, whichever of the buffers above this file caused it."""
+
+    failure: tuple[int | None, str] | None = None
+    """The error's number and text. The exception's traceback would keep the draft alive."""
+
+    def write(self, data: Any) -> int:
+        with self._recording_failure():
+            return super().write(data)
+
+    def truncate(self, size: int | None = None) -> int:
+        with self._recording_failure():
+            return super().truncate(size)
+
+    @contextmanager
+    def _recording_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self.failure = (error.errno, str(error))
+            raise
+
+
 class Draft(io.BufferedRandom):
     """The local temporary file behind a `StoredFile` that is open for writing.
 
@@ -83,7 +106,8 @@ class Draft(io.BufferedRandom):
     """
 
     def __init__(self, name: str, mode: str, save: Callable[[IO[bytes]], object]) -> None:
-        super().__init__(RawTemporaryFile(mode=mode))
+        self._raw = _RawDraft(mode=mode)
+        super().__init__(self._raw)
         self._name = name
         self._save = save
         self._pid = os.getpid()
@@ -96,6 +120,15 @@ class Draft(io.BufferedRandom):
         """Prevent `close()` from saving the draft. Return whether autosave was still enabled."""
         return self._finalizer.detach() is not None
 
+    def save_with(self, save: Callable[[IO[bytes]], object]) -> None:
+        """Pass the content to `save`, or raise `OSError` if any write to the draft has failed."""
+        if self._raw.failure:
+            number, text = self._raw.failure
+            raise OSError(number, f"{self._name!r} was not saved because a write failed: {text}")
+        self.flush()
+        self.seek(0)
+        save(self)
+
     def close(self) -> None:
         """Close the draft, saving it first unless autosave has been disabled.
 
@@ -103,8 +136,7 @@ class Draft(io.BufferedRandom):
         """
         try:
             if self.disable_autosave() and self._pid == os.getpid():
-                self.seek(0)
-                self._save(self)
+                self.save_with(self._save)
         except Exception as error:
             _log_unsaved(self._name, self._pid, str(error))
         finally:
@@ -228,9 +260,8 @@ class StoredFile(File):  # type: ignore[type-arg]
         needs_saving = self._disable_autosave()
         try:
             self._size = self.size
-            if needs_saving:
-                self._binary.seek(0)
-                self._save(self._binary)
+            if needs_saving and isinstance(self._binary, Draft):
+                self._binary.save_with(self._save)
         finally:
             super().close()
 

@@ -20,6 +20,7 @@ from django.db import connections, transaction
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftdjango.fileio import temporary
 from raftdjango.fileio.privacy import exposure_reason
 from raftdjango.storage import ReplicatedStorage, tables
 from raftdjango.storage.backend import bucket_of
@@ -337,3 +338,24 @@ def test_exclusive_mode_does_not_change_an_existing_file(storage):
     with pytest.raises(ValueError, match="Invalid mode"), storage.open("a", "xb") as file:
         file.write(b"other")
     assert tree(storage) == {"a": b"data"}
+
+
+@pytest.mark.parametrize("mode", ["wb", "w", "ab", "r+b"])
+@pytest.mark.parametrize("is_closed", [False, True])
+@pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
+def test_nothing_is_saved_after_a_failed_write(storage, monkeypatch, mode, is_closed):
+    def check_space(*args, **kwargs):
+        raise temporary.DiskFull("No room.")
+
+    monkeypatch.setattr(temporary, "check_space", check_space)
+    storage.save("a", ContentFile(b"original"))
+    data = b"x" if "b" in mode else "x"
+    file = storage.open("a", mode)
+    file.write(data)
+    with pytest.raises(temporary.DiskFull):
+        file.write(data * 2 * temporary.CHECK_INTERVAL_BYTES)
+    if is_closed:
+        with pytest.raises(OSError, match="not saved because a write failed: No room"):
+            file.close()
+    del file
+    assert storage.open("a").read() == b"original"

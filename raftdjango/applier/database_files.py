@@ -48,6 +48,8 @@ class DatabaseFiles:
         self._main = _OpenFile(database)
         self.has_failed = self._marker.exists()
         """Whether a sync has failed, and the files have not been repaired since."""
+        self.awaits_check = False
+        """Whether the files have been repaired, but their integrity has not been checked yet."""
         self._open_wal()
 
     @property
@@ -147,9 +149,15 @@ class DatabaseFiles:
 
     def mark_repaired(self) -> None:
         """Record that both files have been rewritten and synced since the last failure."""
-        # A marker that reappears after a power failure only causes another repair.
-        unsynced.remove(self._marker)
         self.has_failed = False
+        self.awaits_check = True
+
+    def mark_checked(self) -> None:
+        """Record that the integrity check has ended. Until then, a restart repeats the repair."""
+        self.awaits_check = False
+        # A marker that remains, or reappears after a power failure, only causes another repair.
+        with suppress(OSError):
+            unsynced.remove(self._marker)
 
 
 class _OpenFile:

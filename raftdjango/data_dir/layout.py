@@ -96,7 +96,7 @@ DATABASE_MARKER = "database-path"
 STOP_INDEX = "shown"
 # Stores the boot id while the database may have unsynced commits. See data_dir/boot_marker.py.
 BOOT_MARKER = "boot"
-# Exists from a failed sync until the database has been rewritten. See applier/database_files.py.
+# Exists from a failed sync until the repair has been checked. See applier/database_files.py.
 SYNC_FAILED = "sync-failed"
 # Stores the software versions that built the indexes. See node/database/stale_indexes.py.
 INDEX_VERSIONS = "indexes-built-with.json"

@@ -133,9 +133,9 @@ class Context:
             self.snapshot_needed = snapshot_needed
             self.must_reopen.set()
 
-    def leave(self, exit_reason: str) -> None:
+    def leave(self, exit_reason: str, *, warning: str | None = None) -> None:
         """Close the group permanently, because it has removed this node."""
-        self.process.removals.record(self.name, exit_reason)
+        self.process.removals.record(self.name, exit_reason, warning)
         if not self.process.stop.is_set():
             self.reopen()
 

@@ -13,6 +13,8 @@ but its database does not count as synced until these steps have succeeded witho
 2. Checkpoint, and rewrite the database file.
 3. Truncate the write-ahead log, and request an integrity check. The earlier steps copy the pages
    from the kernel's cache, which may have evicted some of them in the meantime.
+
+Compaction also waits for that check. The status shows a problem for as long as it has to wait.
 """
 
 from __future__ import annotations
@@ -24,7 +26,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from raftdjango.applier.database_files import DatabaseFiles
-from raftdjango.data_dir.corruption_report import report_corruption
+from raftdjango.data_dir.corruption_report import is_corruption_reported, report_corruption
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import backoff_delays, offload, post_to_loop, wait_until
 
 if TYPE_CHECKING:
@@ -73,6 +76,13 @@ class DatabaseSyncer:
         if not self._files.is_trusted:
             self._needs_repair.set()
         self.request()  # The previous raftnode may have been killed before its last sync.
+        self._is_repair_failing = False
+        context.problems.watch(ProblemKind.SYNC_FAILED, self._describe_problem)
+
+    @property
+    def awaits_check(self) -> bool:
+        """Whether the integrity check that follows a repair is still pending."""
+        return self._files.awaits_check
 
     def request(self) -> None:
         """Schedule a sync of everything that has been committed so far."""
@@ -89,6 +99,7 @@ class DatabaseSyncer:
     async def run_repairs(self) -> None:
         """Rewrite the files whenever that is necessary, until cancelled."""
         while True:
+            await self._wait_for_check()
             await self._needs_repair.wait()
             delays = backoff_delays(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
             while self._needs_repair.is_set():
@@ -96,8 +107,10 @@ class DatabaseSyncer:
                     await self._repair()
                 except (OSError, sqlite3.Error) as error:
                     self._log_failure(error)
+                    self._is_repair_failing = True
                     await asyncio.sleep(next(delays))
                 else:
+                    self._is_repair_failing = False
                     self._needs_repair.clear()
             self.request()
 
@@ -145,6 +158,27 @@ class DatabaseSyncer:
         await offload(report_corruption, self._context.directory)
         files.mark_repaired()
         logger.warning("%s has been written to disk again.", self._context.database)
+
+    async def _wait_for_check(self) -> None:
+        """Wait until the repaired database has been checked, or needs another repair."""
+        while self._files.awaits_check and not self._needs_repair.is_set():
+            await asyncio.sleep(RETRY_DELAY_S)
+            async with self._lock:  # A sync in progress could be recording a new failure.
+                if self._files.is_trusted and not is_corruption_reported(self._context.directory):
+                    self._files.mark_checked()
+
+    def _describe_problem(self) -> str:
+        if self._files.has_failed or self._is_repair_failing:
+            return (
+                "A sync of the database failed. The Raft log will keep growing until the node has "
+                "rewritten the database."
+            )
+        if self._files.awaits_check:
+            return (
+                "The database was rewritten after a failed sync. The Raft log will keep growing "
+                "until the node has completed an integrity check."
+            )
+        return ""
 
     def _truncate_wal(self) -> bool:
         self._applier.truncate_wal()

@@ -217,6 +217,11 @@ class ProblemKind(Enum):
         next_step="Drop the index or constraint in a migration, correct the rows, and then "
         "recreate the index or constraint.",
     )
+    SYNC_FAILED = Row(
+        Severity.WARNING,
+        next_step="End any long-running queries on the affected machine, and check its disk and "
+        "its raftnode's log. If the errors continue, replace the machine.",
+    )
     DISK_LOW = Row(Severity.WARNING, next_step=_FREE_SPACE_ADVICE)
     OTHER_CLUSTER = Row(Severity.WARNING, superseded_by="yields")
     COPIED = Row(Severity.WARNING, text=_DETAIL_ONLY, next_step=CLONE_ADVICE)

@@ -23,7 +23,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import LogNotCompacted
-from raftdjango.data_dir.corruption_report import is_corruption_reported
 from raftdjango.entries import MemberRole
 from raftdjango.node.context import Component
 from raftdjango.node.guards.history import save_history
@@ -193,7 +192,7 @@ class LogCompactor(Component):
         state = self._state
         is_synced = await self._syncer.sync()
         # If the database is corrupt, the log may have the only intact copy of a write.
-        if not is_synced or state.corruption or is_corruption_reported(state.directory):
+        if not is_synced or state.corruption or self._syncer.awaits_check:
             self._task = None
             return
         meta = self._core.snapshot_meta(index)

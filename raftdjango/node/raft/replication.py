@@ -316,9 +316,10 @@ class RaftReplication(Component):
             return
         if index := history.first_difference(state.history, history.decode(terms)):
             state.leave(
-                f"{state.roster.removed} Keep {state.database.resolve()} and its -wal file. The "
+                state.roster.removed,
+                warning=f"Keep {state.database.resolve()} and its -wal file. The "
                 f"database contains writes that the cluster has lost, starting at entry {index}. "
-                + history.describe_row_recovery(state.name, "FILE")
+                + history.describe_row_recovery(state.name, "FILE"),
             )
         elif applied_index >= state.applied_index:
             # Only trust a peer that is at least as up to date as this node.

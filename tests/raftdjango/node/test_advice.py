@@ -58,6 +58,7 @@ ELSEWHERE = (
     "tests.system.archive.test_nodes",
     "tests.system.archive.test_rehearsal",
     "tests.raftdjango.node.database.test_stale_indexes",
+    "tests.raftdjango.node.database.test_syncing",
     "tests.raftdjango.node.members.test_removal",
     "tests.raftdjango.node.raft.test_faults",
     "tests.raftdjango.write_lock.test_slow_machines",

@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import errno
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
 from raftdjango.applier.database import open_snapshot
 from raftdjango.data_dir import layout
+from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.node.database import corruption
+from raftdjango.node.problems import ProblemKind
 from tests.raftdjango.ops.repair.recovery import recover
+from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.node.members import await_log, formed
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import ENOUGH, Notes, await_compaction, first_index
@@ -98,3 +102,38 @@ def test_replica_repairs_its_database(cluster):
     with notes.steadily():
         await_log(cluster, "r1", REPAIRED)
     notes.assert_everywhere()
+
+
+def failing_checks():
+    return mock.patch.object(corruption, "check_file", side_effect=MemoryError)
+
+
+def test_unrelated_corruption_report_does_not_block_compaction(cluster):
+    with failing_checks():
+        report_corruption(cluster.data_dir("n1") / GROUP)
+        Notes(cluster, "n1").write(ENOUGH)
+        await_compaction(cluster)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@carries_out(ProblemKind.SYNC_FAILED)
+def test_status_shows_what_blocks_compaction(cluster, restarts):
+    def problem():
+        return await_problem(ProblemKind.SYNC_FAILED, lambda: cluster.status("n1"))
+
+    notes = Notes(cluster, "n1")
+    with failing_checks():
+        with closing(open_snapshot(cluster.database("n1"))):
+            fail_syncs(cluster["n1"])
+            notes.write()
+            assert "until the node has rewritten" in problem()
+        await_log(cluster, "n1", REPAIRED)
+        if restarts:
+            cluster.stop("n1")
+            cluster.start("n1").leader()
+        notes.write(ENOUGH)
+        cluster.pass_time(5)
+        assert "integrity check" in problem()
+        assert first_index(cluster, "n1") == 1
+    await_compaction(cluster)
+    await_health(lambda: cluster.status("n1"))

@@ -103,7 +103,7 @@ class Location(ABC):
         bytes_read = 0
         with self._translate_errors("read", name):
             try:
-                with self._open(name) as file:
+                with self._open(name, size) as file:
                     while data := file.read(CHUNK_BYTES):
                         digest.update(data)
                         if into is not None:
@@ -152,7 +152,7 @@ class Location(ABC):
     @abstractmethod
     def _save(self, name: str, file: _Upload) -> str: ...
     @abstractmethod
-    def _open(self, name: str) -> IO[bytes]: ...
+    def _open(self, name: str, expected_size: int) -> IO[bytes]: ...
     @abstractmethod
     def _exists(self, name: str) -> bool: ...
     @abstractmethod
@@ -218,7 +218,7 @@ class DirectoryLocation(Location):
         if not self.root.is_dir():
             raise LocationError(f"The directory {self.root} does not exist. Create or mount it.")
 
-    def _open(self, name: str) -> IO[bytes]:
+    def _open(self, name: str, expected_size: int) -> IO[bytes]:
         return (self.root / name).open("rb")
 
     def _exists(self, name: str) -> bool:
@@ -279,18 +279,19 @@ class StorageLocation(Location):
         with explaining_checksum_errors():
             return self._storage.save(name, file)
 
-    def _open(self, name: str) -> IO[bytes]:
+    def _open(self, name: str, expected_size: int) -> IO[bytes]:
         # A remote storage downloads the whole file to a temporary file, either in `open()` or when
         # the `file` property is first used.
-        with redirecting_libraries(), ExitStack() as on_failure:
+        with redirecting_libraries(expected_size), ExitStack() as on_failure:
             file = on_failure.enter_context(self._storage.open(name))
             if isinstance(getattr(type(file), "file", None), property):
                 # Azure's file objects cannot report their size without downloading the file.
                 is_azure = hasattr(self._storage, "azure_container")
                 size = self._storage.size(name) if is_azure else file.size
                 if size > CHUNK_BYTES:
-                    check_space(upload_directory(), size)
-                _ = file.file
+                    check_space(upload_directory(size), size)
+                with redirecting_libraries(size):
+                    _ = file.file
             on_failure.pop_all()
         return file
 

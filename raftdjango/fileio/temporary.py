@@ -23,6 +23,7 @@ from typing import IO, TYPE_CHECKING, Any
 from django.conf import settings
 
 from raftdjango.fileio.forks import PerProcess
+from raftdjango.fileio.memory import available_memory
 from raftdjango.fileio.space import describe_shortage
 
 if TYPE_CHECKING:
@@ -36,6 +37,8 @@ RESERVED_BYTES = 128 * 1024 * 1024
 RESERVED_FRACTION_MAX = 0.25
 """Limits the reserved space on a very small disk."""
 CHECK_INTERVAL_BYTES = 256 * 1024
+MEMORY_FRACTION_MAX = 0.5
+"""The share of the available memory that temporary files may take if `/tmp` is in memory."""
 
 data_directories: Callable[[], list[Path]] = list
 """Returns `DATA_DIR`, followed by the databases' directories. The app sets this when it loads."""
@@ -44,17 +47,19 @@ data_directories: Callable[[], list[Path]] = list
 class DiskFull(OSError):
     """Raised when a file does not fit on its disk. The message consists of complete sentences."""
 
-    def __init__(self, message: str) -> None:
+    def __init__(self, message: str, directory: Path | None = None) -> None:
         super().__init__(message)
         self.errno = errno.ENOSPC
+        self.directory = directory
 
 
-def temporary_directory() -> Path:
-    """Return the directory for temporary files that may be large."""
+def temporary_directory(size: int = 0) -> Path:
+    """Return the directory for temporary files that are expected to take `size` bytes."""
     preferred, *alternatives = candidate_directories()
-    if alternatives and describe_shortage([preferred]):
-        # It must remain possible to back up a machine whose data disk has filled up.
-        return max(preferred, *alternatives, key=_available_bytes)
+    if alternatives and (describe_shortage([preferred]) or _available_bytes(preferred) < size):
+        # It must remain possible to back up a machine whose data disk has no room for a copy.
+        safe = [path for path in alternatives if not _would_exhaust_memory(path, size)]
+        return max([preferred, *safe], key=_available_bytes)
     return preferred
 
 
@@ -80,9 +85,9 @@ def configured_directory() -> Path | None:
     return None
 
 
-def upload_directory() -> Path:
+def upload_directory(size: int = 0) -> Path:
     """Return the directory for request bodies, response bodies and downloads from a storage."""
-    return Path(settings.FILE_UPLOAD_TEMP_DIR or temporary_directory())
+    return Path(settings.FILE_UPLOAD_TEMP_DIR or temporary_directory(size))
 
 
 def is_usable(directory: Path) -> bool:
@@ -108,6 +113,20 @@ def _is_on_data_disk(directory: Path) -> bool:
     return False
 
 
+def _would_exhaust_memory(directory: Path, size: int) -> bool:
+    return _is_in_memory(directory) and size > available_memory() * MEMORY_FRACTION_MAX
+
+
+def _is_in_memory(directory: Path) -> bool:
+    try:
+        mounts = Path("/proc/self/mountinfo").read_text("utf-8", "replace")
+        device = directory.stat().st_dev
+    except OSError:
+        return False
+    device_field = f" {os.major(device)}:{os.minor(device)} "
+    return any(device_field in line and " - tmpfs " in line for line in mounts.splitlines())
+
+
 def _reserved_bytes(directory: Path) -> int:
     if not _is_on_data_disk(directory):
         return 0
@@ -118,8 +137,11 @@ def _available_bytes(directory: Path) -> int:
     return shutil.disk_usage(directory).free - _reserved_bytes(directory)
 
 
-def check_space(directory: Path, size: int = 0) -> None:
-    """Raise `DiskFull` unless `size` more bytes fit without using the databases' reserved space."""
+def check_space(directory: Path, size: int = 0, *, is_chunk: bool = False) -> None:
+    """Raise `DiskFull` unless `size` more bytes fit without using the databases' reserved space.
+
+    Pass `is_chunk=True` if `size` is only the next part of a file, so that the error omits it.
+    """
     try:
         disk = shutil.disk_usage(directory)
     except OSError:  # The next write to this directory will report the error.
@@ -130,12 +152,12 @@ def check_space(directory: Path, size: int = 0) -> None:
     reserved = _reserved_bytes(directory)
     if disk.free >= size + reserved:
         return
-    sentences = [f"The disk is full: {disk.free >> 20} MiB are free in {directory}."]
-    if size >> 20:
+    sentences = [f"There is not enough disk space: {disk.free >> 20} MiB are free in {directory}."]
+    if size >> 20 and not is_chunk:
         sentences.append(f"The file needs {size >> 20} MiB.")
     if reserved:
         sentences.append(f"The last {reserved >> 20} MiB are reserved for the databases.")
-    raise DiskFull(" ".join(sentences))
+    raise DiskFull(" ".join(sentences), directory)
 
 
 def checking_space(directory: Path, progress: ProgressCallback) -> ProgressCallback:
@@ -166,7 +188,7 @@ class RawTemporaryFile(io.FileIO):
         if self._unchecked_bytes >= CHECK_INTERVAL_BYTES:
             self._unchecked_bytes = 0
             # Include the writes until the next check, and the buffer that `close()` flushes.
-            check_space(self._directory, len(data) + 2 * CHECK_INTERVAL_BYTES)
+            check_space(self._directory, len(data) + 2 * CHECK_INTERVAL_BYTES, is_chunk=True)
         return super().write(data)
 
 
@@ -176,7 +198,7 @@ def temporary_file(directory: Path | None = None) -> IO[bytes]:
 
 
 class SpooledBody(tempfile.SpooledTemporaryFile[bytes]):
-    """The body of a request or a response. Above `max_size`, it moves to `upload_directory()`."""
+    """The body of a request. Above `max_size`, it moves to `upload_directory()`."""
 
     _file: Any
     _rolled: bool
@@ -226,11 +248,11 @@ _default_directory = PerProcess(_DefaultDirectory)
 
 
 @contextmanager
-def redirecting_libraries() -> Iterator[None]:
-    """Make other libraries create their temporary files in `temporary_directory()`.
+def redirecting_libraries(size: int = 0) -> Iterator[None]:
+    """Make other libraries create their temporary files in `temporary_directory(size)`.
 
     This affects all threads. It is not permanent, because the project's own code may rely on
     `/tmp`, for example to share files with other users.
     """
-    with _default_directory.get().override(temporary_directory()):
+    with _default_directory.get().override(temporary_directory(size)):
         yield

@@ -32,12 +32,17 @@ def relocate_upload(initialize: Callable[..., None]) -> Callable[..., None]:
             return
         original = Path(self.file.name)
         directory = temporary_directory()
-        if directory != original.parent:
-            self.file.close()
-            remove_leftovers()
-            self.file = tempfile.NamedTemporaryFile(  # noqa: SIM115 - closed with the upload
+        if directory == original.parent:
+            return
+        remove_leftovers()
+        try:
+            replacement = tempfile.NamedTemporaryFile(  # noqa: SIM115 - closed with the upload
                 prefix=UPLOAD_PREFIX, suffix="".join(original.suffixes), dir=directory
             )
+        except OSError:  # For example, the prefix can make the name too long.
+            return
+        self.file.close()
+        self.file = replacement
 
     return wrapper
 
@@ -49,8 +54,9 @@ def check_upload_space(receive_data_chunk: Callable[..., Any]) -> Callable[..., 
     def wrapper(self: Any, raw_data: bytes, start: int) -> Any:
         # A subclass of the handler may write to another kind of file.
         if hasattr(self.file, "temporary_file_path"):
+            directory = Path(self.file.temporary_file_path()).parent
             try:
-                check_space(Path(self.file.temporary_file_path()).parent, len(raw_data))
+                check_space(directory, len(raw_data), is_chunk=True)
             except DiskFull:
                 self.file.close()  # Django would leave the file to the garbage collector.
                 raise

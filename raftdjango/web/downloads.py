@@ -6,7 +6,7 @@ collects an attachment in a temporary file before it responds. If the generator 
 gets status 500. If the transfer fails, the visitor's client sees that bytes are missing.
 
 A download that exceeds the limits below is sent without a length, because waiting any longer could
-fill the disk or exceed a load balancer's timeout.
+fill the disk or exceed a load balancer's timeout. So is a download that does not fit on the disk.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import logging
 import time
 from typing import IO, TYPE_CHECKING, Any
 
-from raftdjango.fileio.temporary import SpooledBody
+from raftdjango.fileio.temporary import RawTemporaryFile, SpooledBody, upload_directory
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -34,7 +34,7 @@ MEMORY_BYTES = 256 * 1024
 
 
 def temporary_file() -> IO[bytes]:
-    """Return a file for the body of a request or response. A small body stays in memory."""
+    """Return a file for the body of a request. A small body stays in memory."""
     return SpooledBody(MEMORY_BYTES)
 
 
@@ -52,28 +52,64 @@ class _Buffer:
     """Holds the headers and the beginning of the body, until the length is known."""
 
     def __init__(self, path: str, headers: Headers) -> None:
-        self.file = temporary_file()
         self._path = path
         self._headers = headers
         self._deadline = time.monotonic() + BUFFER_MAX_S
+        self._size = 0
+        self._file: RawTemporaryFile | None = None
+        self._tail = bytearray()
+        """The data after the end of the file, which stays in memory if it cannot be written."""
+        self._write_error: str | None = None
+
+    def write(self, data: bytes) -> None:
+        self._size += len(data)
+        self._tail += data
+        if len(self._tail) <= MEMORY_BYTES or self._write_error:
+            return
+        try:
+            self._file = self._file or RawTemporaryFile(upload_directory())
+            while self._tail:
+                written = self._file.write(self._tail)
+                del self._tail[:written]
+        except OSError as error:
+            self._write_error = str(error)
 
     def is_full(self) -> bool:
-        return self.file.tell() > BUFFER_MAX_BYTES or time.monotonic() > self._deadline
+        return (
+            self._write_error is not None
+            or self._size > BUFFER_MAX_BYTES
+            or time.monotonic() > self._deadline
+        )
 
     def final_headers(self, *, is_complete: bool) -> Headers:
         if is_complete:
-            return [*self._headers, ("content-length", str(self.file.tell()))]
-        logger.warning(
-            "The download at %r is too large or too slow to be measured before it is sent, so the "
-            "visitor may not notice an interruption. Set Content-Length on the response.",
-            self._path,
-        )
+            return [*self._headers, ("content-length", str(self._size))]
+        if self._write_error:
+            logger.warning(
+                "The download at %r could not be stored in a temporary file, so it has no length "
+                "and the visitor may not notice an interruption. %s",
+                self._path,
+                self._write_error,
+            )
+        else:
+            logger.warning(
+                "The download at %r is too large or too slow to be measured before it is sent, so "
+                "the visitor may not notice an interruption. Set Content-Length on the response.",
+                self._path,
+            )
         return self._headers
 
     def drain(self) -> Iterator[bytes]:
-        self.file.seek(0)
-        while chunk := self.file.read(CHUNK_BYTES):
-            yield chunk
+        if self._file:
+            self._file.seek(0)
+            while chunk := self._file.read(CHUNK_BYTES):
+                yield chunk
+        for start in range(0, len(self._tail), CHUNK_BYTES):
+            yield bytes(self._tail[start : start + CHUNK_BYTES])
+
+    def close(self) -> None:
+        if self._file:
+            self._file.close()
 
 
 class _Download:
@@ -85,7 +121,7 @@ class _Download:
     def close(self) -> None:
         """Discard anything that has not been sent."""
         if self._buffer:
-            self._buffer.file.close()
+            self._buffer.close()
             self._buffer = None
 
 
@@ -109,7 +145,7 @@ class WSGIDownload(_Download):
         if exc_info or not _needs_length(self._method, status, headers):
             return self._start_response(status, headers, exc_info)
         self._buffer = _Buffer(self._path, headers)
-        return self._buffer.file.write
+        return self._buffer.write
 
     def body(self, response: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the body that the server should send."""
@@ -117,7 +153,7 @@ class WSGIDownload(_Download):
             if self._buffer is None:
                 yield data
                 continue
-            self._buffer.file.write(data)
+            self._buffer.write(data)
             if self._buffer.is_full():
                 yield from self._flush(self._buffer, is_complete=False)
         if self._buffer:
@@ -143,7 +179,7 @@ class ASGIDownload(_Download):
         elif self._buffer is None:
             await self._send(message)
         else:
-            self._buffer.file.write(message.get("body", b""))
+            self._buffer.write(message.get("body", b""))
             is_complete = not message.get("more_body")
             if is_complete or self._buffer.is_full():
                 await self._flush(self._buffer, is_complete=is_complete)

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+from django.conf import settings
 from django.utils.translation import gettext
 
 from raftdjango.fileio.scratch import is_scratch
 from raftdjango.fileio.space import is_full
-from raftdjango.fileio.temporary import DiskFull
+from raftdjango.fileio.temporary import DiskFull, is_usable
 from raftdjango.ops.errors import OutOfSpace
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
 
 @contextmanager
@@ -30,21 +32,49 @@ def reporting_full_disk(directory: Path, *, is_destination: bool = False) -> Ite
     except Exception as error:
         if not is_full(error, directory):
             raise
-        advice = gettext("Free some space, and try again.")
-        if is_scratch(directory):
-            advice = gettext(
-                "Free some space or set TMPDIR to a directory on a larger disk, and try again."
-            )
-        elif is_destination:
-            advice = gettext("Free some space or choose another directory, and try again.")
-        raise OutOfSpace(f"{_describe(error, directory)} {advice}") from error
+        description = gettext(
+            "There is not enough disk space: a file in %(path)s could not be written."
+        ) % {"path": directory}
+        advice = _advise(directory, is_destination=is_destination)
+        if cause := _find_disk_full(error):
+            description = str(cause)
+            # Only a storage's download buffer is written outside `directory`.
+            if cause.directory not in {None, directory}:
+                advice = _advise_on_download_buffer()
+        raise OutOfSpace(f"{description} {advice}") from error
 
 
-def _describe(error: BaseException | None, directory: Path) -> str:
-    while error is not None:
-        if isinstance(error, DiskFull):
-            return str(error)
+def _find_disk_full(error: BaseException | None) -> DiskFull | None:
+    while error is not None and not isinstance(error, DiskFull):
         error = error.__cause__
-    return gettext("The disk is full: a file in %(path)s could not be written.") % {
-        "path": directory
-    }
+    return error
+
+
+def _advise(directory: Path, *, is_destination: bool) -> str:
+    if is_scratch(directory):
+        return _advise_on_tmpdir()
+    if is_destination:
+        return gettext("Free some space or choose another directory, and try again.")
+    return gettext("Free some space, and try again.")
+
+
+def _advise_on_download_buffer() -> str:
+    if settings.FILE_UPLOAD_TEMP_DIR:
+        return gettext(
+            "Free some space or change the setting FILE_UPLOAD_TEMP_DIR to a directory on a larger "
+            "disk, and try again."
+        )
+    return _advise_on_tmpdir()
+
+
+def _advise_on_tmpdir() -> str:
+    name = os.environ.get("TMPDIR")
+    if name and not is_usable(Path(name)):
+        return gettext(
+            "TMPDIR was ignored, because %(path)s is not a directory that this process can write "
+            "to. Create the directory or give the site's user access to it, and try again."
+        ) % {"path": name}
+    return gettext(
+        "Free some space or set TMPDIR to a directory on a larger disk, and try again. With sudo, "
+        "use 'sudo env TMPDIR=DIRECTORY COMMAND'."
+    )

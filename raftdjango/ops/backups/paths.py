@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from raftdjango.conf import database_path, replicated_aliases
 from raftdjango.fileio.scratch import locked_directory, remove_leftovers
 from raftdjango.fileio.temporary import temporary_directory
 from raftdjango.ops.backups.full_disk import reporting_full_disk
@@ -27,8 +28,17 @@ def scratch_directory() -> Iterator[Path]:
     databases. If this process is killed, the next call deletes the directory.
     """
     remove_leftovers()
-    parent = temporary_directory()
+    # Most operations need two copies at once, such as a backup and the download that verifies it.
+    parent = temporary_directory(2 * _largest_database_bytes())
     with ExitStack() as cleanup:
         with reporting_full_disk(parent):
             directory = cleanup.enter_context(locked_directory(parent))
         yield directory
+
+
+def _largest_database_bytes() -> int:
+    largest = 0
+    for alias in replicated_aliases():
+        with suppress(OSError):
+            largest = max(largest, database_path(alias).stat().st_size)
+    return largest

@@ -80,3 +80,8 @@ def test_an_upload_deletes_abandoned_uploads(data_dir):
     os.utime(old, (0, 0))
     directory_of_upload()
     assert list(data_dir.iterdir()) == [recent]
+
+
+def test_an_upload_may_have_a_very_long_extension(data_dir):
+    with TemporaryUploadedFile("a." + "b" * 230, "text/plain", 0, None) as upload:
+        upload.write(b"data")

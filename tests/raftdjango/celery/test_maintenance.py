@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -12,11 +11,13 @@ from raftdjango.celery import tasks
 from raftdjango.celery.maintenance import maintenance
 from raftdjango.celery.tasks import back_up
 from raftdjango.ops.autobackup import daily
+from raftdjango.ops.backups.runs.record import append_record
 from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.ops.databases import stock_database
 
 
 def test_diverged_node_neither_creates_nor_deletes_backups(tmp_path, transactional_db, monkeypatch):
-    monkeypatch.setattr(daily, "local_state", lambda path: SimpleNamespace(cluster_id=b"\xaa" * 16))
+    monkeypatch.setattr(daily, "local_cluster_id", lambda: b"\xaa" * 16)
     old = tmp_path / "default-20260101T000000000000-task-aaaaaaaa.sqlite3"
     old.touch()
     with (
@@ -33,12 +34,15 @@ def test_diverged_node_neither_creates_nor_deletes_backups(tmp_path, transaction
 def back_up_as(monkeypatch, tmp_path):
     """A function that runs the task as the given cluster, and returns the new backup."""
     monkeypatch.setattr(daily, "backup_order", lambda: ["default"])
-    monkeypatch.setattr(daily, "_write_restorable_backup", lambda alias, target: target.touch())
+    monkeypatch.setattr(
+        daily,
+        "_write_restorable_backup",
+        lambda alias, target, run: append_record(stock_database(target), run, run.time_ms),
+    )
     monkeypatch.setattr(daily, "record_backup", lambda *args, **kwargs: None)
 
     def run(cluster, keep=1):
-        state = SimpleNamespace(cluster_id=bytes.fromhex(cluster * 32))
-        monkeypatch.setattr(daily, "local_state", lambda path: state)
+        monkeypatch.setattr(daily, "local_cluster_id", lambda: bytes.fromhex(cluster * 32))
         (name,) = back_up(str(tmp_path), keep)
         return Path(name)
 

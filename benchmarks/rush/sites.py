@@ -1,6 +1,6 @@
 """The shop on three machines, with raftdjango or PostgreSQL behind its web servers.
 
-Each web server and raftnode calls `setsid()`, as it would under systemd. Linux's autogroup
+Each proxy, web server and raftnode calls `setsid()`, as it would under systemd. Linux's autogroup
 scheduling then divides the CPU time between the services rather than between their threads.
 """
 

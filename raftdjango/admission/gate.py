@@ -135,6 +135,7 @@ class RequestGate:
         """The requests whose views have started."""
         self._slots: dict[Ticket, Slot] = {}
         self._waiting: set[Ticket] = set()
+        self._writes_paused_until = -math.inf
         self.awaited_alias: str | None = None
         """The database for which a view has most recently waited."""
 
@@ -283,6 +284,12 @@ class RequestGate:
         """The number of queued or running requests that have an unsafe method."""
         return len(self._requests[Kind.WRITE])
 
+    def pause_writes(self, duration_s: float) -> None:
+        """Start no view with an unsafe method for this long. A duration of 0 ends the pause."""
+        with self._changed:
+            self._writes_paused_until = time.monotonic() + duration_s
+            self._start_views()
+
     def is_running(self, ticket: Ticket) -> bool:
         """Return whether a request's view has started and has not returned."""
         return ticket in self._started_at
@@ -333,6 +340,8 @@ class RequestGate:
         return None
 
     def _is_open(self, lane: Lane) -> bool:
+        if lane.kind is Kind.WRITE and time.monotonic() < self._writes_paused_until:
+            return False
         has_room = len(self._waiting) < WAITING_VIEWS_MAX or not lane.waits
         return has_room and lane.is_open(time.monotonic())
 

@@ -6,6 +6,7 @@
 * `estimate`: estimates how long a new write would wait, and tells overload from a stall.
 * `slots`: notices when a running view has fallen asleep.
 * `entering`: makes a thread or a coroutine wait at the gate.
+* `turnstile`: paces the writes that enter an ASGI handler.
 * `rejections`: the response to a rejected request, and the report to the raftnode.
 
 The servers in `web/` always use this package. Other servers use it through `OverloadMiddleware`.

@@ -7,14 +7,16 @@ import threading
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from asgiref.sync import iscoroutinefunction
 from django.conf import settings
 from django.core.signals import request_started
 
 from raftdjango.admission.gate import Overloaded, Ticket
-from raftdjango.admission.lanes import Kind
+from raftdjango.admission.lanes import Kind, Lane
 from raftdjango.admission.rejections import rejection_response, report_rejection
+from raftdjango.admission.turnstile import Turnstile
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
 from raftdjango.client.waits import NO_OBSERVER, current_observer
@@ -88,12 +90,30 @@ async def respond_when_admitted(
         return rejection_response(request)
 
 
-def is_rejected_early(gate: RequestGate, method: str, path: str) -> bool:
-    """Decide whether to reject a request before Django has spent any time on it."""
-    if _is_exempt(method, path) or not gate.rejects_page(_kind_of(method, path), path):
+class EarlyAdmission:
+    """Rejects or delays an ASGI request before Django has spent any time on it."""
+
+    def __init__(self, gate: RequestGate) -> None:
+        self._gate = gate
+        self._turnstiles: WeakKeyDictionary[Lane, Turnstile] = WeakKeyDictionary()
+
+    async def admits(self, method: str, path: str) -> bool:
+        """Return whether to pass a request to the application."""
+        if _is_exempt(method, path) or await self._passes(_kind_of(method, path), path):
+            return True
+        report_rejection(self._gate.awaited_alias)
         return False
-    report_rejection(gate.awaited_alias)
-    return True
+
+    async def _passes(self, kind: Kind, path: str) -> bool:
+        is_overloaded = partial(self._gate.rejects_page, kind, path)
+        if is_overloaded():
+            return False
+        if kind is not Kind.WRITE:
+            return True
+        lane = self._gate.lane_for(kind, path)
+        if lane not in self._turnstiles:
+            self._turnstiles[lane] = Turnstile(queue_timeout_s())
+        return await self._turnstiles[lane].admits(lane.backlog_size, is_overloaded)
 
 
 async def _sleep(woken: asyncio.Event, delay_s: float) -> None:

@@ -145,7 +145,7 @@ class RequestGate:
         """Queue a request, or raise `Overloaded`. Then call `poll()`, and finally `leave()`."""
         with self._changed:
             now = time.monotonic()
-            lane = self._page_lane(ticket.kind, ticket.path) or self._common_lanes[ticket.kind]
+            lane = self.lane_for(ticket.kind, ticket.path)
             if not lane.accepts_request(now) or self._is_full(ticket, lane):
                 raise Overloaded
             ticket.lane = lane
@@ -164,6 +164,11 @@ class RequestGate:
         with self._changed:
             lane = self._page_lane(kind, path)
             return lane is not None and not lane.accepts_request(time.monotonic())
+
+    def lane_for(self, kind: Kind, path: str) -> Lane:
+        """Return the lane that a request would join now."""
+        with self._changed:
+            return self._page_lane(kind, path) or self._common_lanes[kind]
 
     def _page_lane(self, kind: Kind, path: str) -> Lane | None:
         page = find_page(path, self._page_lanes[kind])

@@ -62,6 +62,11 @@ class Lane:
         self._lock_slow_until = -math.inf
         self._lock_overloaded_until = -math.inf
 
+    @property
+    def backlog_size(self) -> int:
+        """The number of requests that are queued, have a slot, or wait for the cluster."""
+        return len(self._backlog)
+
     def is_open(self, now: float) -> bool:
         """Return whether few enough of the lane's views are waiting for another one to start."""
         if self.kind is not Kind.WRITE:

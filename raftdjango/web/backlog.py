@@ -42,3 +42,5 @@ class SocketBacklog:
             self._next_pause_at = now + 2 * PAUSE_S_MAX
         elif not self._has_paused:
             self._next_pause_at = min(self._next_pause_at, now + TOLERATED_S)
+        elif now >= self._next_pause_at - PAUSE_S_MAX:
+            self._gate.pause_writes(0)  # The pause has expired, but the queued writes are asleep.

@@ -110,7 +110,7 @@ class Worker(SyncWorker):  # type: ignore[misc]
                 events = selector.select(0 if self._is_catching_up else HEARTBEAT_S)
                 if not events:
                     self._is_catching_up = False
-                self._backlog.update(is_waiting=self._is_catching_up)
+                self._backlog.update(is_waiting=self._is_catching_up and not self._is_full())
                 for key, _ in events:
                     if key.fd == signal_pipe:
                         os.read(signal_pipe, 4096)

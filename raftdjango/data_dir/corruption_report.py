@@ -20,7 +20,12 @@ if TYPE_CHECKING:
 def report_corruption(group_dir: Path) -> None:
     """Report that the database may be corrupt. Do nothing if the file cannot be written."""
     with suppress(OSError):
-        durable.create_marker(group_dir / layout.CORRUPTION_REPORT)
+        request_integrity_check(group_dir)
+
+
+def request_integrity_check(group_dir: Path) -> None:
+    """Create the same report, but raise `OSError` if the file cannot be written."""
+    durable.create_marker(group_dir / layout.CORRUPTION_REPORT)
 
 
 def is_corruption_reported(group_dir: Path) -> bool:

@@ -15,16 +15,16 @@ LIMIT_FILES = {"": "memory.max", "memory": "memory.limit_in_bytes"}
 
 
 def available_memory() -> int:
-    """Return the machine's available bytes or a container's lower limit, or 0 if unknown."""
+    """Return the available bytes of the machine or of a smaller container, or 0 if unknown."""
     try:
         text = (ROOT / "proc/meminfo").read_text("utf-8")
         kibibytes = int(text.partition("MemAvailable:")[2].split()[0])
-        return min([kibibytes * 1024, *_cgroup_limits()])
+        return min([kibibytes * 1024, *_available_in_cgroups()])
     except (OSError, IndexError, ValueError):
         return 0
 
 
-def _cgroup_limits() -> Iterator[int]:
+def _available_in_cgroups() -> Iterator[int]:
     for line in (ROOT / "proc/self/cgroup").read_text("utf-8").splitlines():
         _, controller, name = line.split(":", 2)
         if controller not in LIMIT_FILES:
@@ -33,4 +33,15 @@ def _cgroup_limits() -> Iterator[int]:
         for directory in (group, *group.parents):
             path = ROOT / "sys/fs/cgroup" / controller / directory / LIMIT_FILES[controller]
             with suppress(OSError, ValueError):  # Without a limit, the file contains "max".
-                yield int(path.read_text("utf-8"))
+                yield max(int(path.read_text("utf-8")) - _used_bytes(path.parent), 0)
+
+
+def _used_bytes(cgroup: Path) -> int:
+    """Return a cgroup's use of memory, without the page cache, which Linux can reclaim."""
+    try:
+        lines = (cgroup / "memory.stat").read_text("utf-8").splitlines()
+    except OSError:
+        return 0
+    counters = dict(line.split() for line in lines)
+    names = ("anon", "shmem") if "anon" in counters else ("total_rss", "total_shmem")
+    return sum(int(counters.get(name, 0)) for name in names)

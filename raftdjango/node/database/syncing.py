@@ -26,7 +26,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
 from raftdjango.applier.database_files import DatabaseFiles
-from raftdjango.data_dir.corruption_report import is_corruption_reported, report_corruption
+from raftdjango.data_dir.corruption_report import is_corruption_reported, request_integrity_check
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import backoff_delays, offload, post_to_loop, wait_until
 
@@ -155,7 +155,7 @@ class DatabaseSyncer:
         await offload(files.rewrite_database, reader)
         await self._retry_in_applier(self._truncate_wal)
         await offload(files.sync)
-        await offload(report_corruption, self._context.directory)
+        await offload(request_integrity_check, self._context.directory)
         files.mark_repaired()
         logger.warning("%s has been written to disk again.", self._context.database)
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from raftdjango.conf import get_settings, group_of
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
-from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal
+from raftdjango.node.status.audit_trail.rehearsals import last_completed_rehearsal
 from raftdjango.ops.health.status import polling
 
 if TYPE_CHECKING:
@@ -26,8 +26,8 @@ def read_audit_trail(alias: str) -> list[Event]:
 
 
 def has_failed_rehearsal(alias: str) -> bool:
-    """Return whether the last restore rehearsal failed, so that the archive cannot be trusted."""
-    last = last_rehearsal(read_audit_trail(alias))
+    """Return whether the archive failed the last rehearsal that read its files."""
+    last = last_completed_rehearsal(read_audit_trail(alias))
     return last is not None and last.has_failed
 
 

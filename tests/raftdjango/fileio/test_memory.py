@@ -10,6 +10,7 @@ from raftdjango.fileio import memory
     [
         ("0::/", {}, 8192),
         ("0::/", {"memory.max": "9000"}, 8192),
+        ("0::/", {"memory.max": "900", "memory.stat": "anon 500\nfile 300\nshmem 100"}, 300),
         ("0::/slice/unit", {"slice/unit/memory.max": "max", "slice/memory.max": "500"}, 500),
         ("4:memory:/hidden\n1:cpu:/", {"memory/memory.limit_in_bytes": "700"}, 700),
     ],

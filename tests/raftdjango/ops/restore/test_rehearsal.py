@@ -14,11 +14,12 @@ from raftdjango.celery import tasks
 from raftdjango.conf import get_settings
 from raftdjango.management.cutover import restore_points
 from raftdjango.node.status.audit_trail import rehearsals
+from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal
 from raftdjango.ops import subcommands
 from raftdjango.ops.autobackup import weekly
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.audit_trail import has_failed_rehearsal
+from raftdjango.ops.health.audit_trail import has_failed_rehearsal, read_audit_trail
 from raftdjango.ops.restore import rehearsal
 from tests.raftdjango.ops.archives import Shop, corrupt
 from tests.raftdjango.ops.commands import raftctl
@@ -157,7 +158,8 @@ def test_killed_rehearsal_is_reported_before_it_is_retried(shop, downloads, monk
     assert not run_timer(0.1, monkeypatch)  # The rehearsal might still be running.
     with pytest.raises(SystemExit):
         run_timer(1, monkeypatch)
-    assert has_failed_rehearsal("default")
+    assert last_rehearsal(read_audit_trail("default")).has_failed
+    assert not has_failed_rehearsal("default")  # This says nothing about the archive.
     assert "did not finish" in run_timer(2, monkeypatch)
     assert not run_timer(3, monkeypatch)
 

@@ -113,9 +113,9 @@ def test_daily_backups_are_restored(site: ManualSite) -> None:
     site.assert_has_data(host)
 
     site.add_order(survives=False)
-    day = re.search(r"\d{8}T", max(NAS.glob("backups/default-*")).name)[0]
-    commands = printed("guides/backups#Restore an older daily backup", "mkdir")
-    site.type(host, commands.replace("20261229T", day))
+    run = max(NAS.glob("backups/default-*")).stem.removeprefix("default-")
+    commands = printed("guides/backups#Restore an older daily backup", "--run")
+    site.type(host, commands.replace("2026-12-29", run))
 
 
 def test_retired_release_writes_only_after_its_id_is_cleared(site: ManualSite) -> None:

@@ -203,6 +203,7 @@ NEVER_FORKED = (
     "ops/restore/",
     "ops/timelines/",
     "applier/checkpoints.py",
+    "applier/database_files.py",
     "applier/gate.py",
 )
 """Code that only runs in raftnodes and operators' commands, which don't fork without `exec`."""

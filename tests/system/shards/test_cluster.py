@@ -181,7 +181,7 @@ def test_restore_all_validates_the_files_and_restores_every_database(
     cluster.raftctl("n1", "backup", str(tmp_path), "--all")
     later = worker.call("order", "kept", "later")[1]
     (tmp_path / "files.sqlite3").rename(tmp_path / "away")
-    assert_restore_fails("Database files: ")
+    assert_restore_fails("no matching file for these databases: files")
     (tmp_path / "away").rename(tmp_path / "files.sqlite3")
     record("shard_7")
     assert_restore_fails("not configured: shard_7")

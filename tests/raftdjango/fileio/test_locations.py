@@ -365,7 +365,7 @@ def test_two_machines_share_the_work_of_all_databases(
     once(monkeypatch, backups, "back_up", "after", lambda: back_up("--all", name="daily"))
     results = back_up("--all", name="daily")
     assert len(results) > 1
-    assert files() == sorted(f"{alias}.sqlite3" for alias in results)
+    assert files() == sorted(f"{alias}.sqlite3{end}" for alias in results for end in ("", ".json"))
 
 
 @pytest.mark.parametrize("storage_backend", [case("local")], indirect=True)

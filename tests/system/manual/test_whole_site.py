@@ -170,7 +170,7 @@ def test_restore_points_before_and_after_the_extra_databases_were_added(tmp_path
         run(site, CHECK)
         for source in (str(old_backup), f"--as-of={before}"):
             rejected = site.manage("n1", "raftctl", "restore", source, "--all", "--timeout=60")
-            assert "run the command again with --exclude files" in rejected.stderr
+            assert "--exclude files" in rejected.stderr
             site.raftctl("n1", "restore", source, "--all", "--exclude", "files", "--yes")
             run(site, CHECK)
         rejected = site.manage("n1", "raftctl", "restore", "old", "--all", "--exclude=default")

@@ -1,7 +1,8 @@
 """A single node loses nothing if the kernel fails to write its database before a compaction."""
 
+import mmap
 import sqlite3
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -12,6 +13,8 @@ from tests.support.node.nodes import make_table, run_sql
 from tests.support.node.one_node import OneNode
 from tests.support.waiting import wait_until
 
+MAP_LOCKED = 0x2000
+
 
 @pytest.fixture
 def node(disk, monkeypatch):
@@ -20,7 +23,7 @@ def node(disk, monkeypatch):
     monkeypatch.setattr(compaction, "CHECK_INTERVAL_S", 0.05)
     node = OneNode()
     node.database = disk.path / "db.sqlite3"
-    with node:
+    with node, ExitStack() as node.pinned_pages:
         make_table(node.client())
         compact(node)
         yield node
@@ -46,14 +49,23 @@ def compact(node):
         wait_until(lambda: write(node) or node.status()["log_first_index"] > index, "a compaction")
 
 
+def fail_writeback(node, disk, path):
+    """Make a write fail, but keep its pages in memory. No repair can bring back evicted pages."""
+    with path.open("rb") as file:
+        pages = mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | MAP_LOCKED, mmap.PROT_READ)
+    node.pinned_pages.enter_context(pages)
+    return disk.fail_writeback(path)
+
+
 def lose_wal_pages(node, disk):
     wal = disk.path / "db.sqlite3-wal"
-    wait_until(lambda: write(node) or disk.fail_writeback(wal), "a failed writeback")
+    wait_until(lambda: write(node) or fail_writeback(node, disk, wal), "a failed writeback")
 
 
 def assert_survives_compaction_and_cut(node, disk):
     compact(node)
     notes = node.rows()
+    node.pinned_pages.close()
     disk.shut_down()
     node.kill()
     disk.remount()
@@ -83,7 +95,7 @@ def test_error_in_pages_that_a_partial_checkpoint_copied(node, disk):
         with closing(open_snapshot(node.database)):
             write(node)
             checkpoint(node)
-        return disk.fail_writeback(node.database)
+        return fail_writeback(node, disk, node.database)
 
     wait_until(lose_database_pages, "a failed writeback")
     checkpoint(node)

@@ -137,10 +137,10 @@ class Catalog:
                 yield self._describe(alias, name, run, may_be_left_over=MARKER in names)
 
     def _dated_files(self, names: list[str], aliases: Sequence[str]) -> Iterator[BackupFile]:
-        aliases_by_group = {group_of(alias): alias for alias in aliases}
         for match in filter(None, map(_DATED_FILE.fullmatch, names)):
-            if alias := aliases_by_group.get(match["group"]):
-                yield self._describe(alias, match[0], match["run"])
+            for alias in aliases:
+                if group_of(alias) == match["group"]:
+                    yield self._describe(alias, match[0], match["run"])
 
     def _describe(
         self, alias: str, name: str, run: str, *, may_be_left_over: bool = False

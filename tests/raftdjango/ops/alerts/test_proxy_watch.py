@@ -88,6 +88,7 @@ def site(settings, monkeypatch):
     monkeypatch.setattr(monitor, "time", clock)
     monkeypatch.setattr(monitor, "run_concurrently", lambda calls: [overview])
     monkeypatch.setattr(monitor, "build_site_view", site.view)
+    monkeypatch.setattr(monitor, "without_rehearsals", lambda view: view)
     monkeypatch.setattr(monitor, "send_to_admins", site.send)
     monkeypatch.setattr(monitor, "read_audit_trail", lambda alias: site.events)
     monkeypatch.setattr(monitor, "_submit", lambda alias, event: site.events.append(event))

@@ -22,6 +22,7 @@ from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, connections, migrations, transaction
 from django.db.migrations.loader import MigrationLoader
 from django.test import Client, TestCase, TransactionTestCase, override_settings
+from django.utils.timezone import localtime
 
 from raftdjango.shards import NoShardChosen, all_shards, shard
 from raftdjango.shards.models import ShardKey
@@ -138,7 +139,7 @@ class Admin(Filled):
         for page, text in {
             ORDERS: "boss",
             f"{ORDERS}?o=2&_facets=True&user__id__exact={self.user.pk}": "of &lt;b&gt;",
-            f"{ORDERS}?q=red&created__year={order.created.year}": "of &lt;b&gt;",
+            f"{ORDERS}?q=red&created__year={localtime(order.created).year}": "of &lt;b&gt;",
             f"{ORDERS}{order.pk}/change/": "on &lt;b&gt;",
             f"{ORDERS}{order.pk}/delete/": "on &lt;b&gt;",
             f"{ORDERS}?_popup=1&_to_field=id": "of &lt;b&gt;",

@@ -45,6 +45,7 @@ OF_OTHERS = {
 SETS_BY_VARIABLE = {
     "cache/cachalot.py": "the classes in our own compiler module",
     "celery/pauses.py": "attributes of a task",
+    "fileio/s3_checksums.py": "the client configuration of a storage for backups",
     "management/migration_transaction.py": "Migration.apply and unapply, which are in the table",
     "middleware/decorators.py": "our own marker on a view",
     "middleware/errors.py": "a record of our own on a request",

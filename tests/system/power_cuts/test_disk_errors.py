@@ -1,6 +1,7 @@
 """A single node loses nothing if the kernel fails to write its database before a compaction."""
 
 import mmap
+import os
 import sqlite3
 from contextlib import ExitStack, closing, suppress
 
@@ -49,6 +50,17 @@ def compact(node):
         wait_until(lambda: write(node) or node.status()["log_first_index"] > index, "a compaction")
 
 
+def reserve_blocks(path):
+    """Append zeros, which SQLite ignores, so that later writes need no allocation.
+
+    If an allocation fails, ext4 discards the pages instead of keeping them in memory.
+    """
+    with path.open("ab") as file:
+        file.write(bytes(8 * 2**20))
+        file.flush()
+        os.fsync(file.fileno())
+
+
 def fail_writeback(node, disk, path):
     """Make a write fail, but keep its pages in memory. No repair can bring back evicted pages."""
     with path.open("rb") as file:
@@ -59,6 +71,7 @@ def fail_writeback(node, disk, path):
 
 def lose_wal_pages(node, disk):
     wal = disk.path / "db.sqlite3-wal"
+    reserve_blocks(wal)
     wait_until(lambda: write(node) or fail_writeback(node, disk, wal), "a failed writeback")
 
 
@@ -94,6 +107,7 @@ def test_error_in_pages_that_a_partial_checkpoint_copied(node, disk):
         write(node)
         with closing(open_snapshot(node.database)):
             write(node)
+            reserve_blocks(node.database)
             checkpoint(node)
         return fail_writeback(node, disk, node.database)
 

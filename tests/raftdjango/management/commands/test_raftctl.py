@@ -262,6 +262,8 @@ def test_interrupt_reports_whether_the_change_may_still_complete(
         raftctl("verify")
     assert caught.value.returncode == 1
     with pytest.raises(CommandError, match="may still complete"):
+        raftctl("promote", "n3")
+    with pytest.raises(CommandError, match="To complete the removal"):
         raftctl("remove", "n3")
 
 

@@ -183,7 +183,7 @@ class ProblemKind(Enum):
     )
     SQLITE_LOCKED = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_CHECK_LOG_ADVICE)
     REBUILDING_INDEXES = Row(
-        Severity.NOT_READY, Blocks.READINESS, next_step="Wait for the rebuild to finish."
+        Severity.NOT_READY, _ALL_TRAFFIC, next_step="Wait for the rebuild to finish."
     )
     LEFT_OUT = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_CHECK_LOG_ADVICE)
     BEING_ADDED = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_CHECK_LOG_ADVICE)

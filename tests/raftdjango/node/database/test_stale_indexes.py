@@ -143,6 +143,17 @@ def test_a_node_is_not_ready_until_its_indexes_are_rebuilt(cluster, software):
     await_all_healthy(cluster)
 
 
+def test_a_node_without_a_leader_serves_no_reads_from_stale_indexes(cluster, software):
+    may_finish = Event()
+    cluster.kill()
+    software.functions["n2"] = lambda text: may_finish.wait() and NEW(text)
+    cluster.start("n2")
+    await_reason(cluster, "n2", "rebuilding indexes")
+    assert not cluster.status("n2")["may_serve_reads"]
+    may_finish.set()
+    wait_until(lambda: cluster.status("n2")["may_serve_reads"], "the end of the rebuild")
+
+
 @pytest.mark.parametrize("is_new", [True, False], ids=["joining", "healing"])
 def test_a_snapshot_of_other_software_is_rebuilt(cluster, software, is_new):
     name = "n4" if is_new else "n3"

@@ -32,7 +32,7 @@ pytest.register_assert_rewrite(
     "tests.raftdjango.celery.broker.fake_workers",
     "tests.raftdjango.node.guards.lost_writes",
     "tests.raftdjango.node.status.summary_cases",
-    "tests.raftdjango.ops.systemd_units",
+    "tests.raftdjango.hosting.systemd.units",
     "tests.raftdjango.ops.timelines.archived_sites",
     "tests.system.archive.clocks",
 )

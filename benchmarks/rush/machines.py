@@ -22,7 +22,7 @@ class Machine:
     def __init__(self, name: str, host: str, port: int, directory: Path) -> None:
         os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
         django.setup()  # The following modules import models.
-        from raftdjango.ops.proxy.options import Proxy
+        from raftdjango.hosting.proxy.options import Proxy
         from tests.system.proxy.machines import Caddy
 
         self.name = name

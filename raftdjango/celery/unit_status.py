@@ -3,7 +3,7 @@
 `systemctl status` shows the text. A deploy reads it to learn that the process works, and which
 tasks delay its shutdown. Unlike a test task, this does not depend on the length of the queue.
 
-The deploys of later releases compare these texts (see `ops/deploy/remote/workers.py`).
+The deploys of later releases compare these texts (see `hosting/deploy/remote/workers.py`).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Find out whether this process runs a release that no longer fits the database.
 
-Before a cutover migrates, it records all other releases as retired (see `management/cutover/`). A
+Before a cutover migrates, it records all other releases as retired (see `hosting/cutover/`). A
 machine that missed the cutover applies that record before the migration, and its old code then
 neither writes nor serves pages. Only `raftctl deploy` gives a process a release.
 """

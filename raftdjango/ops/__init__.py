@@ -9,16 +9,12 @@ implement the operations and are grouped by subject:
     backups/         backup, the checks of backup files, and the replay of the archive
     conversion/      python -m raftdjango convert
     cron/            raftonce
-    deploy/          deploy
     health/          status, and the data on the admin page
     history/         history
     missing_rows/    restore --missing-rows
     packages/        the files that list a project's packages, for init and deploy
-    proxy/           the configuration of Caddy, which `raftctl systemd` writes
-    raftsite/        raftsite
     repair/          verify, resync, reject, vacuum and recover
     restore/         restore
-    systemd/         systemd
     text/            parsing and formatting of times and values
     timelines/       the choice of a timeline and a log entry for --as-of
     certificates.py  raftcerts

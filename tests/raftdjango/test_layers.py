@@ -18,6 +18,7 @@ LAYERS = [
     "__main__ apps",
     "init",
     "admin api celery channels management",
+    "hosting",
     "ops",
     "checks web",
     "migration_analysis patches",
@@ -54,11 +55,10 @@ NODE_LAYERS = [
     "duration_average errors limits problems removals resources tasks",
 ]
 OPS_LAYERS = [
-    "raftsite",
     "maintenance subcommands",
-    "alerts autobackup systemd",
-    "proxy restore",
-    "clone deploy",
+    "alerts autobackup",
+    "restore",
+    "clone",
     "history",
     "missing_rows",
     "adoption",
@@ -66,19 +66,31 @@ OPS_LAYERS = [
     "certificates conversion health media packages text",
     "cron dialog errors local_node parallel site_databases",
 ]
+HOSTING_LAYERS = ["raftsite subcommands", "cutover systemd", "proxy", "deploy"]
+SHARED = {
+    "raftdjango.hosting.deploy.config": ("raftdjango.ops.alerts.",),
+    "raftdjango.management.migration_lease": ("raftdjango.hosting.cutover.",),
+}
+"""The modules that a lower layer may import, and the packages that may import each of them."""
 layered = pytest.mark.parametrize(
     ("package", "layers"),
-    [("raftdjango", LAYERS), ("raftdjango.node", NODE_LAYERS), ("raftdjango.ops", OPS_LAYERS)],
-    ids=["all", "node", "ops"],
+    [
+        ("raftdjango", LAYERS),
+        ("raftdjango.node", NODE_LAYERS),
+        ("raftdjango.ops", OPS_LAYERS),
+        ("raftdjango.hosting", HOSTING_LAYERS),
+    ],
+    ids=["all", "node", "ops", "hosting"],
 )
 CYCLE_MAX = 3
-REMOTE = "raftdjango.ops.deploy.remote"
+REMOTE = "raftdjango.hosting.deploy.remote"
 """The package that runs on machines without raftdjango, and so must use relative imports."""
 RAFTNODE_PARTS = {"api", "archive", "node"}
 MAY_IMPORT_THE_RAFTNODE = (
     "raftdjango.admin.",  # The package itself is imported at startup, but its modules are not.
     "raftdjango.api",
     "raftdjango.archive",
+    "raftdjango.hosting.",
     "raftdjango.management.commands.raft",
     "raftdjango.node",
     "raftdjango.ops.",
@@ -153,6 +165,7 @@ def test_imports_point_downwards(package, layers):
         for used in all_used
         if (upper := part(name, package)) != (lower := part(used, package))
         and depth[lower] <= depth[upper]
+        and not name.startswith(SHARED.get(used, ()))
     ]
     assert not wrong, "\n".join(sorted(wrong))
 

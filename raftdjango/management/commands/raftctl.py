@@ -21,18 +21,21 @@ from raftdjango.conf import ENGINE, main_alias, replicated_aliases
 from raftdjango.exceptions import ReplicationError
 from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
 from raftdjango.fileio.temporary import temporary_directory
+from raftdjango.hosting.subcommands.deploy import Deploy
+from raftdjango.hosting.subcommands.systemd import Systemd
 from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import CommandWithSubcommands
 from raftdjango.management.terminal import Terminal
+from raftdjango.ops import subcommands
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.status import Unreachable
-from raftdjango.ops.subcommands import OPERATIONS, SUBCOMMANDS, check_node_can_run
 from raftdjango.ops.text.escaping import escape_unprintable
 
 EXIT_FAILED = 1
 EXIT_NOT_ATTEMPTED = 2
 DEFAULT_TIMEOUT_S = 3.0
 TIMEOUT_MAX_S = 3600
+SUBCOMMANDS = {**subcommands.SUBCOMMANDS, Deploy.name: Deploy, Systemd.name: Systemd}
 
 
 class Command(CommandWithSubcommands):
@@ -42,7 +45,7 @@ class Command(CommandWithSubcommands):
         """Add a subparser for each operation."""
         common_parser = self._create_common_parser()
         subparsers = parser.add_subparsers(dest="verb", required=True, metavar="subcommand")
-        for operation in OPERATIONS:
+        for operation in SUBCOMMANDS.values():
             subparser = subparsers.add_parser(
                 operation.name,
                 parents=[common_parser],
@@ -96,7 +99,7 @@ class Command(CommandWithSubcommands):
             if options["timeout"] is None:
                 options["timeout"] = DEFAULT_TIMEOUT_S
             alias = _resolve_alias(options["database"])
-            check_node_can_run(operation)
+            subcommands.check_node_can_run(operation)
             if options.get("missing_rows"):
                 _require_all_models()
             operation(alias, terminal, **options).run_in_terminal()

@@ -1,7 +1,7 @@
-"""`manage.py raftcutover`, through which `raftctl deploy` runs `management/cutover/` in a release.
+"""`manage.py raftcutover`, through which `raftctl deploy` runs `hosting/cutover/` in a release.
 
 A later version's deploy may call this command in a retained release, so keep its input and output
-compatible. `ops/deploy/remote/cutover_command.py` defines both.
+compatible. `hosting/deploy/remote/cutover_command.py` defines both.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from raftdjango.conf import backed_up_aliases
 from raftdjango.exceptions import ReplicationError
-from raftdjango.management.cutover import loading, migrating, records
+from raftdjango.hosting.cutover import loading, migrating, records
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:

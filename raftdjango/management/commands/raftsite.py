@@ -1,6 +1,6 @@
 """`manage.py raftsite`: operate a deployed site from the developer's computer.
 
-This module parses the arguments. The subcommands are implemented in `raftdjango.ops.raftsite`.
+This module parses the arguments. The subcommands are implemented in `raftdjango.hosting.raftsite`.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from django.core.management.base import CommandError, CommandParser
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.fileio.output import command_output
+from raftdjango.hosting.deploy.config import read_config
+from raftdjango.hosting.deploy.console import Console
+from raftdjango.hosting.subcommands.deploy import Deploy, check_can_deploy
 from raftdjango.management.commands import raftctl
 from raftdjango.management.operator_command import CommandWithSubcommands
 from raftdjango.management.terminal import Terminal
-from raftdjango.ops.deploy.config import read_config
-from raftdjango.ops.deploy.console import Console
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.subcommands.backup_runs import NEWEST_FILES
 from raftdjango.ops.subcommands.backups import EXCLUDE, TIME_EXAMPLES
-from raftdjango.ops.subcommands.deploying import Deploy, check_can_deploy
 from raftdjango.ops.subcommands.operation import Argument
 from raftdjango.ops.subcommands.restoring import HOLD_TASKS
 
 if TYPE_CHECKING:
-    from raftdjango.ops.raftsite.session import Session
+    from raftdjango.hosting.raftsite.session import Session
 
 EXIT_INTERRUPTED = 130
 LOCAL_OPTIONS = ("--settings", "--pythonpath")
@@ -140,7 +140,7 @@ class Command(CommandWithSubcommands):
         console = Console(terminal)
         try:
             check_can_deploy()
-            from raftdjango.ops.raftsite.session import Session
+            from raftdjango.hosting.raftsite.session import Session
 
             with ExitStack() as cleanup:
                 session = Session(read_config(), console, cleanup, options.get("node"))
@@ -164,7 +164,7 @@ class Command(CommandWithSubcommands):
 
 def _run(session: Session, terminal: Terminal, options: Namespace) -> None:
     # These modules cannot be imported on Windows.
-    from raftdjango.ops.raftsite import downloads, logs, manage, status
+    from raftdjango.hosting.raftsite import downloads, logs, manage, status
 
     match options.subcommand:
         case "status":
@@ -211,8 +211,8 @@ def _remote_arguments(words: list[str]) -> list[str]:
 
 
 def _import(session: Session, terminal: Terminal, options: Namespace) -> None:
-    from raftdjango.ops.deploy.deployment import DeployRequest
-    from raftdjango.ops.raftsite.importing import ImportRequest, import_backup
+    from raftdjango.hosting.deploy.deployment import DeployRequest
+    from raftdjango.hosting.raftsite.importing import ImportRequest, import_backup
 
     request = ImportRequest(
         directory=options.directory,

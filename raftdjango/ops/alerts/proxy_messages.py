@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings
+from raftdjango.hosting.deploy.config import read_deploy_setting
 from raftdjango.ops.alerts.messages import Email
 from raftdjango.ops.alerts.proxy_probes import State
-from raftdjango.ops.deploy.config import read_deploy_setting
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -13,10 +13,10 @@ from urllib.parse import urlsplit
 from uuid import uuid4
 
 from raftdjango.conf import get_settings
+from raftdjango.hosting.deploy.config import Config, read_deploy_setting
 from raftdjango.node.status.audit_trail.files import new_event, wall_time
 from raftdjango.ops.alerts.proxy_policy import Report, needs_email
 from raftdjango.ops.alerts.proxy_probes import Finding, State, Target, probe
-from raftdjango.ops.deploy.config import Config, read_deploy_setting
 from raftdjango.ops.parallel import start_threads
 
 if TYPE_CHECKING:

@@ -2,6 +2,7 @@
 
 Every operation is a subcommand of `raftctl`, and some operations also have a button in the admin.
 To add an operation, subclass `Operation` in the module for its topic and list the class here.
+`hosting/subcommands/` has the remaining subcommands.
 """
 
 from __future__ import annotations
@@ -12,15 +13,14 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.backup_runs import ListBackups
 from raftdjango.ops.subcommands.backups import Backup, ShowHistory
 from raftdjango.ops.subcommands.cloning import Clone
-from raftdjango.ops.subcommands.deploying import Deploy
 from raftdjango.ops.subcommands.health import ShowMembers, ShowStatus
-from raftdjango.ops.subcommands.machine import Systemd, Vacuum
 from raftdjango.ops.subcommands.members import Add, Promote, Remove, Replace, Transfer
 from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.repairs import Recover, Reject, Resync, Verify
 from raftdjango.ops.subcommands.restoring import Adopt, Restore
 from raftdjango.ops.subcommands.services import Alerts, AutoBackup
 from raftdjango.ops.subcommands.setting_aside import SetAside
+from raftdjango.ops.subcommands.vacuum import Vacuum
 
 OPERATIONS: tuple[type[Operation], ...] = (
     ShowStatus,
@@ -44,10 +44,8 @@ OPERATIONS: tuple[type[Operation], ...] = (
     Vacuum,
     Recover,
     SetAside,
-    Deploy,
-    Systemd,
 )
-"""All operations, in the order in which `raftctl --help` lists them."""
+"""The operations on databases, in the order in which `raftctl --help` lists them."""
 SUBCOMMANDS = {operation.name: operation for operation in OPERATIONS}
 
 

@@ -199,7 +199,7 @@ PRIMITIVES = {
 }
 NEVER_FORKED = (
     "node/",
-    "ops/deploy/",
+    "hosting/deploy/",
     "ops/restore/",
     "ops/timelines/",
     "applier/checkpoints.py",

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from raftdjango.ops.deploy.remote.system import quote_output
+from raftdjango.hosting.deploy.remote.system import quote_output
 from raftdjango.settings.missing_variables import find_variable
 
 pytestmark = pytest.mark.extended

@@ -3,7 +3,7 @@
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango.ops.deploy.config import read_deploy_setting
+from raftdjango.hosting.deploy.config import read_deploy_setting
 from tests.raftdjango.settings.projects import in_production, project
 
 

@@ -18,8 +18,8 @@ EXEMPT = (
     # These run on the developer's computer.
     "init/",
     "ops/conversion/",
-    "ops/deploy/",
-    "ops/raftsite/",
+    "hosting/deploy/",
+    "hosting/raftsite/",
 )
 MACHINE_COMMAND = re.compile(r"manage\.py (?!raftctl deploy|raftsite|makemigrations)")
 EXEMPT_TEXTS = (

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.ops.deploy.remote.cutover_command import HAS_APPLIED_SCRIPT
+from raftdjango.hosting.deploy.remote.cutover_command import HAS_APPLIED_SCRIPT
 from tests.support.harness import STEADY, Cluster, WorkerError
 from tests.support.waiting import wait_until
 

@@ -16,8 +16,8 @@ import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
+from raftdjango.hosting.deploy.dependencies import UV_VERSION
 from raftdjango.init.requirements.wheels import BEAT_RELEASE
-from raftdjango.ops.deploy.dependencies import UV_VERSION
 from tests import ROOT
 from tests.support import python_mirror, sources
 from tests.support.needs import find

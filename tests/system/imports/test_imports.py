@@ -19,6 +19,7 @@ NEVER_NEEDED = {
     "raftcore",
     "raftdjango.api",
     "raftdjango.archive",
+    "raftdjango.hosting.deploy.config",
     "raftdjango.node",
     "requests",
     "rest_framework",

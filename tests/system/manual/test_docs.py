@@ -17,9 +17,9 @@ from django.core.management import BaseCommand, get_commands, load_command_class
 from raftdjango import conf, exceptions
 from raftdjango.api.urls import urlpatterns
 from raftdjango.management.commands import raftctl
+from raftdjango.management.commands.raftctl import SUBCOMMANDS
 from raftdjango.node.problems import ProblemKind, manual_entry
 from raftdjango.ops.dialog import Dialog
-from raftdjango.ops.subcommands import SUBCOMMANDS
 from tests import ROOT
 
 DOCS = ROOT / "docs"

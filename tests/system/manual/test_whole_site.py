@@ -15,8 +15,8 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.archive import open_archive
-from raftdjango.ops.raftsite import importing
-from tests.raftdjango.ops.raftsite import machines
+from raftdjango.hosting.raftsite import importing
+from tests.raftdjango.hosting.raftsite import machines
 from tests.support.harness import ROOT, Cluster
 from tests.support.waiting import wait_until
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.ops.deploy.remote import activation, durable, releases, services
-from raftdjango.ops.deploy.remote.durable import sync_directory, write_text
+from raftdjango.hosting.deploy.remote import activation, durable, releases, services
+from raftdjango.hosting.deploy.remote.durable import sync_directory, write_text
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.ops.deploy.builder import Builder, value_of, write_index
-from tests.raftdjango.ops.deploy.fleet import RAFTNODE, WEB, Fleet
+from tests.raftdjango.hosting.deploy.builder import Builder, value_of, write_index
+from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB, Fleet
 from tests.system.power_cuts.disk import Disk
 
 

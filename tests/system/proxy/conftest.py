@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from raftdjango.hosting.proxy import routing
+from raftdjango.hosting.proxy.options import Forwarding, Proxy
 from raftdjango.ops.certificates import issue_disposable
-from raftdjango.ops.proxy import routing
-from raftdjango.ops.proxy.options import Forwarding, Proxy
 from tests.support.needs import find
 from tests.support.waiting import TIMEOUT_S
 from tests.system.proxy.machines import Machine

@@ -15,7 +15,7 @@ from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
-from raftdjango.ops.proxy.servers import caddy_config
+from raftdjango.hosting.proxy.servers import caddy_config
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 TCP_LISTEN = "0A"

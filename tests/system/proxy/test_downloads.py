@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from django.test import override_settings
 
-from raftdjango.ops.proxy.options import Proxy
+from raftdjango.hosting.proxy.options import Proxy
 from raftdjango.web.command import server_command
 from tests.support.harness.web import WebServer
 from tests.support.needs import find

@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.ops.proxy import routing
-from raftdjango.ops.proxy.handlers import reverse_proxy, route
+from raftdjango.hosting.proxy import routing
+from raftdjango.hosting.proxy.handlers import reverse_proxy, route
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("caddy")

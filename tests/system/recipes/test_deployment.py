@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from raftdjango.ops.proxy.routing import HEALTH_TIMEOUT
+from raftdjango.hosting.proxy.routing import HEALTH_TIMEOUT
 from tests.raftdjango.ops.databases import rows
 from tests.support.harness import encryption
 from tests.support.harness.cluster import STEADY

@@ -12,7 +12,7 @@ from django.core.management import CommandError
 from raftdjango.archive import Timeline
 from raftdjango.celery import tasks
 from raftdjango.conf import get_settings
-from raftdjango.management.cutover import restore_points
+from raftdjango.hosting.cutover import restore_points
 from raftdjango.node.status.audit_trail import rehearsals
 from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal
 from raftdjango.ops import subcommands

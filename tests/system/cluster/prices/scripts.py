@@ -16,7 +16,7 @@ from raftdjango.backends.sqlite3.replication import Replication
 from raftdjango.client import retirement
 from raftdjango.client.socket import SocketClient
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.management.cutover import migrating, records
+from raftdjango.hosting.cutover import migrating, records
 from tests.system.cluster.prices.models import Price
 
 urlpatterns = [path("", lambda request: HttpResponse("A page."))]

@@ -122,7 +122,7 @@ def test_retired_release_writes_only_after_its_id_is_cleared(site: ManualSite) -
     host = site.hosts[0]
     release = current_release(host).name
     shell = printed("ref/cutover#", "sudo RAFTDJANGO_RELEASE=")
-    imports = "from raftdjango.management.cutover import records"
+    imports = "from raftdjango.hosting.cutover import records"
     retire = f"{imports}; records.retire(['default'], [{release!r}], cutover='test')"
     write = "Order.objects.create().delete()"
     site.type(host, f'{shell} -c "{retire}"')

@@ -265,7 +265,7 @@ def receive_messages(count):
 
 def retire_a_release():
     """Record a release as retired, as a cutover does, and return its id."""
-    from raftdjango.management.cutover import records  # This feature was added in release 0.6.
+    from raftdjango.hosting.cutover import records  # This feature was added in release 0.6.
 
     release = "0123456789ab"
     records.retire(["default"], [release], cutover="stored")

@@ -1,0 +1,9 @@
+"""Install and operate a site on rented servers. The database itself does not need this package.
+
+deploy/       `raftctl deploy`, and the code that it runs on the machines; start reading here
+cutover/      the steps of a cutover that run in the project's own Python
+systemd/      generates the units
+proxy/        generates the configuration of Caddy
+raftsite/     the commands that operate a deployed site over SSH
+subcommands/  the options and output of `raftctl deploy` and `raftctl systemd`
+"""

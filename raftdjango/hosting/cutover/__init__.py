@@ -1,0 +1,9 @@
+"""The part of a cutover that needs the project's code and databases: `manage.py raftcutover`.
+
+`hosting/deploy/cutover.py` describes a cutover as a whole.
+
+loading.py         proves that a release's code loads
+migrating.py       migrates, and decides which code fits afterwards
+records.py         stores the cutovers and the retired releases in the databases
+restore_points.py  makes sure that the data from before the migration can be restored
+"""

@@ -1,0 +1,386 @@
+"""Read `RAFTDJANGO["DEPLOY"]`, and check that the project's settings can be deployed."""
+
+from __future__ import annotations
+
+import difflib
+import ipaddress
+import os
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from django.apps import apps
+from django.conf import ENVIRONMENT_VARIABLE, settings
+from django.db import router
+
+from raftdjango.checks.lenient_settings import LenientSettings, database_name_setting
+from raftdjango.checks.middleware import find_middleware
+from raftdjango.checks.validators import NAME_PATTERN, Validator, is_loopback, url_problem
+from raftdjango.conf import is_shard, replicated_aliases
+from raftdjango.hosting.deploy.declared import check_jobs_and_processes, is_job
+from raftdjango.hosting.deploy.remote.site import (
+    HTTP_PORT,
+    HTTPS_PORT,
+    STATIC_LINKS,
+    STOP_TIMEOUT_S,
+    Site,
+)
+from raftdjango.middleware import HealthCheckMiddleware
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.settings.proxy import DOMAIN_PATTERN
+from raftdjango.shards.databases import KEYS_ALIAS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+SECRET_VARIABLE = "RAFTDJANGO_SECRET"  # noqa: S105
+BASE_PACKAGES = ("ca-certificates", "python3-venv", "tzdata")
+PROXY_PACKAGES = ("caddy",)
+LETS_ENCRYPT_URL = "https://acme-v02.api.letsencrypt.org/directory"
+
+
+def _matches(pattern: str) -> Callable[[Any], bool]:
+    return lambda value: isinstance(value, str) and bool(re.fullmatch(pattern, value, re.ASCII))
+
+
+def _is_integer_between(minimum: int, maximum: int) -> Callable[[Any], bool]:
+    return lambda value: type(value) is int and minimum <= value <= maximum
+
+
+def _is_list_of(is_valid: Callable[[Any], bool]) -> Callable[[Any], bool]:
+    return lambda value: isinstance(value, list | tuple) and all(map(is_valid, value))
+
+
+def _is_network(value: Any) -> bool:
+    try:
+        ipaddress.ip_network(value, strict=False)
+    except ValueError:
+        return False
+    # An IPv6 zone may contain any text.
+    return isinstance(value, str) and "%" not in value
+
+
+_is_text = _matches(r"[^\x00\n]+")
+VALIDATORS = {
+    "NAME": Validator(
+        _matches(r"[a-z][a-z0-9_-]{0,30}"),
+        "a valid user name: up to 31 lowercase letters, digits, hyphens and underscores",
+    ),
+    "SSH_USER": Validator(_is_text, "a user name"),
+    "SSH": Validator(
+        lambda value: isinstance(value, dict) and all(map(_is_text, value.values())),
+        'a dictionary such as {"n1": "admin@203.0.113.1:22"}',
+    ),
+    "REQUIREMENTS": Validator(_is_text, "a string with a path relative to manage.py"),
+    "INCLUDE": Validator(_is_list_of(_is_text), "a list of strings with paths"),
+    "PACKAGES": Validator(
+        _is_list_of(_matches(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+]")), "a list of Debian package names"
+    ),
+    "WEB": Validator(_is_text, "a command line"),
+    "CELERY": Validator(_is_text, "the value for 'celery -A'"),
+    "JOBS": Validator(
+        lambda value: isinstance(value, dict) and all(map(is_job, value.values())),
+        'a dictionary such as {"report": {"schedule": "0 2 * * *", "command": "manage.py report"}}',
+    ),
+    "PROCESSES": Validator(
+        lambda value: isinstance(value, dict) and all(map(_is_text, value.values())),
+        'a dictionary such as {"chat": "manage.py runworker chat"}',
+    ),
+    "EXTERNAL": Validator(
+        _is_list_of(_matches(r"worker|beat|queue:.+")),
+        'a list whose items are "worker", "beat" or "queue:NAME"',
+    ),
+    "STOP_TIMEOUT_S": Validator(
+        _is_integer_between(10, 86400), "a whole number of seconds from 10 to 86400"
+    ),
+    "PORT": Validator(_is_integer_between(1024, 65535), "a port number from 1024 to 65535"),
+    "PROXY_PORT": Validator(_is_integer_between(1024, 65535), "a port number from 1024 to 65535"),
+    "DOMAINS": Validator(
+        _is_list_of(_matches(DOMAIN_PATTERN)),
+        'a list of lowercase ASCII domain names without wildcards, such as ["www.example.com"]',
+    ),
+    "ACME_URL": Validator(
+        _matches(r"https://[\w.:/%~\[\]-]+"), "the https:// URL of an ACME directory"
+    ),
+    "BALANCER": Validator(
+        _is_list_of(_is_network), 'a list of IP addresses or networks, such as ["10.0.0.0/24"]'
+    ),
+    "WORKERS": Validator(_is_integer_between(1, 256), "a number of processes from 1 to 256"),
+    "MAX_UPLOAD_MB": Validator(_is_integer_between(1, 10**9), "a whole number of megabytes"),
+    "READMIT_S": Validator(_is_integer_between(0, 3600), "a whole number of seconds up to 3600"),
+    "DRAIN_S": Validator(_is_integer_between(0, 600), "a whole number of seconds up to 600"),
+    "HOLD_S": Validator(_is_integer_between(1, 600), "a whole number of seconds from 1 to 600"),
+    "FINISH_S": Validator(_is_integer_between(1, 60), "a whole number of seconds from 1 to 60"),
+    "TIMEOUT_S": Validator(_is_integer_between(1, 86400), "a whole number of seconds up to 86400"),
+    "CHECK_PATH": Validator(_matches(r"/[!-~]*"), "a percent-encoded path that begins with /"),
+    "MIGRATE": Validator(
+        _is_list_of(lambda alias: isinstance(alias, str) and alias in settings.DATABASES),
+        "a list of aliases in DATABASES",
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Config:
+    """`RAFTDJANGO["DEPLOY"]` with its defaults, and the other settings that a deploy needs."""
+
+    name: str
+    nodes: dict[str, str]
+    listen: str = ""
+    shared_directories: dict[str, str] = field(default_factory=dict)
+    """The directories that all machines should share, by the name of their setting."""
+    ssh_user: str = ""
+    ssh: dict[str, str] = field(default_factory=dict)
+    requirements: str = ""
+    include: list[str] = field(default_factory=list)
+    packages: list[str] = field(default_factory=list)
+    web: str = ""
+    celery: str = ""
+    jobs: dict[str, dict[str, str]] = field(default_factory=dict)
+    processes: dict[str, str] = field(default_factory=dict)
+    external: list[str] = field(default_factory=list)
+    stop_timeout_s: int = STOP_TIMEOUT_S
+    port: int = 8000
+    proxy_port: int = 7002
+    domains: list[str] = field(default_factory=list)
+    acme_url: str = LETS_ENCRYPT_URL
+    balancer: list[str] | None = None
+    workers: int = 4
+    max_upload_mb: int | None = None
+    readmit_s: int = 180
+    drain_s: int = 10
+    hold_s: int = 20
+    finish_s: int = 10
+    timeout_s: int = 300
+    check_path: str = "/"
+    migrate: list[str] = field(default_factory=lambda: ["default"])
+
+    @property
+    def all_packages(self) -> list[str]:
+        """The Debian packages that every machine needs."""
+        proxy_packages = PROXY_PACKAGES if self.has_proxy else ()
+        return list(dict.fromkeys([*BASE_PACKAGES, *proxy_packages, *self.packages]))
+
+    @property
+    def has_proxy(self) -> bool:
+        """Whether a deploy puts the proxy in front of the web server."""
+        return not self.web
+
+    @property
+    def has_balancer(self) -> bool:
+        """Whether a load balancer chooses between the machines. Release 0.5 did not name it."""
+        is_implied = self.balancer is None and not self.domains
+        return len(self.nodes) > 1 and (is_implied or bool(self.balancer))
+
+    @property
+    def ports(self) -> dict[str, int]:
+        """The ports on which visitors arrive, by the name of the proxy's server."""
+        ports = {"http": HTTP_PORT, "https": HTTPS_PORT} if self.domains else {}
+        if self.balancer or not self.domains:
+            ports["balancer"] = self.port
+        has_tls = all(url.startswith("https:") for url in self.nodes.values())
+        if self.has_proxy and has_tls and len(self.nodes) > 1:
+            ports["peers"] = self.proxy_port
+        return ports
+
+    @property
+    def systemd_options(self) -> list[str]:
+        """The options for `raftctl systemd`."""
+        options = {
+            "name": self.name,
+            "user": self.name,
+            "celery": self.celery,
+            "drain": self.drain_s,
+        }
+        options |= {"web": self.web} if self.web else {"port": self.port}
+        arguments = [f"--{name}={value}" for name, value in options.items()]
+        if self.has_proxy:
+            links = self.site(next(iter(self.nodes))).static_links
+            arguments += ["--proxy", *(f"--static-dir={links / name}" for name in STATIC_LINKS)]
+        return arguments
+
+    def host(self, node: str) -> str:
+        """Return the host name or address at which the other machines reach a node."""
+        return urlsplit(self.nodes[node]).hostname or ""
+
+    def ssh_destination(self, node: str) -> str:
+        """Return the `[user@]host[:port]` at which a node accepts SSH connections."""
+        destination = self.ssh.get(node) or self.host(node)
+        if self.ssh_user and "@" not in destination:
+            return f"{self.ssh_user}@{destination}"
+        return destination
+
+    def site(self, node: str) -> Site:
+        """Return the settings for the steps that run on a node's machine."""
+        return Site(
+            name=self.name,
+            node=node,
+            node_url=self.nodes[node].rstrip("/"),
+            listen=self.listen,
+            web_port=self.port,
+            drain_s=self.drain_s,
+            timeout_s=self.timeout_s,
+            stop_timeout_s=self.stop_timeout_s,
+            check_path=self.check_path,
+            check_headers=_visitor_headers(),
+            acme_url=self.acme_url,
+            has_balancer=self.has_balancer,
+        )
+
+
+def _visitor_headers() -> dict[str, str]:
+    """Return the headers with which a request passes Django's host check and HTTPS redirect."""
+    hosts = [host.removeprefix(".") for host in settings.ALLOWED_HOSTS if host != "*"]
+    headers = {"Host": hosts[0] if hosts else "localhost"}
+    if settings.SECURE_PROXY_SSL_HEADER:
+        name, value = settings.SECURE_PROXY_SSL_HEADER
+        headers[name.removeprefix("HTTP_").replace("_", "-")] = value
+    return headers
+
+
+def read_config() -> Config:
+    """Return the validated settings. Raise `OperationAborted` if they cannot be deployed."""
+    raft_settings = LenientSettings()
+    values = read_deploy_setting()
+    _check_has_name(values)
+    locations = {key: str(raft_settings.valid.get(key, "")) for key in ("ARCHIVE", "BACKUPS")}
+    config = Config(
+        nodes=_read_nodes(raft_settings),
+        listen=raft_settings.listen,
+        shared_directories={key: path for key, path in locations.items() if path.startswith("/")},
+        **{key.lower(): value for key, value in values.items()},
+    )
+    if unknown_nodes := [str(node) for node in config.ssh if node not in config.nodes]:
+        raise OperationAborted(
+            f"DEPLOY['SSH'] has an entry for {', '.join(unknown_nodes)}, which is not in NODES. "
+            "Correct or remove the entry."
+        )
+    _check_proxy_settings(config)
+    _check_health_url()
+    return config
+
+
+def _check_proxy_settings(config: Config) -> None:
+    if config.web and (config.domains or config.balancer is not None):
+        raise OperationAborted(
+            "DEPLOY['WEB'] runs your own web server without the proxy, so it cannot be combined "
+            "with DOMAINS or BALANCER. Remove WEB to use the proxy. To keep your command, remove "
+            "those keys or pass proxy=False to configure_production()."
+        )
+    ports = [*config.ports.values(), *{urlsplit(url).port for url in config.nodes.values()}]
+    for port in ports:
+        if ports.count(port) > 1:
+            raise OperationAborted(
+                f"The site would use port {port} for two purposes. Choose different ports for "
+                "DEPLOY['PORT'], DEPLOY['PROXY_PORT'] and NODES."
+            )
+
+
+def _check_has_name(values: dict[str, Any]) -> None:
+    if "NAME" not in values:
+        raise OperationAborted(
+            f"The settings in {os.environ.get(ENVIRONMENT_VARIABLE)} do not name the site. Select "
+            "your production settings with --settings, or add this to their RAFTDJANGO: "
+            '"DEPLOY": {"NAME": "mysite"}'
+        )
+
+
+def read_deploy_setting() -> dict[str, Any]:
+    """Return `RAFTDJANGO["DEPLOY"]`. Raise `OperationAborted` if a key or a value is invalid."""
+    values: dict[str, Any] = LenientSettings().valid.get("DEPLOY") or {}
+    for key, value in values.items():
+        if key not in VALIDATORS:
+            suggestions = difflib.get_close_matches(str(key).upper(), VALIDATORS, n=1)
+            hint = f"Valid keys are: {', '.join(VALIDATORS)}."
+            if suggestions:
+                hint = f"Did you mean {suggestions[0]}?"
+            raise OperationAborted(f"RAFTDJANGO['DEPLOY'] has an unknown key: {key!r}. {hint}")
+        if not VALIDATORS[key].is_valid(value):
+            raise OperationAborted(f"DEPLOY[{key!r}] must be {VALIDATORS[key].hint}.")
+    check_jobs_and_processes(values)
+    return values
+
+
+def _read_nodes(raft_settings: LenientSettings) -> dict[str, str]:
+    nodes = raft_settings.valid.get("NODES")
+    if not nodes:
+        raise OperationAborted(
+            "RAFTDJANGO['NODES'] must list the machines to deploy to, for example "
+            '{"n1": "https://10.0.0.1:7001", ...}.'
+        )
+    for node, url in nodes.items():
+        if not isinstance(node, str) or not NAME_PATTERN.fullmatch(node) or url_problem(url):
+            raise OperationAborted(
+                f"RAFTDJANGO['NODES'][{node!r}] is invalid. Run 'manage.py check' for details."
+            )
+        if is_loopback(url) and len(nodes) > 1:
+            raise OperationAborted(
+                f"RAFTDJANGO['NODES'][{node!r}] is a loopback address, which other machines "
+                "cannot reach. Use the machine's address on your private network."
+            )
+    return dict(nodes)
+
+
+def _check_health_url() -> None:
+    if find_middleware(list(settings.MIDDLEWARE or ()), HealthCheckMiddleware) is None:
+        raise OperationAborted(
+            "A deploy needs the health URL in order to tell whether a machine works. Add "
+            "'raftdjango.middleware.HealthCheckMiddleware' at the beginning of MIDDLEWARE."
+        )
+
+
+def check_data_paths(name: str, checkout: Path) -> None:
+    """Raise `OperationAborted` if the data would be stored in the directory of the code."""
+    paths = {
+        f"DATABASES[{alias!r}]['NAME']": database_name_setting(alias)
+        for alias in replicated_aliases()
+    }
+    paths["RAFTDJANGO['DATA_DIR']"] = str(LenientSettings().data_dir() or "")
+    for setting, path in paths.items():
+        if not Path(path).is_absolute() or Path(path).resolve().is_relative_to(checkout):
+            raise OperationAborted(
+                f"{setting} is inside the project's directory, which every deploy replaces. In "
+                "your production settings, call configure_production() after the lines that set "
+                f"this path, or use an absolute path in /srv/{name}/data."
+            )
+
+
+def check_are_migrated(new_aliases: set[str], config: Config) -> None:
+    """Raise `OperationAborted` if a new database needs tables that the deploy would not create."""
+    # Migrating the default database also covers the shards.
+    unlisted = new_aliases - {*config.migrate, KEYS_ALIAS}
+    if not unlisted:
+        return
+    if aliases := sorted(unlisted & _aliases_with_tables()):
+        raise OperationAborted(
+            f"These new databases would have no tables: {', '.join(aliases)}. The site was not "
+            f"changed. Set RAFTDJANGO['DEPLOY']['MIGRATE'] to {[*config.migrate, *aliases]}."
+        )
+
+
+def _aliases_with_tables() -> set[str]:
+    """Return the databases that the routers or the Celery broker use, apart from the shards."""
+    aliases = set()
+    for model in apps.get_models():
+        with suppress(Exception):  # A router may need an instance, a request or a current shard.
+            aliases.add(router.db_for_write(model))
+    broker_url = urlsplit(str(getattr(settings, "CELERY_BROKER_URL", "")))
+    if broker_url.scheme == "raftdjango":
+        aliases.add(broker_url.netloc)
+    return {alias for alias in aliases if not is_shard(alias)}
+
+
+def has_static_files() -> bool:
+    """Return whether `collectstatic` must run. Raise `OperationAborted` if it cannot."""
+    if not apps.is_installed("django.contrib.staticfiles"):
+        return False
+    backend = settings.STORAGES.get("staticfiles", {}).get("BACKEND", "")
+    if not settings.STATIC_ROOT and backend.startswith(("django.", "whitenoise.")):
+        raise OperationAborted(
+            "STATIC_ROOT is not set, so the static files cannot be collected. Add this to your "
+            'settings: STATIC_ROOT = BASE_DIR / "staticfiles"'
+        )
+    return True

@@ -1,0 +1,334 @@
+"""The steps of a deploy, in order.
+
+1. Check the settings, and pack the code.
+2. Connect to the machines, and check their systems, their ports and the DNS records.
+3. Build and check the release on every machine. The running site is not affected up to here.
+4. Start missing raftnodes, migrate, and switch the machines (see `rollout.py`).
+5. Obtain the missing certificates for the domains (see `remote/acme.py`).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from django.conf import ENVIRONMENT_VARIABLE
+
+from raftdjango import __version__
+from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
+from raftdjango.hosting.deploy import (
+    background,
+    cutover,
+    dependencies,
+    domains,
+    dry_run,
+    environment,
+    live_data,
+    preflight,
+    proxy_ports,
+    retained,
+    source,
+    staging,
+)
+from raftdjango.hosting.deploy.config import (
+    check_are_migrated,
+    check_data_paths,
+    has_static_files,
+    read_config,
+)
+from raftdjango.hosting.deploy.console import Console, on_each
+from raftdjango.hosting.deploy.request import DeployRequest
+from raftdjango.hosting.deploy.rollout import Rollout, check_has_safe_order
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.settings.missing_variables import add_machine_advice
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftdjango.hosting.deploy.environment import Environment
+    from raftdjango.hosting.deploy.live_data import DataChanges
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.deploy.remote.releases import Release
+    from raftdjango.hosting.deploy.remote.survey import MachineState
+    from raftdjango.ops.dialog import Dialog
+
+
+__all__ = ["DeployRequest", "deploy"]
+
+
+def deploy(request: DeployRequest, dialog: Dialog) -> dict[str, object]:
+    """Deploy the project, and return the result for `--json`."""
+    console = Console(dialog)
+    try:
+        with ExitStack() as cleanup:
+            return _Deployment(request, console, cleanup).run()
+    except OperationAborted as error:
+        raise OperationAborted(console.redact(add_machine_advice(str(error)))) from None
+
+
+class _Deployment:
+    """One run of `raftctl deploy`."""
+
+    def __init__(self, request: DeployRequest, console: Console, cleanup: ExitStack) -> None:
+        self._request = request
+        self._console = console
+        self._cleanup = cleanup
+        self._config = read_config()
+        self._nodes = _select_nodes(self._config.nodes, request.skipped_nodes)
+        self._copied = environment.read_saved(request.env_file, request.removed_variables)
+        self._copied |= _copy_variables(request.copied_variables)
+        self._copied[SERVICE_VARIABLE] = f"{self._config.name}-raftnode"
+        self._has_static_files = has_static_files()
+        self._missing_certificates: dict[str, list[str]] = {}
+        self._checkout = source.find_checkout()
+        check_data_paths(self._config.name, self._checkout.root)
+        self._archive = Path(cleanup.enter_context(tempfile.TemporaryDirectory()), "code.tar.gz")
+
+    def run(self) -> dict[str, object]:
+        config = self._config
+        code_digest = None if self._request.release else self._pack()
+
+        self._console.say(f"Checking {', '.join(self._nodes)}.")
+        machines = self._connect()
+        states = preflight.lock_and_survey(config, machines)
+        if cutover.end_interrupted(machines, self._console, is_required=False):
+            states = preflight.survey_machines(config, machines)
+        new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
+        on_each(new_machines, live_data.check_site_name)
+        self._check_network(machines, states)
+        user_id = preflight.choose_user_id(config.name, states.values())
+        shared = self._merge_environment(machines, states)
+        if code_digest:
+            release_id = self._release_id(code_digest, shared, states)
+            release_by_node = {
+                node: self._release(release_id, node, shared) for node in self._nodes
+            }
+        else:
+            release_by_node = self._retained_releases(machines, shared)
+        release = next(iter(release_by_node.values()))
+        self._check_skipped_machines(machines, states, release_by_node)
+
+        if self._request.dry_run:
+            preview = dry_run.DryRun(config, self._request, self._console, release, states)
+            return preview.describe(machines, shared.generated, self._missing_certificates)
+        self._console.say(f"Deploying {release['description']} as release {release['id']}.")
+        on_each(machines, lambda item: staging.provision(item, states[item.node], user_id, config))
+        changes = self._stage(machines, release_by_node)
+        rollout = Rollout(
+            config=config,
+            console=self._console,
+            machines=machines,
+            states=states,
+            changes=changes,
+            release_id=release["id"],
+            release_by_node=release_by_node,
+            request=self._request,
+        )
+        self._roll_out(rollout, shared)
+        return {"release": release["id"], "nodes": self._nodes}
+
+    def _pack(self) -> str:
+        """Write the archive of the checkout, and return a digest of its contents."""
+        config = self._config
+        paths = source.list_files(self._checkout, include=config.include)
+        self._dependencies = dependencies.read(self._checkout, config, paths, self._console.warn)
+        return source.write_archive(self._checkout, paths, self._archive)
+
+    def _retained_releases(
+        self, machines: Sequence[Machine], shared: Environment
+    ) -> dict[str, Release]:
+        assert self._request.release
+        builds = retained.find_builds(machines, self._request.release, self._config)
+        release_by_node = {node: build["release"] for node, build in builds.items()}
+        node, release = next(iter(release_by_node.items()))
+        self._console.hide(environment.secret_values(release["environment"]))
+        if names := retained.changed_variables(release, shared, node):
+            self._console.warn(f"This also undoes your later changes to {', '.join(names)}.")
+        if not self._request.dry_run:
+            self._console.confirm(f"Return to release {release['id']} ({release['description']})?")
+        return release_by_node
+
+    def _check_network(
+        self, machines: Sequence[Machine], states: Mapping[str, MachineState]
+    ) -> None:
+        config = self._config
+        proxy_ports.check_keeps_balancer(config, states)
+        proxy_ports.check_keeps_https(config, states)
+        preflight.check_network(config, machines)
+        proxy_ports.check(config, machines, self._console)
+        if config.domains and not self._request.raftnodes_only:
+            self._missing_certificates = domains.check(config, machines, self._console, self._nodes)
+
+    def _check_skipped_machines(
+        self,
+        machines: Sequence[Machine],
+        states: Mapping[str, MachineState],
+        release_by_node: Mapping[str, Release],
+    ) -> None:
+        request = self._request
+        if not request.skipped_nodes or request.allow_downtime or request.raftnodes_only:
+            return
+        # New machines join before any restart, and may provide the majority. Also, only a machine
+        # that has a release can report the status before the build.
+        if sum(bool(state["release"]) for state in states.values()) < len(self._nodes):
+            return
+        if problem := preflight.skip_problem(machines, release_by_node, request.skipped_nodes):
+            if not request.dry_run:
+                raise OperationAborted(problem)
+            self._console.warn(problem)
+
+    def _stage(
+        self, machines: Sequence[Machine], release_by_node: Mapping[str, Release]
+    ) -> dict[str, DataChanges]:
+        """Build the release, and return what it changes about the data on each machine."""
+        installations = staging.install(machines, release_by_node, self._archive)
+
+        def compare(machine: Machine) -> DataChanges:
+            layout = installations[machine.node]["layout"]
+            return live_data.compare(machine, layout, self._request.left_behind)
+
+        changes = on_each(machines, compare)
+        check_has_safe_order(changes.values(), self._request.skipped_nodes)
+        added = {alias for change in changes.values() for alias in change.added}
+        check_are_migrated(added, self._config)
+        staging.stage(
+            machines, release_by_node, installations, config=self._config, console=self._console
+        )
+        # A restore only has to read the backups, and a rollback may be urgent.
+        if not self._request.raftnodes_only and not self._request.release:
+            background.check_backup_locations(machines, release_by_node, installations)
+        return changes
+
+    def _connect(self) -> list[Machine]:
+        """Return the machines, each with Python. A dry run omits those that have none."""
+        machines = preflight.connect(
+            self._config,
+            self._nodes,
+            self._console,
+            self._cleanup,
+            trust_new_hosts=self._request.trust_new_hosts,
+        )
+        has_python = on_each(machines, lambda machine: machine.check_system())
+        if self._request.dry_run:
+            return [machine for machine in machines if has_python[machine.node]]
+        without_python = [machine for machine in machines if not has_python[machine.node]]
+        on_each(without_python, lambda machine: machine.install_python())
+        return machines
+
+    def _merge_environment(
+        self, machines: Sequence[Machine], states: Mapping[str, MachineState]
+    ) -> Environment:
+        installed = {
+            machine.node: preflight.read_environment(machine, states[machine.node])
+            for machine in machines
+        }
+        for variables in installed.values():
+            environment.check_keeps_secrets(variables, self._copied, self._request.copied_variables)
+        shared = environment.merge(
+            installed, copied=self._copied, removed=self._request.removed_variables
+        )
+        for variables in (*installed.values(), shared.variables):
+            self._console.hide(environment.secret_values(variables))
+        return shared
+
+    def _release_id(
+        self, code_digest: str, shared: Environment, states: Mapping[str, MachineState]
+    ) -> str:
+        """Return a digest of everything that a release is built from.
+
+        The variables include a random secret, so the digest does not help to guess a password.
+        """
+        python_versions = sorted({state["python"] for state in states.values()})
+        if len(python_versions) > 1:
+            self._console.warn(
+                f"The machines run different versions of Python ({', '.join(python_versions)}). "
+                "Upgrade all of them to the same release of the operating system."
+            )
+        inputs = [
+            code_digest,
+            python_versions,
+            {**self._release("", "", shared), "description": ""},
+        ]
+        return hashlib.sha256(json.dumps(inputs).encode()).hexdigest()[:12]
+
+    def _release(self, release_id: str, node: str, shared: Environment) -> Release:
+        variables = shared.for_node(node)
+        checkout = self._checkout
+        return {
+            "id": release_id,
+            "description": checkout.describe(),
+            "version": __version__,
+            "project_directory": checkout.project_directory.relative_to(checkout.root).as_posix(),
+            "dependencies": self._dependencies,
+            "environment": variables,
+            "env_file": environment.format_env_file(variables),
+            "systemd_options": self._config.systemd_options,
+            "has_static_files": self._has_static_files,
+        }
+
+    def _roll_out(self, rollout: Rollout, shared: Environment) -> None:
+        name = self._config.name
+        rollout.start_raftnodes()
+        if shared.generated:
+            self._console.say(
+                f"Generated {', '.join(shared.generated)}. These secrets exist only in "
+                f"/etc/{name}.env on the machines, so save a copy with 'raftsite secrets FILE'."
+            )
+        if self._request.raftnodes_only:
+            self._console.say("The raftnodes are ready for a restore. The site was not started.")
+            return
+        rollout.plan_migrations()
+        rollout.check_can_switch()
+        rollout.prepare_proxies()
+        rollout.add_databases()
+        rollout.import_uploads()
+        rollout.migrate()
+        rollout.switch_machines()
+        rollout.complete_proxies()
+        rollout.verify()
+        self._console.say(
+            f"Release {rollout.release_id} is running on {', '.join(self._nodes)}. "
+            f"{self._describe_address()}"
+        )
+
+    def _describe_address(self) -> str:
+        config = self._config
+        if config.domains:
+            return f"The site is at https://{config.domains[0]}/"
+        host = config.host(self._nodes[0])
+        address = f"[{host}]" if ":" in host else host
+        return (
+            f"The machines listen on port {config.port}, with health URLs such as "
+            f"http://{address}:{config.port}/raft/health"
+        )
+
+
+def _select_nodes(nodes: Mapping[str, str], skipped_nodes: Sequence[str]) -> list[str]:
+    if unknown_nodes := [node for node in skipped_nodes if node not in nodes]:
+        raise UsageError(
+            f"--skip names {', '.join(unknown_nodes)}, which is not in NODES. Choose from: "
+            f"{', '.join(nodes)}."
+        )
+    if selected := [node for node in nodes if node not in skipped_nodes]:
+        return selected
+    raise UsageError("--skip names all machines, so there is nothing to deploy to.")
+
+
+def _copy_variables(names: Sequence[str]) -> dict[str, str]:
+    """Return the values that this computer has for the given variables and the settings module."""
+    for name in names:
+        if "=" in name:
+            raise UsageError(
+                "--env takes only the name of a variable, because other users can see a command "
+                "line. Export the variable in your shell, and pass its name."
+            )
+        if name == NODE_ID_VARIABLE:
+            raise UsageError(f"{name} is set automatically on each machine. Remove it from --env.")
+        if name not in os.environ:
+            raise UsageError(f"--env names {name}, which is not set. Export it in your shell.")
+    return {name: os.environ[name] for name in (ENVIRONMENT_VARIABLE, *names)}

@@ -1,0 +1,140 @@
+"""Decide which environment variables the site gets.
+
+The machines' environment files are the only place where the variables are stored. Each deploy reads
+them, applies the changes from the command line, and writes them back. A second developer therefore
+needs no copy of the secrets, and a new machine gets them from the others.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from django.conf import ENVIRONMENT_VARIABLE
+
+from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
+from raftdjango.hosting.deploy.config import SECRET_VARIABLE
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.text.systemd_quoting import format_assignment
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+GENERATED_VARIABLES = (SECRET_VARIABLE, "MONITORING_TOKEN", "SECRET_KEY")
+PUBLIC_VARIABLES = (NODE_ID_VARIABLE, SERVICE_VARIABLE, ENVIRONMENT_VARIABLE)
+ENV_FILE_LINE = re.compile(
+    r"""
+    [ \t]*
+    (?:
+        \#[^\n]*
+        | (?P<name>[A-Za-z_][A-Za-z0-9_]*)=
+          (?: "(?P<escaped>(?:[^"\\]|\\.)*)" | '(?P<quoted>[^']*)' | (?P<plain>[^\s"'\\]*) )
+    )?
+    [ \t]* (?:\n|\Z)
+    """,
+    re.VERBOSE,
+)
+"""Matches a line that is empty, a comment, or an assignment whose meaning is beyond doubt."""
+
+
+class Environment(NamedTuple):
+    """The variables that are the same on all machines."""
+
+    variables: dict[str, str]
+    generated: list[str]
+    """The names of the secrets that did not exist yet."""
+
+    def for_node(self, node: str) -> dict[str, str]:
+        """Return all variables of one machine."""
+        return {NODE_ID_VARIABLE: node, **self.variables}
+
+
+def parse_env_file(text: str, path: str) -> dict[str, str]:
+    """Return the variables in an environment file."""
+    variables = {}
+    position = 0
+    while position < len(text):
+        match = ENV_FILE_LINE.match(text, position)
+        if match is None:
+            line_number = text.count("\n", 0, position) + 1
+            raise OperationAborted(
+                f'Line {line_number} of {path} is not of the form NAME="value". Correct that line.'
+            )
+        if match["escaped"] is not None:
+            variables[match["name"]] = re.sub(r'\\(["\\`$])', r"\1", match["escaped"])
+        elif match["name"]:
+            variables[match["name"]] = match["quoted"] or match["plain"] or ""
+        position = match.end()
+    return variables
+
+
+def read_saved(path: str | None, removed: Collection[str]) -> dict[str, str]:
+    """Return the variables for `--env-file`, which may also be a copy of a machine's own file."""
+    if path is None:
+        return {}
+    try:
+        text = Path(path).read_text(encoding="utf-8-sig")
+    except (OSError, UnicodeError) as error:
+        raise OperationAborted(f"{path} cannot be read ({error}). Correct --env-file.") from None
+    ignored = {*PUBLIC_VARIABLES, *removed}
+    variables = parse_env_file(text, path)
+    return {name: value for name, value in variables.items() if name not in ignored}
+
+
+def check_keeps_secrets(
+    installed: Mapping[str, str], copied: Mapping[str, str], named: Collection[str]
+) -> None:
+    """Reject a change to a generated secret unless `--env` has named it.
+
+    The file for `--env-file` may be outdated, or belong to development or to another site.
+    """
+    for name in GENERATED_VARIABLES:
+        if name in copied and name not in named and installed.get(name) not in {None, copied[name]}:
+            raise OperationAborted(
+                f"--env-file would replace the site's {name}, so the file may be outdated or "
+                "belong to another site. Nothing was changed. To keep the secret, remove it from "
+                f"the file. To change it, export the new value and add: --env {name}"
+            )
+
+
+def format_env_file(variables: Mapping[str, str]) -> str:
+    """Return the text of an environment file."""
+    lines = [format_assignment(name, value) for name, value in variables.items()]
+    header = "# To change a variable on all machines, run 'manage.py raftctl deploy --env NAME'."
+    return "\n".join([header, *lines, ""])
+
+
+def secret_values(variables: Mapping[str, str]) -> list[str]:
+    """Return the values that must not be displayed."""
+    return [value for name, value in variables.items() if name not in PUBLIC_VARIABLES]
+
+
+def merge(
+    installed: Mapping[str, Mapping[str, str]],
+    *,
+    copied: Mapping[str, str],
+    removed: Collection[str],
+) -> Environment:
+    """Combine the variables that each node has installed with the operator's changes."""
+    variables: dict[str, str] = {}
+    source_nodes: dict[str, str] = {}
+    ignored = {NODE_ID_VARIABLE, *copied, *removed}
+    for node, node_variables in installed.items():
+        for name, value in node_variables.items():
+            if name in ignored:
+                continue
+            source_nodes.setdefault(name, node)
+            if variables.setdefault(name, value) != value:
+                raise OperationAborted(
+                    f"The variable {name} has different values on {source_nodes[name]} and {node}. "
+                    f"Set it to the correct value on your computer, and deploy with --env {name}."
+                )
+    variables.update(copied)
+    # A site that exists already has its secrets, possibly as defaults in its settings.
+    is_new_site = not any(installed.values())
+    generated = [name for name in GENERATED_VARIABLES if is_new_site and name not in variables]
+    for name in generated:
+        variables[name] = secrets.token_urlsafe(48)
+    return Environment(dict(sorted(variables.items())), generated)

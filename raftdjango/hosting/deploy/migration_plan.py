@@ -1,0 +1,210 @@
+"""Decide which migrations a deploy applies or reverses, and whether running code tolerates them.
+
+The code to be deployed analyzes its pending migrations. If the databases also have migrations that
+this code is missing, a retained release analyzes those. See `raftdjango/migration_analysis/`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from raftdjango.hosting.deploy import extra_migrations
+from raftdjango.hosting.deploy.console import on_each
+from raftdjango.hosting.deploy.plan_text import describe_steps
+from raftdjango.hosting.deploy.release_analysis import Releases
+from raftdjango.hosting.deploy.remote import analysis
+from raftdjango.migration_analysis import extra as extra_analysis
+from raftdjango.migration_analysis.reports import (
+    MigrationProblem,
+    abbreviate,
+    format_keys,
+    to_json,
+    to_set,
+)
+from raftdjango.ops.errors import OperationAborted
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftdjango.hosting.deploy.config import Config
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.migration_analysis.reports import ExtraReport, Gap, Key, Keys, Reversal, Step
+
+
+@dataclass
+class MigrationPlan:
+    """What a deploy does to the schemas of the databases."""
+
+    steps: list[Step] = field(default_factory=list)
+    """The steps in the order of execution. Backward steps come first."""
+    reversal: Reversal | None = None
+    reversal_problem: str | None = None
+    """Why the backward steps cannot be carried out."""
+    warnings: list[str] = field(default_factory=list)
+    tolerated: Keys = field(default_factory=list)
+    """The applied migrations that are missing from the code, but that it tolerates."""
+    kept: dict[str, Keys] | None = None
+    """The migrations that the operator has chosen to keep, or None if there is nothing to store."""
+
+    def describe(self) -> list[str]:
+        """Return lines that list the migrations, their hazards and the data that they drop."""
+        lines = describe_steps(self.steps)
+        if self.tolerated:
+            lines.append(
+                "These migrations are missing from the code, but stay applied because the code "
+                f"tolerates them: {format_keys(self.tolerated)}."
+            )
+        return lines
+
+
+def make_plan(
+    machine: Machine, config: Config, release_id: str | None, *, keep_migrations: bool = False
+) -> MigrationPlan:
+    """Return the plan for a complete release, or for this computer's code if the id is None."""
+    try:
+        return _Planner(machine, config, release_id, keep_migrations=keep_migrations).run()
+    except MigrationProblem as problem:
+        raise OperationAborted(f"{problem} Nothing was migrated.") from None
+
+
+def record_kept(machines: Sequence[Machine], plan: MigrationPlan) -> None:
+    """Store the migrations that the operator has chosen to keep, so that no deploy asks again.
+
+    Call this for every plan. The choice then reaches new machines, and it expires when code that
+    has the migrations is deployed.
+    """
+    if (kept := plan.kept) is not None:
+        on_each(machines, lambda item: item.call(analysis.write_record, analysis.KEPT, kept))
+
+
+class _Planner:
+    """Makes one plan."""
+
+    def __init__(
+        self, machine: Machine, config: Config, release_id: str | None, *, keep_migrations: bool
+    ) -> None:
+        self._keep_migrations = keep_migrations
+        self._releases = Releases(machine, release_id)
+        self._target = self._releases.analyze_target(config.migrate)
+        self._kept_earlier = machine.call(analysis.read_record, analysis.KEPT)
+        self._kept: dict[str, set[Key]] = {}
+        self._gaps = self._target["gaps"]
+        self._plan = MigrationPlan(warnings=list(self._target["warnings"]))
+
+    def run(self) -> MigrationPlan:
+        plan = self._plan
+        if extra_migrations.find_extra(self._target, []):
+            self._plan_extra_migrations()
+        self._add_forward_steps()
+        if plan.reversal_problem:
+            plan.reversal = None
+        else:
+            self._check_gaps()
+        if self._kept_earlier or any(self._kept.values()):
+            plan.kept = {alias: to_json(keys) for alias, keys in self._kept.items() if keys}
+        plan.warnings = list(dict.fromkeys(plan.warnings))
+        return plan
+
+    def _plan_extra_migrations(self) -> None:
+        catalogs = self._releases.catalogs(self._plan.warnings.append)
+        extra = extra_migrations.find_extra(self._target, catalogs.values())
+        for alias, keys in extra.items():
+            self._kept[alias] = keys & to_set(self._kept_earlier.get(alias, []))
+        for release_id, known in extra_migrations.assign(extra, catalogs):
+            if any(to_set(known[alias]) - self._kept[alias] for alias in known):
+                self._add_report(release_id, self._analyze_extra(release_id, known))
+        for alias, unknown in extra.items():
+            self._note_unknown(alias, unknown)
+
+    def _analyze_extra(self, release_id: str, extra: dict[str, Keys]) -> ExtraReport:
+        code = self._releases.code[release_id]
+        try:
+            return self._releases.call(
+                code, extra_analysis.analyze, self._target, extra, self._kept_earlier
+            )
+        except (MigrationProblem, OperationAborted) as error:
+            return extra_analysis.failure_report(extra, str(error))
+
+    def _add_report(self, release_id: str, report: ExtraReport) -> None:
+        plan = self._plan
+        kept = set().union(*self._kept.values())
+        plan.tolerated += to_json(to_set(report["tolerated"]) - kept)
+        if self._keep_migrations:
+            for step in report["steps"]:
+                self._kept[step["alias"]] |= to_set(step["records"])
+        elif report["steps"]:
+            plan.reversal_problem = report["problem"]
+            if plan.steps:
+                plan.reversal_problem = "No single release has all the migrations to reverse."
+            plan.reversal = {"release": release_id, "commands": report["commands"]}
+            plan.steps += report["steps"]
+            plan.warnings += report["warnings"]
+            self._gaps = [
+                gap
+                for gap in self._gaps
+                if [gap["table"], gap["column"]] not in report["restored"].get(gap["alias"], [])
+            ]
+
+    def _note_unknown(self, alias: str, unknown: set[Key]) -> None:
+        latest = extra_migrations.latest_of(unknown, self._target, alias) - self._kept[alias]
+        if self._keep_migrations:
+            self._kept[alias] |= latest
+        elif latest:
+            self._plan.warnings.append(
+                "These migrations are applied, but no release on the machine has their files: "
+                f"{format_keys(latest)}. The deploy cannot check whether the code tolerates them. "
+                "To silence this warning, deploy once with --keep-migrations."
+            )
+
+    def _kept_for(self, item: Step | Gap) -> set[Key]:
+        return {key for key in self._kept.get(item["alias"], ()) if key[0] == item["app"]}
+
+    def _add_forward_steps(self) -> None:
+        steps = self._target["steps"]
+        unused = self._releases.unused_aliases() if steps else set()
+        for step in steps:
+            if step["alias"] in unused:
+                step["hazard"] = None
+            elif not step["hazard"]:
+                step["hazard"] = self._rebuild_hazard(step)
+        self._plan.steps += steps
+
+    def _rebuild_hazard(self, step: Step) -> str | None:
+        """Return the hazard of the first migrations that follow an app's kept migrations."""
+        kept = self._kept_for(step)
+        if not kept:
+            return None
+        newly_kept = kept - to_set(self._kept_earlier.get(step["alias"], []))
+        if newly_kept or extra_migrations.latest_of(kept, self._target, step["alias"]):
+            return (
+                "If the migration rebuilds a table, it drops any columns that were added by "
+                f"{format_keys(kept)}."
+            )
+        return None
+
+    def _check_gaps(self) -> None:
+        if certain := [
+            gap for gap in self._gaps if gap["is_certain"] and not self._is_accepted(gap)
+        ]:
+            raise MigrationProblem(_describe_gaps(certain, "would"))
+        if self._gaps:
+            self._plan.warnings.append(_describe_gaps(self._gaps, "may"))
+
+    def _is_accepted(self, gap: Gap) -> bool:
+        return gap["has_migration"] and bool(self._kept_for(gap))
+
+
+def _describe_gaps(gaps: list[Gap], verb: str) -> str:
+    labels = abbreviate(gap["label"] for gap in gaps)
+    problem = f"The code needs {labels}, which {verb} be missing after the deploy."
+    if apps := sorted({gap["app"] for gap in gaps if not gap["has_migration"]}):
+        return (
+            f"{problem} Run 'manage.py makemigrations {' '.join(apps)}', and add the migration "
+            "files to Git."
+        )
+    return (
+        f"{problem} The database does not match the code's applied migrations. If you have edited "
+        "or deleted a migration after deploying it, restore its file, and then run 'manage.py "
+        "makemigrations'."
+    )

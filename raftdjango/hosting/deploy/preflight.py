@@ -1,0 +1,154 @@
+"""Connect to the machines, and check everything that can be checked before the site is touched."""
+
+from __future__ import annotations
+
+import secrets
+import zlib
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftcore.quorum import majority
+from raftdjango.conf import NODE_ID_VARIABLE
+from raftdjango.hosting.deploy import cluster, ssh
+from raftdjango.hosting.deploy.console import errors_of, on_each
+from raftdjango.hosting.deploy.environment import parse_env_file
+from raftdjango.hosting.deploy.machine import Machine
+from raftdjango.hosting.deploy.remote import activation, releases, server, survey
+from raftdjango.ops.errors import OperationAborted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from contextlib import ExitStack
+
+    from raftdjango.hosting.deploy.config import Config
+    from raftdjango.hosting.deploy.console import Console
+    from raftdjango.hosting.deploy.remote.releases import Release
+    from raftdjango.hosting.deploy.remote.survey import MachineState
+
+USER_IDS = range(500, 900)
+"""The part of Debian's range for system users that its packages are least likely to reach."""
+
+
+def connect(
+    config: Config,
+    nodes: Sequence[str],
+    console: Console,
+    cleanup: ExitStack,
+    *,
+    trust_new_hosts: bool,
+) -> list[Machine]:
+    """Log in to the machines. This takes them in turn, because it may ask questions."""
+
+    def say(node: str, text: str) -> None:
+        console.say(f"{node}: {text}")
+
+    machines = []
+    errors = {}
+    for node in nodes:
+        destination = config.ssh_destination(node)
+        try:
+            connection = ssh.Connection(destination, trust_new_hosts=trust_new_hosts)
+        except OperationAborted as error:
+            errors[node] = f"{node}: {error}"
+            continue
+        machine = Machine(config.site(node), connection, partial(say, node))
+        cleanup.callback(machine.close)
+        machines.append(machine)
+    if errors:
+        advice = login_advice(list(errors), len(machines), len(config.nodes))
+        raise OperationAborted("\n".join([*errors.values(), advice]))
+    return machines
+
+
+def login_advice(failed_nodes: Sequence[str], connected_count: int, node_count: int) -> str:
+    """Return what to do about failed logins, including all options that the next attempt needs."""
+    advice = (
+        "To log in at another address or as another user, set DEPLOY['SSH'] or DEPLOY['SSH_USER']. "
+        "To trust a new host's key in a script, pass --yes. If you have reinstalled a machine, "
+        "forget its old key with 'ssh-keygen -R ADDRESS'."
+    )
+    options = " ".join(f"--skip {node}" for node in failed_nodes)
+    if connected_count > majority(node_count):
+        return f"{advice}\nTo deploy to the other machines, add: {options}"
+    if connected_count == majority(node_count):
+        return (
+            f"{advice}\nIf only the other machines are running, writes will stop while each of "
+            f"them restarts. To accept that and deploy to them, add: {options} --allow-downtime"
+        )
+    return advice
+
+
+def skip_problem(
+    machines: Sequence[Machine], release_by_node: Mapping[str, Release], skipped: Sequence[str]
+) -> str | None:
+    """Return an error message if too many skipped machines are down to restart another one."""
+    for machine in machines:
+        release = release_by_node[machine.node]
+        with errors_of(machine.node):
+            if not machine.call(activation.must_restart_raftnode, release["id"]):
+                continue
+            statuses = machine.call(releases.get_statuses, release)
+        if down := cluster.needed_for_restart(statuses, machine.node, skipped):
+            return (
+                f"Without {', '.join(down)}, writes would stop while {machine.node} restarts. "
+                "Nothing was changed. Repair or replace the skipped machines first or, to accept "
+                "a short outage, add: --allow-downtime"
+            )
+    return None
+
+
+def lock_and_survey(config: Config, machines: Sequence[Machine]) -> dict[str, MachineState]:
+    """Keep other deploys away from the machines, and return the state of each."""
+    on_each(machines, lambda machine: machine.start())
+    deploy_id = secrets.token_hex(8)
+    # Every deploy takes the locks in the same order, so two deploys cannot deadlock.
+    for machine in sorted(machines, key=lambda machine: machine.node):
+        with errors_of(machine.node):
+            machine.call(server.lock, deploy_id)
+    return survey_machines(config, machines)
+
+
+def survey_machines(config: Config, machines: Sequence[Machine]) -> dict[str, MachineState]:
+    """Return the state of each machine."""
+    return on_each(machines, lambda machine: machine.call(survey.get_state, config.all_packages))
+
+
+def check_network(config: Config, machines: Sequence[Machine]) -> None:
+    """Check that the raftnodes' ports are free, and that each machine can reach all of them."""
+    is_listening = on_each(machines, lambda machine: machine.call(survey.open_ports))
+    urls = {node: config.nodes[node] for node in is_listening if is_listening[node]}
+    on_each(machines, lambda machine: machine.call(survey.check_connections, urls))
+    on_each(machines, lambda machine: machine.call(survey.close_ports))
+
+
+def read_environment(machine: Machine, state: MachineState) -> dict[str, str]:
+    """Return a machine's variables, after checking that it is the node that `NODES` says it is."""
+    with errors_of(machine.node):
+        variables = parse_env_file(state["env_file"] or "", str(machine.site.env_file))
+        installed_node = variables.get(NODE_ID_VARIABLE, machine.node)
+        if installed_node != machine.node:
+            raise OperationAborted(
+                f"This machine was installed as {installed_node}, and a node cannot be renamed. "
+                "Correct NODES or DEPLOY['SSH']."
+            )
+    return variables
+
+
+def choose_user_id(name: str, states: Iterable[MachineState]) -> int:
+    """Return the id for the site's user on the machines that don't have that user yet.
+
+    A network file system identifies users by their id, so the id should be the same everywhere. It
+    is derived from the name, so that new machines can read the archive after all others are lost.
+    """
+    existing_ids = []
+    used_ids: set[int] = set()
+    for state in states:
+        if state["user_id"] is None:
+            used_ids.update(state["used_ids"])
+        else:
+            existing_ids.append(state["user_id"])
+    if 0 in existing_ids:
+        raise OperationAborted("The site must not run as root. Choose another DEPLOY['NAME'].")
+    start = zlib.crc32(name.encode()) % len(USER_IDS)
+    candidates = [*existing_ids, *USER_IDS[start:], *USER_IDS[:start]]
+    return next(user_id for user_id in candidates if user_id not in used_ids)

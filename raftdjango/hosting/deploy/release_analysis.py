@@ -1,0 +1,104 @@
+"""Run the functions of `raftdjango.migration_analysis` in the releases on a machine."""
+
+from __future__ import annotations
+
+from importlib.resources import files
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from raftdjango import migration_analysis
+from raftdjango.hosting.deploy.environment import parse_env_file
+from raftdjango.hosting.deploy.remote import analysis, installed
+from raftdjango.migration_analysis import databases, history, pending
+from raftdjango.migration_analysis.reports import MigrationProblem
+from raftdjango.migration_analysis.schema import managed_tables
+from raftdjango.ops.errors import OperationAborted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.deploy.remote.installed import Code
+    from raftdjango.migration_analysis.reports import Catalog, PendingReport
+
+R = TypeVar("R")
+
+
+class Releases:
+    """The releases on a machine. `target_id` is being deployed, or is None in a dry run."""
+
+    def __init__(self, machine: Machine, target_id: str | None) -> None:
+        self._machine = machine
+        self._target_id = target_id
+        self.code = machine.call(analysis.find_releases)
+        stored = machine.call(analysis.read_record, analysis.CATALOGS)
+        self._catalogs = {name: stored[name] for name in self.code if name in stored}
+
+    def call(self, code: Code, function: Callable[..., R], *args: Any) -> R:
+        """Call a function in a new Django process of the given code."""
+        request = {
+            "sources": _read_sources(),
+            "module": function.__module__,
+            "function": function.__name__,
+            "args": args,
+        }
+        environment = parse_env_file(code["env_file"], str(self._machine.site.env_file))
+        response = self._machine.call(analysis.run_script, code, environment, request)
+        if "problem" in response:
+            raise MigrationProblem(response["problem"])
+        return cast("R", response["result"])
+
+    def analyze_target(self, listed: list[str]) -> PendingReport:
+        """Analyze the code to be deployed, for the given `MIGRATE` setting."""
+        raftnode = self._machine.call(installed.find_code, self._machine.site.raftnode_unit)
+        if self._target_id is None:
+            aliases = databases.migrated_aliases(listed)
+            if raftnode is None:
+                return pending.analyze({alias: databases.empty_state() for alias in aliases})
+            states = self.call(raftnode, databases.read_states, aliases, managed_tables())
+            return pending.analyze(states)
+        layout = raftnode["layout"] if raftnode else None
+        groups = list(layout["groups"].values()) if layout else None
+        report = self.call(self.code[self._target_id], pending.read_and_analyze, listed, groups)
+        self._store(self._target_id, report["catalog"])
+        return report
+
+    def catalogs(self, warn: Callable[[str], None]) -> dict[str, Catalog]:
+        """Return the migrations of each release, starting with the release in service.
+
+        Many databases have rows of migrations that were deleted long ago. The catalogs are stored
+        so that those rows don't make every deploy start every release.
+        """
+        for name in [name for name in self.code if name not in self._catalogs]:
+            try:
+                self._store(name, self.call(self.code[name], history.read_catalog))
+            except OperationAborted:
+                # A broken release must not prevent the deploy that replaces it.
+                warn(f"Release {name} cannot be loaded, so its migrations were not checked.")
+        return {name: self._catalogs[name] for name in self.code if name in self._catalogs}
+
+    def _store(self, name: str, catalog: Catalog) -> None:
+        self._catalogs[name] = catalog
+        if self._target_id is not None:
+            self._machine.call(analysis.write_record, analysis.CATALOGS, self._catalogs)
+
+    def unused_aliases(self) -> set[str]:
+        """Return the target's databases that the machine's web server is known not to use."""
+        web = self._machine.call(installed.find_code, self._machine.site.web_unit)
+        old = web["layout"] if web else None
+        new = self.code[self._target_id]["layout"] if self._target_id else None
+        if old is None or new is None:
+            return set()
+        return {
+            alias
+            for alias, location in new["databases"].items()
+            if alias not in old["databases"] and location not in old["databases"].values()
+        }
+
+
+def _read_sources() -> dict[str, str]:
+    sources = {}
+    for file in files(migration_analysis).iterdir():
+        if file.name.endswith(".py"):
+            name = f"{migration_analysis.__name__}.{file.name.removesuffix('.py')}"
+            sources[name.removesuffix(".__init__")] = file.read_text(encoding="utf-8")
+    return sources

@@ -1,0 +1,83 @@
+"""Find a release that the machines have retained, in order to deploy it again."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftdjango.hosting.deploy.console import on_each
+from raftdjango.hosting.deploy.environment import GENERATED_VARIABLES
+from raftdjango.hosting.deploy.remote import proxy_config, releases, visitors
+from raftdjango.ops.errors import OperationAborted, UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftdjango.hosting.deploy.config import Config
+    from raftdjango.hosting.deploy.environment import Environment
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.deploy.remote.releases import Build, Release
+
+PREVIOUS = "previous"
+_LIST_ADVICE = "Run 'raftsite releases', and name the release that you want."
+_CHECKOUT_ADVICE = "Revert your changes in Git instead, and deploy the result."
+
+
+def find_builds(machines: Sequence[Machine], name: str, config: Config) -> dict[str, Build]:
+    """Return each machine's build of the release with the given id, or of the previous release."""
+    release_id = _previous_release(machines) if name == PREVIOUS else name
+    if not releases.RELEASE_ID_PATTERN.fullmatch(release_id):
+        raise UsageError(f"{name!r} is not the id of a release. {_LIST_ADVICE}")
+
+    def find(machine: Machine) -> Build:
+        build = machine.call(releases.find_build, release_id)
+        if build is None:
+            raise OperationAborted(f"Release {release_id} is not retained. {_CHECKOUT_ADVICE}")
+        if "release" not in build:
+            raise OperationAborted(f"Release {release_id} has raftdjango 0.5. {_CHECKOUT_ADVICE}")
+        _check_same_setup(build, config, machine)
+        return build
+
+    return on_each(machines, find)
+
+
+def _previous_release(machines: Sequence[Machine]) -> str:
+    def earlier_releases(machine: Machine) -> list[str]:
+        history = machine.call(releases.history)
+        # A release that never served is not in the history, so there is no entry to skip for it.
+        return history if machine.call(visitors.is_in_maintenance) else history[1:]
+
+    histories = on_each(machines, earlier_releases).values()
+    if not all(histories):
+        raise OperationAborted(f"Some machines have no previous release. {_LIST_ADVICE}")
+    candidates = {history[0] for history in histories}
+    if len(candidates) > 1:
+        raise OperationAborted(f"The machines have different previous releases. {_LIST_ADVICE}")
+    return candidates.pop()
+
+
+def _check_same_setup(build: Build, config: Config, machine: Machine) -> None:
+    """Reject a release for which the deploy's checks, made with today's settings, do not hold."""
+    proxy_text = build["files"].get(str(machine.site.proxy_file))
+    layout = build["layout"]
+    if (
+        set(layout["nodes"]) != {url.rstrip("/") for url in config.nodes.values()}
+        or proxy_config.ports(proxy_text) != (config.ports if config.has_proxy else {})
+        or set(proxy_config.domains(proxy_text)) != set(config.domains)
+        or not layout["databases"].keys() >= set(config.migrate)
+    ):
+        raise OperationAborted(
+            f"Release {build['release']['id']} has other machines, ports, domains or databases "
+            f"than your settings. {_CHECKOUT_ADVICE}"
+        )
+
+
+def changed_variables(release: Release, installed: Environment, node: str) -> list[str]:
+    """Return the variables that the release would set back. Reject a change to a secret of ours."""
+    differences = release["environment"].items() ^ installed.for_node(node).items()
+    names = sorted({name for name, _ in differences})
+    if secrets := [name for name in names if name in GENERATED_VARIABLES]:
+        raise OperationAborted(
+            f"Release {release['id']} would bring back an earlier {', '.join(secrets)}. "
+            f"{_CHECKOUT_ADVICE}"
+        )
+    return names

@@ -1,0 +1,156 @@
+"""Build and check a release on every machine, while the previous release keeps running."""
+
+from __future__ import annotations
+
+import base64
+import secrets
+from typing import TYPE_CHECKING
+
+from raftdjango.hosting.deploy.console import on_each
+from raftdjango.hosting.deploy.remote import apt, caddy_package, provisioning, releases
+from raftdjango.hosting.deploy.remote.virtualenvs import parse_versions
+from raftdjango.hosting.deploy.tls import install_certificates
+from raftdjango.ops.errors import OperationAborted
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from pathlib import Path
+
+    from raftdjango.hosting.deploy.config import Config
+    from raftdjango.hosting.deploy.console import Console
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.deploy.remote.releases import Build, Installation, Release
+    from raftdjango.hosting.deploy.remote.survey import MachineState
+
+CHUNK_BYTES = 1024 * 1024
+
+
+def provision(machine: Machine, state: MachineState, user_id: int, config: Config) -> None:
+    """Install the packages and create the user, if the machine does not have them."""
+    if config.has_proxy and caddy_package.PACKAGE in state["missing_packages"]:
+        machine.call(caddy_package.mask_service)
+    if state["missing_packages"]:
+        machine.call(apt.install_packages, state["missing_packages"])
+    if state["user_id"] is None:
+        machine.call(provisioning.create_user, user_id)
+
+
+def install(
+    machines: Sequence[Machine], release_by_node: Mapping[str, Release], archive: Path
+) -> dict[str, Installation]:
+    """Install the release's code and requirements on the machines that don't have them."""
+    done: dict[str, Installation] = dict(_find_builds(machines, release_by_node))
+    pending = [machine for machine in machines if machine.node not in done]
+    if not pending:
+        return done
+
+    def unpack(machine: Machine) -> str:
+        _upload(machine, archive)
+        machine.call(releases.unpack, release_by_node[machine.node])
+        return machine.call(releases.current_packages)
+
+    def resolve(machine: Machine) -> str:
+        return machine.call(releases.resolve, release_by_node[machine.node], earlier_packages)
+
+    def install_on(machine: Machine) -> Installation:
+        return machine.call(releases.install, release_by_node[machine.node], packages)
+
+    first = pending[0]
+    earlier_packages = next(filter(None, on_each(pending, unpack).values()), "")
+    # One machine resolves the requirements, and all machines install exactly those versions,
+    # because nodes with different versions of Django could execute different SQL.
+    if done:
+        packages = next(iter(done.values()))["packages"]
+    else:
+        packages = on_each([first], resolve)[first.node]
+    done.update(on_each(pending, install_on))
+    versions = parse_versions(done[first.node]["packages"])
+    if changes := _differences(versions, parse_versions(earlier_packages)):
+        first.say(f"These versions differ from the previous release: {changes}.")
+    tested_versions = release_by_node[first.node]["dependencies"]["tested_versions"]
+    if changes := _differences(versions, tested_versions):
+        first.say(f"These versions differ from those on your computer: {changes}.")
+    return done
+
+
+def _differences(versions: Mapping[str, str], others: Mapping[str, str]) -> str:
+    return ", ".join(
+        f"{name} {version} instead of {others[name]}"
+        for name, version in versions.items()
+        if others.get(name, version) != version
+    )
+
+
+def stage(
+    machines: Sequence[Machine],
+    release_by_node: Mapping[str, Release],
+    installations: Mapping[str, Installation],
+    *,
+    config: Config,
+    console: Console,
+) -> None:
+    """Make the installed release ready to start on all machines."""
+
+    def build(machine: Machine) -> Build:
+        node = machine.node
+        return machine.call(releases.build, release_by_node[node], installations[node])
+
+    def finish(machine: Machine) -> str:
+        return machine.call(releases.finish, release_by_node[machine.node], builds[machine.node])
+
+    builds = _find_builds(machines, release_by_node)
+    pending = [machine for machine in machines if machine.node not in builds]
+    builds.update(on_each(pending, build))
+    # The system checks require the certificates, but only a built release can tell their paths.
+    install_certificates(machines, {node: build["paths"]["tls"] for node, build in builds.items()})
+    if pending:
+        _check_shared_directories(machines, config, console)
+    for warnings in dict.fromkeys(on_each(pending, finish).values()):
+        if "WARNINGS" in warnings:
+            console.warn(warnings)
+
+
+def _find_builds(
+    machines: Sequence[Machine], release_by_node: Mapping[str, Release]
+) -> dict[str, Build]:
+    def find_build(machine: Machine) -> Build | None:
+        return machine.call(releases.find_build, release_by_node[machine.node]["id"])
+
+    return {node: build for node, build in on_each(machines, find_build).items() if build}
+
+
+def _upload(machine: Machine, archive: Path) -> None:
+    machine.say("Uploading the code.")
+    with archive.open("rb") as file:
+        offset = 0
+        while chunk := file.read(CHUNK_BYTES):
+            machine.call(releases.upload, offset, base64.b64encode(chunk).decode())
+            offset += len(chunk)
+
+
+def _check_shared_directories(
+    machines: Sequence[Machine], config: Config, console: Console
+) -> None:
+    """Notice a network file system that is not mounted, which would silently leave no backups."""
+    for setting, directory in config.shared_directories.items():
+        separate_nodes = _nodes_that_do_not_share(machines, directory)
+        if not separate_nodes:
+            continue
+        problem = (
+            f"{setting} is {directory}, but that is not the same directory on {machines[0].node} "
+            f"and {', '.join(separate_nodes)}."
+        )
+        advice = "Mount shared storage there on all machines, or use a bucket from STORAGES."
+        if setting == "ARCHIVE":
+            raise OperationAborted(f"{problem} {advice}")
+        console.warn(f"{problem} Each backup will be lost with the machine that made it. {advice}")
+
+
+def _nodes_that_do_not_share(machines: Sequence[Machine], directory: str) -> list[str]:
+    path = f"{directory}/.deploy-{secrets.token_hex(8)}"
+    on_each(machines[:1], lambda machine: machine.call(provisioning.create_probe, path))
+    try:
+        has_probe = on_each(machines, lambda machine: machine.call(provisioning.has_probe, path))
+    finally:
+        on_each(machines[:1], lambda machine: machine.call(provisioning.delete_probe, path))
+    return [node for node in has_probe if not has_probe[node]]

@@ -1,0 +1,142 @@
+"""Decide from the migration plan whether a deploy rolls through the machines or cuts over."""
+
+from __future__ import annotations
+
+from operator import itemgetter
+from typing import TYPE_CHECKING
+
+from raftdjango.hosting.deploy.console import errors_of, on_each
+from raftdjango.hosting.deploy.remote import cutover, releases
+from raftdjango.ops.errors import OperationAborted
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftdjango.hosting.deploy.config import Config
+    from raftdjango.hosting.deploy.console import Console
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.deploy.migration_plan import MigrationPlan
+    from raftdjango.hosting.deploy.remote.survey import MachineState
+    from raftdjango.hosting.deploy.request import DeployRequest
+
+_KEEP_ADVICE = "If you are sure that the code works with them, add --keep-migrations."
+_ROLLING_ADVICE = "If you are sure that the running code works with them, add --rolling."
+
+
+def needs_cutover(
+    plan: MigrationPlan, request: DeployRequest, states: Mapping[str, MachineState]
+) -> bool:
+    """Return whether the running code must stop before the databases are migrated."""
+    # A site that is down has no visitors to protect, so all machines can start at once.
+    if _has_backward_steps(plan) or _is_down(states):
+        return True
+    has_old_code = any(state["has_web_server"] for state in states.values())
+    return has_old_code and not request.rolling and any(step["hazard"] for step in plan.steps)
+
+
+def _is_down(states: Mapping[str, MachineState]) -> bool:
+    is_serving = any(state["is_serving"] for state in states.values())
+    return not is_serving and any(state["is_in_maintenance"] for state in states.values())
+
+
+def show(plan: MigrationPlan, console: Console, *, is_cutover: bool) -> None:
+    """List the migrations, and say how they are deployed."""
+    for warning in plan.warnings:
+        console.warn(warning)
+    if is_cutover:
+        how = "Plan: a cutover. Requests wait during the migrations, and all machines then switch."
+    elif plan.steps:
+        how = "Plan: migrate, and then switch one machine at a time."
+    else:
+        how = "Plan: switch one machine at a time."
+    console.say("\n".join([*plan.describe(), how]))
+
+
+def check_may_reverse(plan: MigrationPlan, request: DeployRequest, machine: Machine) -> None:
+    """Raise `OperationAborted` if migrations would be reversed unasked, or cannot be reversed."""
+    if not _has_backward_steps(plan):
+        return
+    situation = (
+        "The databases have migrations that this code does not have and may not work with. The "
+        "site was not changed."
+    )
+    if problem := _reversal_problem(plan, machine):
+        raise OperationAborted(
+            f"{situation} {problem} Deploy code that has these migrations, or first restore the "
+            f"data from before them. {_KEEP_ADVICE}"
+        )
+    if not request.reverse_migrations:
+        raise OperationAborted(
+            f"{situation} To reverse them, which drops any data that is listed above, add "
+            f"--reverse-migrations. {_KEEP_ADVICE}"
+        )
+
+
+def _has_backward_steps(plan: MigrationPlan) -> bool:
+    return any(step["is_backward"] for step in plan.steps)
+
+
+def _reversal_problem(plan: MigrationPlan, machine: Machine) -> str | None:
+    if plan.reversal is None:
+        return plan.reversal_problem
+    with errors_of(machine.node):
+        build = machine.call(releases.find_build, plan.reversal["release"])
+    if build is None or "release" not in build:
+        return "Only a release with raftdjango 0.5 has them, so a deploy cannot reverse them."
+    return None
+
+
+def check_can_cut_over(
+    plan: MigrationPlan,
+    config: Config,
+    request: DeployRequest,
+    machines: Sequence[Machine],
+    states: Mapping[str, MachineState],
+) -> None:
+    """Raise `OperationAborted` if a cutover would fail visitors, or leave old code running."""
+    _check_can_hold(config, request, [item for item in machines if states[item.node]["is_serving"]])
+    if plan.steps:
+        _check_skipped_code_stops(request, machines)
+    if _is_down(states) and not request.keep_migrations:
+        _check_completes_partial_step(plan, machines)
+
+
+def _check_completes_partial_step(plan: MigrationPlan, machines: Sequence[Machine]) -> None:
+    identify = itemgetter("alias", "app", "name", "is_backward")
+    planned = set(map(identify, plan.steps))
+    for step in on_each(machines, lambda item: item.call(cutover.get_partial_step)).values():
+        if step and identify(step) not in planned:
+            raise OperationAborted(
+                f"The non-atomic migration {step['app']}.{step['name']} failed, and may have "
+                f"changed some of the data in {step['alias']}. This deploy would neither complete "
+                "nor undo those changes, so the site was not started. Unless they are harmless, "
+                "restore the data with the command that 'raftsite status' shows. Then add "
+                "--keep-migrations."
+            )
+
+
+def _check_can_hold(config: Config, request: DeployRequest, machines: Sequence[Machine]) -> None:
+    can_hold = on_each(machines, lambda machine: machine.call(cutover.can_hold))
+    nodes = [node for node in can_hold if not (can_hold[node] and config.has_proxy)]
+    if not nodes or request.allow_downtime:
+        return
+    if config.has_proxy:
+        advice = "Deploy once without these migrations, which installs the proxy."
+    else:
+        advice = "To get the proxy, deploy once without DEPLOY['WEB'] and without these migrations."
+    raise OperationAborted(
+        f"These migrations need a cutover, but no proxy would hold the requests on "
+        f"{', '.join(nodes)}. The site was not changed. {advice} {_ROLLING_ADVICE} To stop the "
+        "site during the migrations instead, add --allow-downtime."
+    )
+
+
+def _check_skipped_code_stops(request: DeployRequest, machines: Sequence[Machine]) -> None:
+    """Raise `OperationAborted` if a skipped machine's code may predate `client/retirement.py`."""
+    upgraded = on_each(machines, lambda machine: machine.call(cutover.get_upgraded_nodes))
+    if nodes := sorted(set(request.skipped_nodes).difference(*upgraded.values())):
+        raise OperationAborted(
+            f"These migrations need a cutover, but {', '.join(nodes)} may still have raftdjango "
+            "0.5, which would keep running the old code afterwards. The site was not changed. "
+            f"Repair or replace the skipped machines, and deploy without --skip. {_ROLLING_ADVICE}"
+        )

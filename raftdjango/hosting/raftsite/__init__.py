@@ -1,0 +1,13 @@
+"""`manage.py raftsite`: operate a deployed site from the developer's computer.
+
+These commands use the SSH connections of `deploy/`, and leave the real work to the management
+commands of the installed release. Only an import and a rollback, which is an ordinary deploy of a
+retained release, take the deploy lock.
+
+session.py      logs in to the machines that are up, and chooses one for a command
+status.py       status and releases
+logs.py         logs
+manage.py       manage
+downloads.py    backup and secrets
+importing.py    import
+"""

@@ -1,0 +1,333 @@
+"""`raftsite import`: give the site the data of a backup on this computer.
+
+No code may run on a schema that it does not fit, so there are two cases:
+
+* A site that has never started gets only its raftnodes, then the data, and then an ordinary deploy,
+  which migrates before it starts any application process.
+* A site that has started accepts only a backup with the same migrations as its own databases. The
+  deploy lock keeps a deploy from migrating between that comparison and the restore.
+
+In both cases, `raftctl restore` asks before it overwrites rows, and records how to undo that.
+"""
+
+from __future__ import annotations
+
+import base64
+import sqlite3
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE
+from raftdjango.conf import backed_up_aliases, replicated_aliases
+from raftdjango.hosting.deploy import environment, preflight
+from raftdjango.hosting.deploy.console import errors_of, on_each
+from raftdjango.hosting.deploy.deployment import deploy
+from raftdjango.hosting.deploy.remote import commands, inspection, pausing, transfers
+from raftdjango.hosting.deploy.remote.releases import parse_json
+from raftdjango.hosting.deploy.remote.system import quote_output
+from raftdjango.hosting.raftsite import manage
+from raftdjango.ops.backups.paths import database_backup_path
+from raftdjango.ops.backups.runs.catalog import Catalog
+from raftdjango.ops.backups.runs.grouping import group_into_runs
+from raftdjango.ops.backups.runs.record import size_without_record
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.site_databases import excludable_aliases
+from raftdjango.ops.subcommands.formatting import format_size
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from raftdjango.hosting.deploy.deployment import DeployRequest
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.ops.dialog import Dialog
+
+LIST_MIGRATIONS = """
+import json
+from django.db import connections
+from django.db.migrations.loader import MigrationLoader
+from raftdjango.conf import replicated_aliases
+applied = {}
+for alias in replicated_aliases():
+    loader = MigrationLoader(connections[alias])
+    applied[alias] = list(loader.applied_migrations)
+print()
+print(json.dumps({"applied": applied, "in_code": list(loader.disk_migrations)}))
+"""
+"""A script for the installed release, which may have raftdjango 0.5."""
+COPY_TABLES = """
+import contextlib, itertools, sqlite3
+from django.db import connections
+for (alias, path), table in itertools.product({paths!a}.items(), {tables!a}):
+    with contextlib.closing(sqlite3.connect(path)) as backup, connections[alias].cursor() as site:
+        backup.execute("DROP TABLE IF EXISTS " + table)
+        site.execute("SELECT sql FROM sqlite_master WHERE name = %s", [table])
+        if definition := site.fetchone():
+            backup.execute(definition[0])
+            site.execute("SELECT * FROM " + table)
+            for row in site.fetchall():
+                placeholders = ", ".join("?" * len(row))
+                backup.execute("INSERT INTO %s VALUES (%s)" % (table, placeholders), row)
+        backup.commit()
+"""
+"""A script that replaces tables in the uploaded files with the site's own tables."""
+
+
+@dataclass(frozen=True)
+class ImportRequest:
+    """The options of `raftsite import`."""
+
+    directory: Path
+    deploy: DeployRequest
+    excluded_aliases: Sequence[str] = ()
+    may_replace: bool = False
+    may_mix_runs: bool = False
+    hold_tasks: bool = False
+    assume_yes: bool = False
+
+
+def import_backup(session: Session, request: ImportRequest, dialog: Dialog) -> None:
+    """Import a backup, and deploy the site if it has not started yet."""
+    files = _find_files(request)
+    with _locked_machines(session, request.deploy) as machines:
+        if _has_started(machines):
+            _replace_data(session, machines, request, files)
+            return
+    try:
+        deploy(replace(request.deploy, raftnodes_only=True), dialog)
+    except OperationAborted as error:
+        raise OperationAborted(
+            f"{error}\nNothing has been imported, so continue by repeating the import. "
+            "'raftctl deploy' would start the site without your data."
+        ) from None
+    with _locked_machines(session, request.deploy) as machines:
+        if _has_started(machines):
+            raise OperationAborted(
+                "Another deploy has started the site meanwhile, so nothing was imported. Run the "
+                "command again."
+            )
+        _restore(session, machines[0], request, _upload_all(machines[0], files))
+    try:
+        deploy(request.deploy, dialog)
+    except OperationAborted as error:
+        raise OperationAborted(
+            f"{error}\nThe data has been imported, so continue with 'raftctl deploy' instead of "
+            "repeating the import."
+        ) from None
+
+
+def _find_files(request: ImportRequest) -> dict[str, Path]:
+    """Return the file for each database, after checking that no data would be omitted."""
+    directory = request.directory
+    if invalid := set(request.excluded_aliases) - set(excludable_aliases()):
+        raise UsageError(
+            f"{min(invalid)} cannot be excluded, because it is not a separate database for "
+            "uploaded files or a cache. Correct or remove --exclude."
+        )
+    aliases = [alias for alias in backed_up_aliases() if alias not in request.excluded_aliases]
+    files = {alias: database_backup_path(directory, alias) for alias in aliases}
+    for alias, path in files.items():
+        _check_file(alias, path)
+    for path in directory.glob("[!.]*.sqlite3"):
+        if path.stem not in replicated_aliases():
+            raise OperationAborted(
+                f"{path} cannot be imported, because the site has no replicated database called "
+                f"{path.stem}. Add that database, or move the file out of the directory."
+            )
+    if not request.may_mix_runs:
+        _check_single_run(directory, aliases)
+    return files
+
+
+def _check_single_run(directory: Path, aliases: list[str]) -> None:
+    found = Catalog.open(str(directory), storage=None).files(aliases)
+    files = [file for file in found if not (file.run_in_name or file.subdirectory)]
+    if len(group_into_runs(files)) > 1 or any(file.may_be_left_over for file in files):
+        raise OperationAborted(
+            f"Nothing was changed, because some of the files in {directory} may be left over from "
+            "an earlier backup. Use another backup, or add --newest-files to use them anyway."
+        )
+
+
+def _check_file(alias: str, path: Path) -> None:
+    if not path.is_file():
+        message = (
+            f"{path} does not exist. Create the backup by running 'manage.py raftctl backup "
+            "DIRECTORY --all' with the settings that have the data."
+        )
+        if alias in excludable_aliases():
+            message += f" To import the site without this database, add: --exclude {alias}"
+        raise OperationAborted(message)
+    log = path.with_name(f"{path.name}-wal")
+    if log.exists() and log.stat().st_size:
+        raise OperationAborted(
+            f"Some of the data of {path} is still in {log.name}. Close any program that uses the "
+            "database, or import a backup of it."
+        )
+    _read_migrations(path)
+
+
+def _read_migrations(path: Path) -> set[tuple[str, str]]:
+    uri = f"{path.absolute().as_uri()}?immutable=1"
+    try:
+        with closing(sqlite3.connect(uri, uri=True)) as database:
+            if not database.execute("PRAGMA table_info(django_migrations)").fetchall():
+                return set()
+            return set(database.execute("SELECT app, name FROM django_migrations"))
+    except sqlite3.Error as error:
+        raise OperationAborted(
+            f"{path} cannot be read as a SQLite database ({error}). Make another backup."
+        ) from None
+
+
+@contextmanager
+def _locked_machines(session: Session, request: DeployRequest) -> Iterator[list[Machine]]:
+    """Yield the machines under the deploy lock, except for new machines that have no Python."""
+    config = session.config
+    nodes = [node for node in config.nodes if node not in request.skipped_nodes]
+    with ExitStack() as cleanup:
+        machines = preflight.connect(
+            config, nodes, session.console, cleanup, trust_new_hosts=request.trust_new_hosts
+        )
+        has_python = on_each(machines, lambda machine: machine.check_system())
+        machines = [machine for machine in machines if has_python[machine.node]]
+        states = preflight.lock_and_survey(config, machines)
+        for machine in machines:
+            variables = preflight.read_environment(machine, states[machine.node])
+            session.console.hide(environment.secret_values(variables))
+        yield machines
+
+
+def _has_started(machines: list[Machine]) -> bool:
+    states = on_each(machines, lambda machine: machine.call(inspection.get_availability))
+    return any(state["has_web_server"] for state in states.values())
+
+
+def _replace_data(
+    session: Session, machines: list[Machine], request: ImportRequest, files: dict[str, Path]
+) -> None:
+    if not request.may_replace:
+        raise OperationAborted(
+            f"The site {session.config.name} has already been started, so it may have data of its "
+            "own. Nothing was changed. To replace all of its rows and uploads, add: --replace"
+        )
+    if request.deploy.copied_variables or request.deploy.env_file:
+        raise UsageError(
+            "An import does not deploy a site that has already been started. Pass --env and "
+            "--env-file to 'raftctl deploy' instead."
+        )
+    chosen = session.choose(machines)
+    with errors_of(chosen.node):
+        _check_migrations(chosen, files)
+    directory = _upload_all(chosen, files)
+    with errors_of(chosen.node):
+        _keep_cutover_records(chosen, files, directory)
+    try:
+        paused = on_each(machines, lambda machine: machine.call(pausing.pause_workers))
+        _restore(session, chosen, request, directory)
+    except OperationAborted:
+        with suppress(OperationAborted):  # A disconnected machine resumes its workers by itself.
+            on_each(machines, lambda machine: machine.call(pausing.resume_workers))
+        raise
+    # Django caches the ids of content types, which may differ in the imported data.
+    try:
+        on_each(machines, lambda item: item.call(pausing.restart_applications, paused[item.node]))
+    except OperationAborted as error:
+        raise OperationAborted(
+            f"{error}\nThe data has been imported, so don't repeat the import. Fix the cause. Then "
+            "reboot the machines named above one at a time, because their processes may have "
+            "cached the previous data."
+        ) from None
+    session.console.say(f"The site now has the data from {request.directory}.")
+
+
+def _run_script(machine: Machine, script: str, failure: str) -> str:
+    result = machine.call(commands.manage, ["shell", "--command", script])
+    if result["status"]:
+        raise OperationAborted(
+            f"{failure}:\n{quote_output(result['stderr'])}\n"
+            "Nothing was changed. Fix the cause, and run the command again."
+        )
+    return result["stdout"]
+
+
+def _check_migrations(machine: Machine, files: dict[str, Path]) -> None:
+    output = _run_script(machine, LIST_MIGRATIONS, "The site's migrations could not be listed")
+    site = parse_json(output)
+    in_code = set(map(tuple, site["in_code"]))
+    for alias, path in files.items():
+        if alias not in site["applied"]:
+            raise OperationAborted(
+                f"The running release has no database called {alias}. Deploy before you import."
+            )
+        _compare_migrations(path, set(map(tuple, site["applied"][alias])), in_code)
+
+
+def _compare_migrations(
+    path: Path, applied: set[tuple[str, ...]], in_code: set[tuple[str, ...]]
+) -> None:
+    in_backup = _read_migrations(path)
+    if missing := (applied & in_code) - in_backup:
+        raise OperationAborted(
+            f"{path} is missing migrations that the running code needs: "
+            f"{', '.join(sorted(map('.'.join, missing)))}. Nothing was changed. Apply them to the "
+            "data on your computer, and make another backup."
+        )
+    # The tables of an app that is installed only in development do no harm.
+    apps = {key[0] for key in applied & in_code}
+    if extra := sorted(".".join(key) for key in in_backup - applied if key[0] in apps):
+        raise OperationAborted(
+            f"{path} has migrations that the site has not applied: {', '.join(extra)}. Nothing "
+            "was changed. Deploy the code that has them before you import."
+        )
+
+
+def _keep_cutover_records(machine: Machine, files: dict[str, Path], directory: str) -> None:
+    """Give the uploaded files the site's records of cutovers and of retired releases.
+
+    The backup's own records could retire the running release, or reinstate the obsolete release of
+    a skipped machine. Correcting them after the restore would not survive an interruption.
+    """
+    paths = {alias: f"{directory}/{path.name}" for alias, path in files.items()}
+    script = COPY_TABLES.format(paths=paths, tables=[RETIRED_TABLE, CUTOVER_TABLE])
+    _run_script(machine, script, "The backup could not be prepared")
+
+
+def _restore(session: Session, machine: Machine, request: ImportRequest, directory: str) -> None:
+    options = [f"--exclude={alias}" for alias in request.excluded_aliases]
+    if request.hold_tasks:
+        options.append("--hold-tasks")
+    if request.assume_yes:
+        options.append("--yes")
+    with errors_of(machine.node):
+        arguments = ["raftctl", "restore", directory, "--all", "--timeout=30", *options]
+        status = manage.run_on(session, machine, arguments)
+        machine.call(transfers.delete, directory)
+    if status:
+        raise OperationAborted(
+            "The import did not complete, for the reason shown above. To complete it, run the "
+            "command again."
+        )
+
+
+def _upload_all(machine: Machine, files: dict[str, Path]) -> str:
+    """Upload the files to a temporary directory, and return its path."""
+    with errors_of(machine.node):
+        directory = machine.call(transfers.create)
+        for path in files.values():
+            _upload(machine, path, directory)
+        machine.call(transfers.give_to_site, directory)
+    return directory
+
+
+def _upload(machine: Machine, path: Path, directory: str) -> None:
+    # The run has been checked already. On the machine, `_keep_cutover_records()` could overwrite
+    # the records of some files, and the restore would then take them for a different run.
+    size = size_without_record(path)
+    machine.say(f"Uploading {path.name} ({format_size(size)}).")
+    with path.open("rb") as file:
+        while chunk := file.read(min(transfers.CHUNK_BYTES, size - file.tell())):
+            data = base64.b64encode(chunk).decode()
+            machine.call(transfers.append, f"{directory}/{path.name}", data)

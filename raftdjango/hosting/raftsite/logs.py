@@ -1,0 +1,113 @@
+"""`raftsite logs`: the journals of all machines, merged by time.
+
+The journals are read in pages, even with `--follow`. This limits the memory that a long period
+needs, and leaves no `journalctl` running on a machine after the connection has ended.
+"""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections import deque
+from concurrent.futures import wait
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftdjango.hosting.deploy.remote import inspection
+from raftdjango.hosting.raftsite.session import NO_MACHINE
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.parallel import start_threads
+from raftdjango.ops.text.times import local_time, parse_time
+from raftdjango.ops.timelines.restore_points import now_ms
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+    from concurrent.futures import Future
+
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.raftsite.session import Session
+
+DEFAULT_LINES = 100
+POLL_INTERVAL_S = 1.0
+
+
+class _Entry(NamedTuple):
+    time_us: int
+    node: str
+    service: str
+    message: str
+
+
+class _Journal:
+    """A position in one machine's journal."""
+
+    def __init__(self, session: Session, machine: Machine, services: list[str], start: str) -> None:
+        self.is_available = True
+        self._session = session
+        self._machine = machine
+        self._services = services
+        self._options = [start]
+
+    def read(self) -> Iterator[_Entry]:
+        """Yield the entries that have not been read yet."""
+        node = self._machine.node
+        with self._session.tolerating_failure(node):
+            while True:
+                page = self._machine.call(inspection.read_log, self._services, self._options)
+                for entry in page:
+                    self._options = [f"--after-cursor={entry['cursor']}"]
+                    yield _Entry(entry["time_us"], node, entry["service"], entry["message"])
+                if len(page) < inspection.PAGE_SIZE:
+                    break
+            # If the journal was empty, all of its future entries are new.
+            self._options = [item for item in self._options if not item.startswith("--lines")]
+            return
+        self.is_available = False
+
+
+def show_logs(
+    session: Session, *, services: list[str], since: str | None, lines: int | None, follow: bool
+) -> None:
+    """Show the entries since a time, or else the last entries."""
+    if since is None:
+        lines = lines or DEFAULT_LINES
+        start = f"--lines={lines}"
+    else:
+        start = f"--since=@{parse_time(since, now_ms()) // 1000}"
+    services = _select_services(session, services)
+    journals = [_Journal(session, machine, services, start) for machine in session.machines()]
+    entries = heapq.merge(*(journal.read() for journal in journals))
+    _show(session, deque(entries, lines) if lines else entries)
+    if follow:
+        _follow(session, journals)
+    if not any(journal.is_available for journal in journals):
+        raise OperationAborted(NO_MACHINE)
+
+
+def _select_services(session: Session, selected: list[str]) -> list[str]:
+    by_node = session.ask_all(lambda machine: machine.call(inspection.list_services))
+    known = sorted({name for names in by_node.values() for name in names})
+    if unknown := [name for name in selected if name not in known]:
+        raise UsageError(
+            f"The site has no service called {unknown[0]}. Choose from: {', '.join(known)}."
+        )
+    return selected or known
+
+
+def _follow(session: Session, journals: list[_Journal]) -> None:
+    """Show new entries until all machines have failed."""
+    reads: dict[_Journal, Future[list[_Entry]]] = {}
+    while available := [journal for journal in journals if journal.is_available]:
+        time.sleep(POLL_INTERVAL_S)
+        idle = [journal for journal in available if journal not in reads]
+        reads.update(zip(idle, start_threads(lambda item: list(item.read()), idle), strict=True))
+        # A machine that has lost power stays silent for a long time, and must not delay the others.
+        wait(reads.values(), POLL_INTERVAL_S)
+        finished = [journal for journal, read in reads.items() if read.done()]
+        _show(session, heapq.merge(*(reads.pop(journal).result() for journal in finished)))
+
+
+def _show(session: Session, entries: Iterable[_Entry]) -> None:
+    for entry in entries:
+        timestamp = local_time(entry.time_us // 1000).isoformat(" ", "milliseconds")
+        for line in entry.message.split("\n"):
+            session.console.say(f"{timestamp} {entry.node} {entry.service}: {line}")

@@ -1,0 +1,107 @@
+"""Log in to the machines that are up, and choose the best one for a command."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, TypeVar
+
+from raftdjango.hosting.deploy import environment, ssh
+from raftdjango.hosting.deploy.machine import Machine
+from raftdjango.hosting.deploy.remote import inspection
+from raftdjango.ops.errors import OperationAborted, UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from contextlib import ExitStack
+
+    from raftdjango.hosting.deploy.config import Config
+    from raftdjango.hosting.deploy.console import Console
+
+R = TypeVar("R")
+
+NOT_INSTALLED = "The site is not installed on this machine. Run 'manage.py raftctl deploy'."
+NO_MACHINE = "No machine is available. Fix the errors shown above, and run the command again."
+
+
+class Session:
+    """The connections of one command. A machine that fails causes only a warning."""
+
+    def __init__(
+        self, config: Config, console: Console, cleanup: ExitStack, node: str | None = None
+    ) -> None:
+        if node is not None and node not in config.nodes:
+            raise UsageError(
+                f"--node names {node}, which is not in NODES. Choose from: "
+                f"{', '.join(config.nodes)}."
+            )
+        self.config = config
+        self.console = console
+        self.nodes = [node] if node else list(config.nodes)
+        self.variables: dict[str, dict[str, str]] = {}
+        """The environment variables of each machine that has been reached."""
+        self._cleanup = cleanup
+        self._machines: dict[str, Machine] = {}
+        self._failed_nodes: set[str] = set()
+
+    def machines(self) -> Iterator[Machine]:
+        """Yield the available machines. Log in to each in turn, because `ssh` may ask questions."""
+        for node in self.nodes:
+            if node not in {*self._machines, *self._failed_nodes}:
+                with self.tolerating_failure(node):
+                    self._machines[node] = self._connect(node)
+            if node not in self._failed_nodes:
+                yield self._machines[node]
+        if self._failed_nodes.issuperset(self.nodes):
+            raise OperationAborted(NO_MACHINE)
+
+    def ask_all(self, question: Callable[[Machine], R]) -> dict[str, R]:
+        """Return the answer of each available machine."""
+        answers = {}
+        for machine in self.machines():
+            with self.tolerating_failure(machine.node):
+                answers[machine.node] = question(machine)
+        return answers
+
+    def choose(self, machines: Iterable[Machine]) -> Machine:
+        """Return the first machine that is in service, or else the one that comes closest.
+
+        Management commands are also needed to repair a site that has no machine in service.
+        """
+        ranks = {}
+        for machine in machines:
+            with self.tolerating_failure(machine.node):
+                state = machine.call(inspection.get_availability)
+                if not state["is_installed"]:
+                    raise OperationAborted(NOT_INSTALLED)
+                ranks[machine] = (state["is_raftnode_ready"], state["is_in_service"])
+                if all(ranks[machine]):
+                    return machine
+        if not ranks:
+            raise OperationAborted(NO_MACHINE)
+        best = max(ranks, key=ranks.__getitem__)
+        self.console.warn(f"Using {best.node}, although that machine is not fully in service.")
+        return best
+
+    @contextmanager
+    def tolerating_failure(self, node: str) -> Iterator[None]:
+        """Turn a machine's error into a warning, and stop using that machine."""
+        try:
+            yield
+        except OperationAborted as error:
+            self._failed_nodes.add(node)
+            self.console.warn(f"{node}: {error}")
+
+    def _connect(self, node: str) -> Machine:
+        site = self.config.site(node)
+        connection = ssh.Connection(self.config.ssh_destination(node), trust_new_hosts=False)
+        machine = Machine(site, connection, lambda text: self.console.warn(f"{node}: {text}"))
+        self._cleanup.callback(machine.close)
+        if not machine.check_system():
+            raise OperationAborted(NOT_INSTALLED)
+        machine.start()
+        text = machine.call(inspection.read_env_file)
+        if not text:
+            raise OperationAborted(NOT_INSTALLED)
+        self.variables[node] = environment.parse_env_file(text, str(site.env_file))
+        self.console.hide(environment.secret_values(self.variables[node]))
+        return machine

@@ -1,0 +1,1 @@
+"""The subcommands of `raftctl` that install a site on its machines."""

@@ -1,0 +1,36 @@
+"""The `vacuum` subcommand, which works on a local file and needs no raftnode."""
+
+from __future__ import annotations
+
+from raftdjango.conf import replicated_aliases
+from raftdjango.ops.repair.vacuum import vacuum
+from raftdjango.ops.subcommands.formatting import format_size
+from raftdjango.ops.subcommands.operation import ALL_DATABASES, Operation
+
+
+class Vacuum(Operation):
+    name = "vacuum"
+    help = "Shrink this machine's database file after rows have been deleted."
+    description = (
+        "Rebuilds this machine's database file to reclaim unused space. Stop this machine's "
+        "raftnode first."
+    )
+    arguments = (ALL_DATABASES,)
+    works_on_replica = True
+    interrupt_message = "The data in the database is unchanged."
+
+    def run(self) -> None:
+        self.dialog.begin("Rebuilding the file")
+        result = vacuum(self.alias)
+        sentences = [
+            f"The database size was {format_size(result.before)} and is now "
+            f"{format_size(result.after)}."
+        ]
+        if not result.has_shrunk:
+            sentences.append("The file will shrink once all current readers have finished.")
+        if not self.options.all or self.alias == replicated_aliases()[-1]:
+            sentences.append(
+                "Start the raftnode, and wait until it is ready before you stop another node."
+            )
+        self.report(**result._asdict())
+        self.dialog.say(" ".join(sentences))

@@ -1,0 +1,769 @@
+"""Simulated machines for the real orchestration of a deploy, including `remote/activation.py`.
+
+Each host keeps its files in a temporary directory. systemd, the raftnodes and the web servers are
+small models. Time is simulated and the machines take turns, so every run is deterministic.
+"""
+
+import base64
+import json
+import shutil
+from concurrent.futures import Future
+from contextlib import nullcontext
+from dataclasses import asdict, dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from subprocess import CompletedProcess
+from types import SimpleNamespace
+
+from raftdjango.hosting.deploy import (
+    console,
+    dependencies,
+    deployment,
+    migration_plan,
+    preflight,
+    rollout,
+    source,
+    ssh,
+)
+from raftdjango.hosting.deploy.config import Config
+from raftdjango.hosting.deploy.remote import (
+    acme,
+    activation,
+    bundle,
+    caddy_package,
+    cutover,
+    cutover_command,
+    durable,
+    installed,
+    network,
+    ports,
+    probes,
+    proxy,
+    releases,
+    services,
+    static,
+    survey,
+    system,
+    visitors,
+    watchdog,
+    workers,
+)
+from raftdjango.hosting.deploy.remote.site import Site
+from raftdjango.ops.dialog import Dialog
+from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.hosting.deploy.proxy_model import PROXY, SOCKET, Caddy, Network
+from tests.raftdjango.hosting.deploy.schema_model import Schema
+
+RAFTNODE = "shop-raftnode.service"
+WEB = "shop-web.service"
+CELERY = "shop-celery.service"
+MEDIA = "/data/media"
+REAL_CALLS = {
+    acme.complete_proxy,
+    acme.missing_certificates,
+    activation.activate,
+    activation.active_release,
+    activation.must_restart_raftnode,
+    activation.start_raftnode,
+    activation.switch_raftnode,
+    activation.wait_for_new_raftnode,
+    activation.wait_for_raftnode,
+    caddy_package.mask_service,
+    cutover.add_upgraded_nodes,
+    cutover.begin,
+    cutover.can_hold,
+    cutover.finish,
+    cutover.get_partial_step,
+    cutover.get_upgraded_nodes,
+    cutover.hold,
+    cutover.is_unfinished,
+    cutover.recover,
+    cutover.resume,
+    cutover_command.catch_up,
+    cutover_command.check_code_loads,
+    cutover_command.migrate,
+    cutover_command.reinstate,
+    installed.find_code,
+    installed.find_other_sites,
+    ports.check_are_free,
+    proxy.reload_if_outdated,
+    releases.current_packages,
+    releases.by_importance,
+    releases.find_build,
+    releases.history,
+    static.link_releases,
+    survey.get_state,
+    survey.is_raftnode_running,
+    visitors.is_in_maintenance,
+    visitors.must_drain,
+    visitors.time_in_service_s,
+    workers.get_statuses,
+}
+CHANGING_CALLS = {
+    "activate",
+    "start_raftnode",
+    "switch_raftnode",
+    "install",
+    "finish",
+    "manage",
+    "complete_proxy",
+    "begin",
+    "hold",
+    "migrate",
+    "resume",
+}
+IGNORED_CALLS = {"lock", "open_ports", "check_connections", "close_ports", "create_user"}
+
+
+class Interrupted(BaseException):
+    """The developer has pressed Ctrl-C, or a machine has lost power."""
+
+
+class PowerLost(BaseException):
+    """The current machine has lost power, but the deploy continues."""
+
+
+def _below_root(name):
+    real_path = getattr(Site, name).fget
+    return cached_property(lambda site: site.root / real_path(site).relative_to("/"))
+
+
+@dataclass(frozen=True)
+class RootedSite(Site):
+    root: Path
+
+    releases = _below_root("releases")
+    current_link = _below_root("current_link")
+    records = _below_root("records")
+    env_file = _below_root("env_file")
+    raftnode_env_file = _below_root("raftnode_env_file")
+    manage_script = _below_root("manage_script")
+    drain_file = _below_root("drain_file")
+    switching_file = _below_root("switching_file")
+    holding_file = _below_root("holding_file")
+    maintenance_file = _below_root("maintenance_file")
+    return_time_file = _below_root("return_time_file")
+    proxy_file = _below_root("proxy_file")
+    certificates = _below_root("certificates")
+    static_links = _below_root("static_links")
+
+
+class Host:
+    """A simulated machine, which also implements the interface of `Machine`."""
+
+    def __init__(self, fleet, node, root):
+        self.fleet = fleet
+        self.node = node
+        self.site = RootedSite(**asdict(fleet.config.site(node)), root=root)
+        self.unit_directory = root / "units"
+        self.enabled = set()
+        self.running = {}
+        """The project that each running unit was started with."""
+        self.environments = {}
+        self.starts = []
+        self.cluster = None
+        self.is_up = True
+        self.silent_polls = 0
+        """How many of the next status requests get no response."""
+        self.failing_path = None
+        """A file whose next write fails because the disk is full."""
+        self.uploads = set()
+        """The names of the files in `MEDIA`."""
+        self.caddy = Caddy(self)
+        self.started_at = {}
+        self.masked = set()
+        self.missing_packages = {"caddy"}
+        self.blocked_ports = set()
+        self.other_ports = set()
+        """The ports of other programs, and of the deploy's temporary listeners."""
+        self._upload = b""
+
+    # -- The interface of `Machine` ----------------------------------------------------------------
+
+    def say(self, text):
+        self.fleet.dialog.say(f"{self.node}: {text}")
+
+    def check_system(self):
+        return True
+
+    def start(self):
+        pass
+
+    def close(self):
+        pass
+
+    @property
+    def is_connected(self):
+        return self.is_up
+
+    def while_visitors_wait(self):
+        return nullcontext()
+
+    def call(self, function, *args, **kwargs):
+        self.fleet.enter(self)
+        self.fleet.step("call" if function.__name__ in CHANGING_CALLS else "query")
+        args = json.loads(json.dumps(args))
+        if function.__name__ in IGNORED_CALLS:
+            return None
+        try:
+            if function in REAL_CALLS or function in self.fleet.probe_calls:
+                return json.loads(json.dumps(function(self.site, *args, **kwargs)))
+            return getattr(self, function.__name__)(*args)
+        except (system.StepFailed, OSError) as error:
+            raise OperationAborted(str(error)) from None
+        except PowerLost:
+            self.power_off()
+            raise OperationAborted("The connection was lost.") from None
+
+    def install_packages(self, packages):
+        assert "caddy.service" in self.masked
+        self.missing_packages -= set(packages)
+
+    def start_listening(self, port):
+        self.other_ports.add(port)
+
+    def stop_listening(self):
+        self.other_ports.clear()
+
+    # -- Releases ----------------------------------------------------------------------------------
+
+    def upload(self, offset, data):
+        self._upload = base64.b64decode(data)
+
+    def unpack(self, release):
+        pass
+
+    def resolve(self, release, earlier_packages):
+        return ""
+
+    def install(self, release, packages):
+        (self.site.releases / release["id"]).mkdir(parents=True, exist_ok=True)
+        project = json.loads(self._upload) | {"release": release["id"]}
+        self.fleet.projects[release["id"]] = project
+        return {"packages": "", "layout": project["layout"]}
+
+    def build(self, release, installation):
+        project = self.fleet.projects[release["id"]]
+        unit = (
+            f"{release['id']}\nWorkingDirectory={self.site.releases / release['id']}\n"
+            f"EnvironmentFile={self.site.env_file}\nExecStart=python\n[Install]"
+        )
+        files = {str(self.unit_directory / name): unit for name in project["units"]}
+        files[str(self.site.env_file)] = release["env_file"]
+        files[str(self.site.manage_script)] = release["id"]
+        tls = dict.fromkeys(["ca_file", "cert_file", "key_file"], "")
+        if project["port"]:
+            files[str(self.unit_directory / WEB)] += f"\n--bind 0.0.0.0:{project['port']}"
+        else:
+            files[str(self.unit_directory / WEB)] += f"\nSockets={SOCKET}"
+            proxy_units = {PROXY: project["proxy_unit"] + "\n[Install]", SOCKET: "[Socket]"}
+            files = {str(self.unit_directory / k): text for k, text in proxy_units.items()} | files
+            files[str(self.site.proxy_file)] = self.caddy.generate_config()
+        static_root = self.site.releases / release["id"]
+        (static_root / f"{project['version']}.css").touch()
+        paths = {"tls": tls, "static_root": str(static_root)}
+        return {**installation, "files": files, "paths": paths, "release": release}
+
+    def finish(self, release, build):
+        self.write(self.site.records / f"{release['id']}.json", json.dumps(build))
+        return ""
+
+    def manage(self, release, arguments):
+        fleet = self.fleet
+        if arguments[0] == "migrate":
+            alias = arguments[-1].partition("--database=")[2] or "default"
+            assert alias in fleet.databases
+            fleet.schema.applied = max(
+                fleet.schema.applied, fleet.projects[release["id"]]["schema"]
+            )
+            fleet.migrated.add((alias, fleet.projects[release["id"]]["version"]))
+        elif "autobackup" not in arguments:
+            assert arguments[:2] == ["raftctl", "replace"]
+            fleet.members.pop(arguments[2])
+        return ""
+
+    def has_applied(self, release_id, indexes):
+        return self.fleet.schema.applied_on.get(self.node) == indexes["default"]
+
+    def read_layout(self, code, environment):
+        return self.fleet.projects[Path(code["directory"]).name]["layout"]
+
+    def is_left_behind(self, old_path, new_location):
+        return old_path != MEDIA or bool(self.uploads)
+
+    def import_uploads(self, release, directories):
+        if directories:
+            assert directories == {"default": MEDIA}
+            assert self.can_write("files")
+            self.fleet.imported |= self.uploads
+
+    def get_statuses(self, release):
+        script = self.site.manage_script
+        return self.get_release_statuses({"id": script.read_text()} if script.exists() else release)
+
+    def get_release_statuses(self, release):
+        fleet = self.fleet
+        if self.silent_polls or RAFTNODE not in self.running:
+            self.silent_polls = max(0, self.silent_polls - 1)
+            return {}
+        state = "healthy" if fleet.has_majority() else "read-only"
+        health = {"state": state, "summary": f"The cluster is {state}.", "problems": fleet.problems}
+        return {
+            alias: {
+                "cluster_id": self.cluster if alias in fleet.databases else None,
+                "members": fleet.member_states(alias) if self.cluster else [],
+                "health": health,
+            }
+            for alias in fleet.projects[release["id"]]["databases"]
+        }
+
+    # -- The operating system ----------------------------------------------------------------------
+
+    def write(self, path, text):
+        if path == self.failing_path:
+            self.failing_path = None
+            raise OSError("No space left on device")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        self.fleet.step("change")
+
+    def run(self, command):
+        output = ""
+        match command:
+            case ["systemctl", "show", _, _, name, unit]:
+                output = self._properties(unit)[name]
+            case ["systemctl", "is-enabled", unit]:
+                output = self._properties(unit)["UnitFileState"]
+            case ["dpkg-query", *_, package]:
+                output = "" if package in self.missing_packages else "installed"
+            case ["journalctl", *_]:
+                output = self.caddy.log
+            case _:
+                self._change(command)
+        return CompletedProcess(command, 0, output, "")
+
+    def _change(self, command):
+        match command:
+            case ["systemctl", "reload", _]:
+                self.caddy.load()
+                self.fleet.step("change")
+            case ["systemctl", "mask", unit]:
+                self.unit_directory.mkdir(parents=True, exist_ok=True)
+                self.masked.add(unit)
+            case ["systemctl", "start", unit] if unit in self.enabled:
+                self._enable([unit])
+            case ["systemctl", "enable", "--now", *units]:
+                self._enable(units)
+            case ["systemctl", "disable", "--no-reload", *units]:
+                self.enabled.difference_update(units)
+                self.fleet.step("change")
+            case ["systemctl", "disable", "--now", *units]:
+                self.enabled.difference_update(units)
+                self.run(["systemctl", "stop", *units])
+            case ["systemctl", "stop", *units] | ["systemctl", "kill", _, *units]:
+                self._stop(units)
+            case _:
+                assert command[0] == "sync" or command == ["systemctl", "daemon-reload"]
+
+    def _is_active(self, unit):
+        return bool(self.caddy.loaded) if unit == PROXY else unit in self.running
+
+    def _properties(self, unit):
+        return {
+            "ActiveState": "active" if self._is_active(unit) else "inactive",
+            "UnitFileState": "enabled" if unit in self.enabled else "disabled",
+            "LoadState": "loaded" if unit in self.enabled else "not-found",
+            "MainPID": str(int(self._is_active(unit))),
+            "InvocationID": str(self.starts.count(unit)),
+        }
+
+    def _enable(self, units):
+        for unit in units:
+            if unit not in self.enabled or not self._is_active(unit):
+                self.enabled.add(unit)
+                self._start_unit(unit)
+                self.fleet.step("change")
+
+    def _stop(self, units):
+        for unit in units:
+            self.running.pop(unit, None)
+        if PROXY in units:
+            self.caddy.stop()
+        if SOCKET in units:
+            assert not self.caddy.loaded
+        self.fleet.step("change")
+
+    def _start_unit(self, unit):
+        if self._is_active(unit) or unit == self.site.cutover_unit:
+            return
+        self.starts.append(unit)
+        self.started_at[unit] = self.fleet.now
+        if unit == PROXY:
+            self.caddy.load()
+        else:
+            text = (self.unit_directory / unit).read_text()
+            project = self.fleet.projects[text.split()[0]]
+            env_file = Path(text.partition("EnvironmentFile=")[2].splitlines()[0])
+            self.environments[unit] = env_file.read_text()
+            if project["crashes"] != unit:
+                self.running[unit] = project
+
+    def power_off(self):
+        self.is_up = False
+        self.running.clear()
+        self.caddy.stop()
+        shutil.rmtree(self.site.root / "run", ignore_errors=True)
+
+    def boot(self):
+        self.is_up = True
+        for unit in sorted(self.enabled):
+            self._start_unit(unit)
+        self.fleet.settle()
+
+    def run_watchdog(self):
+        if self.is_up and self.site.cutover_unit in self.enabled:
+            self.fleet.enter(self)
+            cutover.recover_unattended(self.site)
+
+    # -- The services ------------------------------------------------------------------------------
+
+    def raftnode_problem(self):
+        is_ready = self in self.fleet.running_members() and self.fleet.has_majority()
+        return None if is_ready else "not ready"
+
+    def can_write(self, alias):
+        hosts = self.fleet.hosts_with(alias)
+        has_majority = len(hosts) > len(self.fleet.members) // 2
+        return self in hosts and has_majority and alias in self.fleet.databases
+
+    def web_status(self):
+        if WEB not in self.running:
+            return probes.NO_RESPONSE
+        if self not in self.fleet.running_members():
+            return "unavailable"
+        if self.running[WEB]["release"] in self.fleet.schema.retired:
+            return "retired"
+        if self.site.drain_file.exists():
+            return "draining"
+        return "ok" if self.fleet.has_majority() else "read_only"
+
+    def web_port(self):
+        return self.running.get(WEB, {}).get("port")
+
+    def open_ports(self):
+        return {self.web_port(), *self.caddy.ports.values(), *self.other_ports}
+
+    def passes_health_check(self):
+        markers = [self.site.switching_file, self.site.holding_file]
+        if self.caddy.loaded and any(marker.exists() for marker in markers):
+            return True
+        return bool(self.caddy.loaded or self.web_port()) and self.web_status() == "ok"
+
+    def versions(self):
+        return {unit: project["version"] for unit, project in self.running.items()}
+
+
+class Fleet:
+    """The machines of one site, and the developer's computer."""
+
+    def __init__(self, directory, monkeypatch, size):
+        self.directory = directory
+        self.config = Config(name="shop", nodes={}, acme_url="https://acme.invalid/directory")
+        self.network = Network(self)
+        self.proxy_unit = "[Service]"
+        self.hosts = {}
+        self.current = None
+        self.dialog = Dialog()
+        self.projects = {}
+        self.project = {}
+        self.clusters_formed = 0
+        self.members = {}
+        self.databases = set()
+        self.new_database_delay_s = 0
+        self.migrated = set()
+        self.schema = Schema(self)
+        self.imported = set()
+        self.layout = {}
+        """The parts of the next release's layout that differ from the defaults."""
+        self.problems = []
+        self.now = 0
+        self.on_step = lambda kind: None
+        self._majority_since = {}
+        self._hosts_created = 0
+        self._patch(monkeypatch)
+        for number in range(1, size + 1):
+            self.add_host(f"n{number}")
+
+    def add_host(self, node, url=None):
+        """Create an empty machine for a node, replacing any existing machine."""
+        self.config.nodes[node] = url or f"https://{node}.invalid:7001"
+        self._hosts_created += 1
+        self.hosts[node] = Host(self, node, self.directory / str(self._hosts_created))
+        self.configure()
+
+    def configure(self, **settings):
+        self.config = replace(self.config, **settings)
+        for node, host in self.hosts.items():
+            host.site = RootedSite(**asdict(self.config.site(node)), root=host.site.root)
+
+    def use_domains(self, *domains, **settings):
+        """Set `DOMAINS`, and create a DNS record for each machine."""
+        self.configure(domains=list(domains), **settings)
+        for domain in domains:
+            self.network.records[domain] = list(self.network.public_addresses)[: len(self.hosts)]
+
+    def deploy(
+        self, version, *, schema=0, crashes="", page=200, units=(RAFTNODE, WEB, CELERY), **request
+    ):
+        layout = {
+            "nodes": list(self.config.nodes.values()),
+            "groups": {alias: alias for alias in self.config.migrate},
+            "databases": {alias: f"/data/{alias}" for alias in self.config.migrate},
+            "storages": {"default": MEDIA},
+            "others": {
+                "RAFTDJANGO['DATA_DIR']": "/data/raft",
+                "RAFTDJANGO['ARCHIVE']": "remote:bucket/archive",
+            },
+        }
+        self.project = {
+            "layout": layout | self.layout,
+            "version": version,
+            "schema": schema,
+            "crashes": crashes,
+            "page": page,
+            "units": units,
+            "port": self.config.port if self.config.web else None,
+            "proxy_unit": self.proxy_unit,
+            "databases": list(self.config.migrate),
+        }
+        return deployment.deploy(deployment.DeployRequest(**request), self.dialog)
+
+    def assert_runs(self, version, units=(RAFTNODE, WEB, CELERY)):
+        assert self.clusters_formed == 1
+        assert self.members == self.config.nodes
+        assert {(alias, version) for alias in self.config.migrate} <= self.migrated
+        for host in self.hosts.values():
+            assert host.versions() == dict.fromkeys(units, version)
+            assert host.enabled - {PROXY} == set(units)
+            assert (
+                (PROXY in host.enabled) == host.site.proxy_file.exists() == bool(host.caddy.loaded)
+            )
+            assert host.passes_health_check()
+            assert not host.site.switching_file.exists()
+            assert not host.site.maintenance_file.exists()
+            assert not host.site.raftnode_env_file.exists()
+            assert host.web_status() == "ok"
+        secrets = {
+            host.site.env_file.read_text().replace(f"={host.node}\n", "")
+            for host in self.hosts.values()
+        }
+        assert len(secrets) == 1
+
+    def assert_deployed(self, version):
+        """Like `assert_runs()`, but the proxies must also match the current settings."""
+        self.assert_runs(version)
+        for host in self.hosts.values():
+            assert host.caddy.loaded == (None if self.config.web else host.caddy.generate_config())
+
+    def require_availability(self):
+        """From now on, assert at every step that the site can write and serves visitors."""
+        self.on_step = lambda kind: self.assert_available()
+
+    def assert_available(self):
+        assert self.has_majority()
+        serving = [host for host in self.hosts.values() if host.web_status() == "ok"]
+        assert any(host.passes_health_check() for host in serving)
+        for host in serving:
+            for alias in host.running[WEB]["databases"]:
+                assert (alias, host.running[WEB]["version"]) in self.migrated
+                assert host.can_write(alias)
+
+    # -- The cluster -------------------------------------------------------------------------------
+
+    def running_members(self):
+        return [host for host in self.hosts.values() if host.cluster and RAFTNODE in host.running]
+
+    def hosts_with(self, alias):
+        hosts = self.running_members()
+        return [host for host in hosts if alias in host.running[RAFTNODE]["databases"]]
+
+    def member_states(self, alias):
+        up = {host.node for host in self.hosts_with(alias)}
+        return [
+            {"id": node, "address": url, "voter": True, "state": "up" if node in up else "down"}
+            for node, url in self.members.items()
+        ]
+
+    def has_majority(self):
+        return len(self.running_members()) > len(self.members) // 2
+
+    def settle(self):
+        """Let empty raftnodes join the cluster, or form a new cluster if no member is reachable."""
+        running = [host for host in self.hosts.values() if RAFTNODE in host.running]
+        empty = [host for host in running if not host.cluster]
+        if not self.running_members() and len(empty) > len(self.config.nodes) // 2:
+            self.clusters_formed += 1
+            self.members = dict(self.config.nodes)
+            self.databases = set(empty[0].running[RAFTNODE]["databases"])
+            for host in empty:
+                host.cluster = f"cluster {self.clusters_formed}"
+        for host in empty:
+            url = host.site.node_url
+            if self.has_majority() and self.members.setdefault(host.node, url) == url:
+                host.cluster = f"cluster {self.clusters_formed}"
+        for alias in self.config.migrate:
+            count = sum(alias in host.running[RAFTNODE]["databases"] for host in running)
+            if count > len(self.config.nodes) // 2:
+                since = self._majority_since.setdefault(alias, self.now)
+                if self.now >= since + self.new_database_delay_s:
+                    self.databases.add(alias)
+
+    def step(self, kind):
+        self.settle()
+        self.on_step(kind)
+
+    # -- The replacements for the outside world ----------------------------------------------------
+
+    def enter(self, host):
+        self.current = host
+        for module in (activation, caddy_package, installed, services, survey, watchdog):
+            module.UNIT_DIRECTORY = host.unit_directory
+
+    def _sleep(self, seconds):
+        self.now += max(seconds, 1)
+        self.settle()
+
+    def _connect(self, destination, **options):
+        for node, host in self.hosts.items():
+            if self.config.ssh_destination(node) == destination and host.is_up:
+                return host
+        raise OperationAborted("The SSH login failed.")
+
+    def _write_archive(self, checkout, paths, archive):
+        archive.write_text(json.dumps(self.project))
+        return json.dumps([self.project, self.config.nodes, self.config.domains, self.config.ports])
+
+    def _sync_directory(self, directory):
+        # `systemctl` already counts as a step.
+        if directory != self.current.unit_directory:
+            self.step("change")
+
+    def _get(self, url, path, headers):
+        caddy = self.current.caddy
+        return caddy.get(path) if probes.address_of(url)[1] in caddy.ports.values() else None
+
+    def _web_status(self, site):
+        is_reachable = self.current.web_port() in {None, probes.installed_web_port(site)}
+        return self.current.web_status() if is_reachable else probes.NO_RESPONSE
+
+    def _progress(self, text):
+        self.current.say(text)
+
+    def _patch(self, monkeypatch):
+        def run(command, **options):
+            return self.current.run(command)
+
+        def write_text(path, text, **options):
+            self.current.write(path, text)
+
+        def runs_in(unit, directory):
+            return self.current.running.get(unit, {}).get("release") == directory.name
+
+        def get_page(site, path):
+            project = self.current.running.get(WEB)
+            return project and probes.Response(project["page"], b"")
+
+        def connection_error(url):
+            return None if RAFTNODE in self.current.running else "Connection refused"
+
+        def raftnode_problem(site):
+            return self.current.raftnode_problem()
+
+        def import_uploads(site, release, directories):
+            self.current.import_uploads(release, directories)
+
+        self.probe_calls = {
+            raftnode_problem,
+            probes.is_serving,
+            self.network.resolve,
+            self.network.contact,
+        }
+        clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._sleep)
+        checkout = SimpleNamespace(root=Path(), project_directory=Path(), describe=lambda: "code")
+        replacements = {
+            # Without `subprocess`, no path through the code can run a program on this computer.
+            system: {"subprocess": None},
+            durable: {"write_text": write_text, "sync_directory": self._sync_directory, "run": run},
+            acme: {"try_run": run, "progress": self._progress, "time": clock},
+            caddy_package: {
+                "run": run,
+                "PROGRAM": self.directory / "caddy",
+                "PACKAGE_MASK_RECORD": self.directory / "mask",
+                "UNIT_DIRECTORY": None,
+            },
+            network: {"resolve": self.network.resolve, "contact": self.network.contact},
+            ports: {"_bind": self.network.bind},
+            proxy: {"run": run, "progress": self._progress},
+            visitors: {"progress": self._progress, "time": clock},
+            workers: {"run": run, "try_run": run, "progress": self._progress, "time": clock},
+            services: {
+                "run": run,
+                "try_run": run,
+                "runs_in": runs_in,
+                "uptime_s": lambda unit: self.now - self.current.started_at[unit],
+                "progress": self._progress,
+                "time": clock,
+                "UNIT_DIRECTORY": None,
+            },
+            activation: {
+                "try_run": run,
+                "progress": self._progress,
+                "time": clock,
+                "UNIT_DIRECTORY": None,
+            },
+            survey: {"try_run": run, "UNIT_DIRECTORY": None},
+            probes: {
+                "connection_error": connection_error,
+                "raftnode_problem": raftnode_problem,
+                "web_status": self._web_status,
+                "_get": self._get,
+                "get_page": get_page,
+            },
+            rollout: {"time": clock},
+            bundle: {"pack": lambda script: b""},
+            cutover: {"run": run, "try_run": run, "progress": self._progress, "time": clock},
+            cutover_command: {"call": self.schema.call, "progress": self._progress},
+            migration_plan: {"make_plan": self.schema.make_plan},
+            watchdog: {"run": run, "UNIT_DIRECTORY": None},
+            installed: {"UNIT_DIRECTORY": None},
+            releases: {"import_uploads": import_uploads},
+            console: {"start_threads": _run_in_turn},
+            ssh: {"Connection": self._connect},
+            preflight: {"Machine": lambda site, host, say: host},
+            dependencies: {"read": lambda *args: {"tested_versions": {}}},
+            source: {
+                "find_checkout": lambda: checkout,
+                "list_files": lambda checkout, **options: [],
+                "write_archive": self._write_archive,
+            },
+            deployment: {
+                "read_config": lambda: self.config,
+                "has_static_files": lambda: False,
+                "check_data_paths": lambda name, root: None,
+            },
+        }
+        for module, attributes in replacements.items():
+            for name, value in attributes.items():
+                monkeypatch.setattr(module, name, value)
+
+
+def _run_in_turn(function, items):
+    futures = []
+    for item in items:
+        future = Future()
+        try:
+            future.set_result(function(item))
+        except OperationAborted as error:
+            future.set_exception(error)
+        futures.append(future)
+    return futures

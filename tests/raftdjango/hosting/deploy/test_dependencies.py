@@ -1,0 +1,98 @@
+import sys
+from importlib.metadata import version
+
+import pytest
+
+from raftdjango.hosting.deploy import dependencies
+from raftdjango.hosting.deploy.config import Config
+from raftdjango.hosting.deploy.source import Checkout
+from raftdjango.ops.errors import OperationAborted
+
+RUNNING = f"3.{sys.version_info.minor}"
+
+
+@pytest.fixture
+def warnings():
+    return []
+
+
+@pytest.fixture
+def read(tmp_path, monkeypatch, warnings):
+    """Return the dependencies of a repository whose manage.py is in `site`."""
+    monkeypatch.setattr(dependencies, "_check_is_current", lambda lock: None)
+    (tmp_path / "site").mkdir()
+
+    def read(files, **settings):
+        for name, text in files.items():
+            (tmp_path / name).write_text(text)
+        config = Config(name="shop", nodes={}, **settings)
+        paths = [tmp_path / name for name in files]
+        checkout = Checkout(tmp_path, tmp_path / "site")
+        return dependencies.read(checkout, config, paths, warnings.append)
+
+    return read
+
+
+def test_list_of_packages_is_required(read):
+    with pytest.raises(OperationAborted, match="REQUIREMENTS"):
+        read({"prod.txt": ""})
+    assert read({"prod.txt": ""}, requirements="../prod.txt")["file"] == "../prod.txt"
+
+
+def test_requirements_file_takes_precedence_with_a_warning(read, warnings):
+    files = dict.fromkeys(["site/requirements.txt", "uv.lock", "pyproject.toml"], "")
+    assert read(files)["file"] == "requirements.txt"
+    assert "ignores ../uv.lock" in warnings.pop()
+    for name in ("requirements.txt", "../uv.lock"):
+        assert read(files, requirements=name)["file"] == name
+    assert not warnings
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("3.99.1\r\n3.12\r\n", "3.99"),
+        ("# 3.12\ncpython@3.99", "3.99"),
+        ("my-virtualenv", RUNNING),
+        ("3.9", RUNNING),
+    ],
+)
+def test_python_version(read, warnings, text, expected):
+    assert read({"site/requirements.txt": "", ".python-version": text})["python"] == expected
+    assert bool(warnings) == (expected != RUNNING)
+
+
+def test_only_required_packages_without_a_pin_affect_the_release(read):
+    files = {"site/requirements.txt": "-r ../base.txt\nabsent", "base.txt": "Django\nsqlparse==1"}
+    expected = {name: version(name) for name in ("asgiref", "django")}
+    assert read(files)["tested_versions"] == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "needs_pip"),
+    [
+        ("-e git+https://me:secret@example.invalid/a#egg=a", True),
+        ("a @ hg+https://example.invalid/a", True),
+        ("--prefer-binary", True),
+        ("a==1 --no-binary a", True),
+        ("git+https://example.invalid/a#egg=a", False),
+        ("a==1 \\\n  --hash=sha256:00  # Use --upgrade.", False),
+        ("# pip-compile --pre", False),
+        ("--no-binary a", False),
+    ],
+)
+def test_syntax_that_only_pip_supports(read, warnings, line, needs_pip):
+    assert read({"site/requirements.txt": line})["needs_pip"] == bool(warnings) == needs_pip
+    assert "secret" not in str(warnings)
+
+
+def test_workspace_member_that_requires_another_uv(read):
+    result = read(
+        {
+            "uv.lock": 'requires-python = ">=3.11.9"',
+            "pyproject.toml": '[tool.uv]\nrequired-version = "0.9.1"',
+            "site/pyproject.toml": "[project.optional-dependencies]\nprod = []",
+        }
+    )
+    assert result["sync_options"] == ["--project=.", "--no-default-groups", "--extra=prod"]
+    assert (result["uv"], result["requires_python"]) == ("uv==0.9.1", ">=3.11.9")

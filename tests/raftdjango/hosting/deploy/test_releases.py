@@ -1,0 +1,49 @@
+import json
+
+import pytest
+
+from raftdjango.hosting.deploy import source
+from raftdjango.hosting.deploy.remote import releases
+from raftdjango.hosting.deploy.remote.releases import parse_json
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+@pytest.mark.parametrize("noise", ["", "Loading.\n", "{'a': 1}\n", '{"broken\n', '{"log": 1}\n'])
+def test_report_is_found_after_the_projects_own_output(indent, noise):
+    report = {"default": {"members": [{"id": "n1"}]}}
+    assert parse_json(f"{noise}{json.dumps(report, indent=indent)}\nGoodbye.\n") == report
+
+
+def test_output_without_a_report():
+    assert parse_json("Traceback\n") == {}
+
+
+def test_only_application_services_are_told_the_release(new_fleet, tmp_path):
+    site = new_fleet().config.site("n1")
+    for name in ("raftnode", "web", "custom"):
+        (tmp_path / f"shop-{name}.service").write_text("[Service]\nEnvironmentFile=/etc/shop.env\n")
+    for name in ("shop-proxy.service", "shop-web.socket", "n1.env", "n1.proxy.json"):
+        (tmp_path / name).write_text("[Unit]\n")
+    units = releases.read_units(site, "abc", tmp_path)
+    line = "\nEnvironment=RAFTDJANGO_RELEASE=abc\n"
+    assert [(unit, line in text) for unit, text in units.items()] == [
+        ("shop-proxy.service", False),
+        ("shop-web.socket", False),
+        ("shop-custom.service", True),
+        ("shop-raftnode.service", False),
+        ("shop-web.service", True),
+    ]
+
+
+def test_history_includes_deleted_releases(new_fleet):
+    fleet = new_fleet()
+    release_ids = [fleet.deploy(version)["release"] for version in range(5)]
+    assert releases.history(fleet.hosts["n1"].site) == release_ids[::-1]
+
+
+def test_committing_the_deployed_files_makes_no_new_release(fleet):
+    before = releases.history(fleet.hosts["n1"].site)
+    source.find_checkout().describe = lambda: "commit 1234567"
+    assert [fleet.deploy(1)["release"]] == before

@@ -1,0 +1,194 @@
+"""A deploy waits for tasks and jobs, checks Celery, and manages only the site's own units."""
+
+import subprocess
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+
+from raftdjango.celery import unit_status
+from raftdjango.hosting.deploy import background
+from raftdjango.hosting.deploy.config import Config
+from raftdjango.hosting.deploy.remote import backups, services, workers
+from raftdjango.hosting.deploy.remote.site import ownership_line
+from raftdjango.hosting.deploy.remote.system import StepFailed
+from raftdjango.ops.errors import OperationAborted
+
+pytestmark = pytest.mark.extended
+
+SITE = Config(name="shop", nodes={"n1": "https://n1.invalid:7001"}).site("n1")
+CELERY = "shop-celery.service"
+BEAT = "shop-beat.service"
+JOB = "shop-job-report.service"
+TIMER = "shop-job-report.timer"
+REPORTING = "\nNotifyAccess=main\n[Install]"
+
+
+@dataclass
+class Process:
+    busy_until: float = 0
+    is_exiting: bool = False
+    status: str = ""
+
+
+class Systemd:
+    """A model with a simulated clock, which fails if a busy process is stopped."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.now = 0
+        self.processes = {}
+        self.cleaned = []
+        self.messages = []
+
+    def add(self, unit, text="\n[Install]", **process):
+        (self.directory / unit).write_text(ownership_line("shop", unit) + text)
+        self.processes[unit] = Process(**process)
+
+    def sleep(self, seconds):
+        self.now += max(seconds, 1)
+        for unit, process in list(self.processes.items()):
+            if process.is_exiting and process.busy_until <= self.now:
+                del self.processes[unit]
+
+    def run(self, command, **options):
+        unit = command[-1]
+        process = self.processes.get(unit, Process())
+        if command[1] in {"stop", "disable"}:
+            for name in command[2:]:
+                assert self.processes.pop(name, Process()).busy_until <= self.now
+        elif command[1] == "kill":
+            process.is_exiting = True
+        elif command[1] == "clean":
+            self.cleaned.append(unit)
+        properties = {
+            "MainPID": str(int(unit in self.processes)),
+            "ActiveState": "active" if unit in self.processes else "inactive",
+            "StatusText": process.status,
+            "ActiveEnterTimestampMonotonic": "0",
+        }
+        return SimpleNamespace(stdout=properties.get(command[-2], ""))
+
+
+@pytest.fixture
+def systemd(tmp_path, monkeypatch):
+    model = Systemd(tmp_path)
+    clock = SimpleNamespace(monotonic=lambda: model.now, sleep=model.sleep)
+    monkeypatch.setattr(services, "UNIT_DIRECTORY", tmp_path)
+    monkeypatch.setattr(background, "time", clock)
+    for module in (services, workers):
+        monkeypatch.setattr(module, "run", model.run)
+        monkeypatch.setattr(module, "try_run", model.run)
+        monkeypatch.setattr(module, "progress", model.messages.append)
+        monkeypatch.setattr(module, "time", clock)
+    return model
+
+
+def test_long_job_and_task_are_named_and_awaited(systemd):
+    systemd.add(TIMER)
+    systemd.add(BEAT)
+    systemd.add(JOB, "", busy_until=400, is_exiting=True)
+    systemd.add(CELERY, busy_until=800, status=f"{unit_status.FINISHING_PREFIX}shop.export[1]")
+    workers.stop(SITE)
+    assert not systemd.processes
+    assert JOB in systemd.messages[0]
+    assert "shop.export[1]" in systemd.messages[-1]
+    workers.stop(SITE)
+
+
+def test_task_keeps_running_after_the_limit(systemd):
+    systemd.add(CELERY, busy_until=SITE.stop_timeout_s + 100)
+    with pytest.raises(StepFailed, match="has left that work running"):
+        workers.stop(SITE)
+    assert CELERY in systemd.processes
+    workers.stop(SITE)
+    assert not systemd.processes
+
+
+def test_working_celery_needs_no_observation(systemd):
+    systemd.add(TIMER)
+    systemd.add(CELERY, REPORTING, status=unit_status.TAKING_TASKS)
+    systemd.add(BEAT, REPORTING, status=unit_status.STANDBY)
+    workers.wait_until_working(SITE, workers.start(SITE))
+    assert systemd.now == 0
+
+
+@pytest.mark.parametrize(
+    ("status", "message"),
+    [("", "its broker"), (f"{unit_status.FAILING_PREFIX}no table", "no table")],
+)
+def test_worker_that_takes_no_tasks_fails(systemd, status, message):
+    systemd.add(CELERY, REPORTING, status=status)
+    with pytest.raises(StepFailed, match=message):
+        workers.wait_until_working(SITE, workers.start(SITE))
+
+
+def test_process_without_a_status_is_observed(systemd):
+    systemd.add("shop-process-bot.service", busy_until=3, is_exiting=True)
+    with pytest.raises(StepFailed, match="exited after it was started"):
+        workers.wait_until_working(SITE, workers.start(SITE))
+
+
+def test_scheduler_that_exits_instead_of_taking_over_fails_the_deploy(systemd):
+    machines = [SimpleNamespace(node="n1", site=SITE, call=lambda function: function(SITE))]
+    systemd.add(BEAT, REPORTING, status=unit_status.ACTIVE)
+    background.verify_celery(machines)
+    assert systemd.now == 0
+    systemd.add(BEAT, REPORTING, status=unit_status.STANDBY, busy_until=6, is_exiting=True)
+    with pytest.raises(OperationAborted, match=f"{BEAT} is not working"):
+        background.verify_celery(machines)
+
+
+def test_only_the_units_of_the_site_are_removed(systemd, tmp_path):
+    systemd.add(JOB)
+    systemd.add(TIMER)
+    others = {
+        SITE.cutover_unit: "",
+        "shop-job-copied.service": (tmp_path / JOB).read_text(),
+        "shop-job-job-a.service": ownership_line("shop-job", "shop-job-job-a.service"),
+    }
+    for unit, text in others.items():
+        (tmp_path / unit).write_text(text)
+    (tmp_path / f"{JOB}.d").mkdir()
+    services.remove_other_units(SITE, {})
+    assert {path.name for path in tmp_path.iterdir()} == {*others, f"{JOB}.d"}
+
+
+def test_unit_of_the_operator_is_not_replaced(systemd, tmp_path):
+    (tmp_path / JOB).write_text("[Service]")
+    with pytest.raises(StepFailed, match="would replace"):
+        services.check_can_install(SITE, [JOB])
+    (tmp_path / JOB).unlink()
+    services.check_can_install(SITE, [JOB])
+
+
+def test_timer_catches_up_only_if_its_schedule_is_unchanged(systemd, tmp_path):
+    systemd.add(TIMER, "OnCalendar=02:00")
+    services.remove_other_units(SITE, {str(tmp_path / TIMER): "OnCalendar=02:00"})
+    assert not systemd.cleaned
+    services.remove_other_units(SITE, {str(tmp_path / TIMER): "OnCalendar=04:00"})
+    assert systemd.cleaned == [TIMER]
+
+
+def test_backup_directory_must_accept_a_file(tmp_path, monkeypatch):
+    def try_run(command, user):
+        return subprocess.run(command, capture_output=True, text=True)
+
+    monkeypatch.setattr(backups, "try_run", try_run)
+    directory = tmp_path / "my '$backups"
+    with pytest.raises(StepFailed, match="does not accept a file"):
+        backups.check_accepts_file(SITE, "BACKUPS", str(directory))
+    directory.mkdir()
+    backups.check_accepts_file(SITE, "BACKUPS", str(directory))
+    assert not list(directory.iterdir())
+
+
+def test_failing_bucket_stops_the_deploy_before_any_restart(fleet, monkeypatch):
+    def manage(release, arguments):
+        assert arguments == background.TEST_ARGUMENTS
+        raise StepFailed("Access denied.")
+
+    monkeypatch.setattr(fleet.hosts["n1"], "manage", manage)
+    with pytest.raises(OperationAborted, match="Access denied"):
+        fleet.deploy(2)
+    fleet.assert_runs(1)

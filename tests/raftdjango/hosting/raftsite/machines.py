@@ -1,0 +1,138 @@
+"""Machines that `raftsite` reaches with the real `ssh`. Each is a directory, without systemd."""
+
+import json
+import os
+import shlex
+import sys
+from contextlib import closing
+
+import paramiko
+from django.core.management import call_command
+
+from raftdjango.hosting.deploy import machine
+from raftdjango.hosting.deploy.config import Config
+from raftdjango.hosting.raftsite import manage
+from raftdjango.management.commands import raftsite
+from tests.raftdjango.hosting.deploy.ssh_server import REMOTE_PYTHON, Server, configure_client
+
+OLD = "a" * 12
+NEW = "b" * 12
+CONFINE = """
+import os, pathlib, pwd, shutil, subprocess
+from remote import site, system
+root = pathlib.Path(os.environ["MACHINE"])
+site.Path = lambda first, *rest: pathlib.Path(root, first.lstrip("/"), *rest)
+site.UNIT_DIRECTORY = root / "units"
+system.PATH = os.environ["PATH"]
+pwd.getpwnam = lambda name: pwd.getpwuid(os.getuid())
+shutil.chown = lambda *args: None
+real_run = subprocess.run
+subprocess.run = lambda command, user, group, extra_groups, env, **rest: real_run(command, **rest)
+from remote import inspection, probes, survey
+inspection.PAGE_SIZE = 2
+probes.is_serving = lambda site: True
+probes.web_status = lambda site: "ok"
+probes.raftnode_problem = lambda site: system.read_text(root / "states/shop-raftnode.service")
+survey.get_state = lambda site, packages: {"env_file": system.read_text(site.env_file)}
+"""
+SYSTEMCTL = """
+[ "$1" = show ] || { echo "$@" >> "$MACHINE/systemctl"; exit; }
+case $4 in MainPID|*Monotonic) echo 0; exit; esac
+cat "$MACHINE/states/$5" 2>/dev/null || echo active
+"""
+JOURNALCTL = """
+import json, os, sys
+options = dict(word.partition("=")[::2] for word in sys.argv[1:])
+start = int(options.get("--after-cursor") or options.get("--since", "@0")[1:] + "000000")
+entries = [json.loads(line) for line in open(os.environ["MACHINE"] + "/journal")]
+entries = [item for item in entries if f"--unit={item['_SYSTEMD_UNIT']}" in sys.argv]
+for entry in entries[-int(options.get("--lines", 0)):]:
+    if int(entry["__CURSOR"]) > start:
+        print(json.dumps(entry))
+"""
+
+
+def python_script(code):
+    return f'exec {shlex.join([sys.executable, "-S", "-c", code])} "$@"'
+
+
+class Host:
+    def __init__(self, node, root, server):
+        self.root = root
+        self.server = server
+        server.greeting = b""
+        server.environment = os.environ | {
+            "MACHINE": str(root),
+            "PATH": f"{root}/bin:{os.environ['PATH']}",
+        }
+        self.script("bin/systemctl", SYSTEMCTL)
+        self.script("bin/journalctl", python_script(JOURNALCTL))
+        self.script("bin/sudo", 'shift; exec "$@"')
+        self.on_manage(f"echo Healthy on {node}")
+        self.write("etc/shop.env", f"RAFTDJANGO_NODE_ID={node}\nSECRET_KEY=top-secret\n")
+        self.write("journal", "")
+        self.write("run/shop.deploy.lock", "")
+        for service in ("raftnode", "web", "celery", "staging-web"):
+            self.write(f"units/shop-{service}.service", "\n[Install]")
+        self.write("units/shop-backup.service", "[Service]")
+        self.write("states/shop-backup.service", "inactive")
+        self.install(OLD, {})
+
+    def write(self, name, text):
+        path = self.root / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        return path
+
+    def script(self, name, text):
+        self.write(name, f"#!/bin/sh\n{text}\n").chmod(0o755)
+
+    def on_manage(self, text):
+        self.script("usr/local/bin/shop-manage", text)
+
+    def install(self, release, record):
+        self.write(f"var/lib/raftdjango-deploy/shop/{release}.json", json.dumps(record))
+        self.write("var/lib/raftdjango-deploy/shop/history", f"{release}\n{OLD}\npruned")
+        directory = self.write(f"srv/shop/releases/{release}/manage.py", "").parent
+        (self.root / "srv/shop/current").unlink(missing_ok=True)
+        (self.root / "srv/shop/current").symlink_to(directory)
+
+    def log(self, second, service, message):
+        time_us = str((1_700_000_000 + second) * 10**6)
+        entry = {"__CURSOR": time_us, "__REALTIME_TIMESTAMP": time_us, "MESSAGE": message}
+        with (self.root / "journal").open("a") as file:
+            file.write(json.dumps(entry | {"_SYSTEMD_UNIT": f"shop-{service}.service"}) + "\n")
+
+    def go_down(self):
+        self.server.user_key = None
+        self.server.disconnect()
+
+    def transfers(self):
+        return list(self.root.glob("var/lib/shop.transfers/*"))
+
+
+def start_hosts(directory, monkeypatch, cleanup, count=2):
+    client = configure_client(directory, monkeypatch)
+    (client / "trust.conf").write_text("StrictHostKeyChecking accept-new\n")
+    key = paramiko.ECDSAKey.generate()
+    key.write_private_key_file(str(client / "key"))
+    hosts = {
+        node: Host(node, directory / node, cleanup.enter_context(closing(Server(key))))
+        for node in ("n1", "n2")[:count]
+    }
+    addresses = {node: f"127.0.0.1:{host.server.port}" for node, host in hosts.items()}
+    nodes = {node: f"http://{address}" for node, address in addresses.items()}
+    config = Config(name="shop", nodes=nodes, ssh=addresses, ssh_user="admin")
+    monkeypatch.setattr(raftsite, "read_config", lambda: config)
+    monkeypatch.setattr(machine.Machine, "check_system", lambda self: True)
+    monkeypatch.setattr(machine, "PYTHON", REMOTE_PYTHON)
+    monkeypatch.setattr(manage, "PYTHON", sys.executable)
+    bootstrap = machine.BOOTSTRAP.replace("from remote", f"exec({CONFINE!r}); from remote")
+    monkeypatch.setattr(machine, "BOOTSTRAP", bootstrap)
+    relocate = '[1])); command[0] = os.environ["MACHINE"] + command[0];'
+    monkeypatch.setattr(manage, "LAUNCHER", manage.LAUNCHER.replace("[1]));", relocate))
+    return list(hosts.values())
+
+
+def run(*arguments):
+    call_command("raftsite", *arguments)

@@ -1,0 +1,59 @@
+import pytest
+from django.core.management import CommandError
+
+from raftdjango.hosting.deploy import environment
+from tests.raftdjango.hosting.raftsite.machines import run
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.needs("ssh")
+
+BACKUP = """
+printf data > "$3/default.sqlite3"
+echo '{"default": {"file": "default.sqlite3", "bytes": %d}}'
+echo The latest writes may be missing. >&2
+"""
+
+
+def test_a_backup_is_private_and_shows_warnings(hosts, tmp_path, capfd):
+    hosts[0].go_down()
+    hosts[1].on_manage(BACKUP % 4)
+    hosts[1].write("var/lib/shop.transfers/earlier-boot/default.sqlite3", "data")
+    run("backup", tmp_path / "saved")
+    assert (tmp_path / "saved/default.sqlite3").read_text() == "data"
+    assert (tmp_path / "saved").stat().st_mode & 0o777 == 0o700
+    assert "may be missing" in capfd.readouterr().err
+    assert not hosts[1].transfers()
+
+
+@pytest.mark.parametrize(
+    ("script", "error"),
+    [
+        (BACKUP % 5, "4 bytes instead of 5"),
+        (BACKUP % 4 + "exit 1", "The backup failed"),
+    ],
+    ids=["truncated", "failed"],
+)
+def test_a_failed_backup_leaves_nothing(hosts, tmp_path, script, error):
+    hosts[0].on_manage(script)
+    with pytest.raises(CommandError, match=error):
+        run("backup", tmp_path / "saved")
+    assert not list(tmp_path.glob("*saved*"))
+    wait_until(lambda: not hosts[0].transfers(), "the deletion of the machine's copy")
+
+
+@pytest.mark.parametrize("subcommand", ["backup", "secrets"])
+def test_nothing_is_overwritten(hosts, tmp_path, subcommand):
+    with pytest.raises(CommandError, match="already exists"):
+        run(subcommand, tmp_path)
+
+
+def test_saved_secrets_are_given_to_new_machines(hosts, tmp_path):
+    secrets = {"SECRET_KEY": "a $b `c` \"d\" 'e'\\\nf", "PASSWORD": ""}
+    text = environment.format_env_file({**secrets, "RAFTDJANGO_SERVICE": "shop-raftnode"})
+    hosts[1].write("etc/shop.env", text)
+    file = tmp_path / "shop.env"
+    with pytest.raises(CommandError, match=r"different values on n1 and n2.*add --node"):
+        run("secrets", file)
+    run("secrets", file, "--node=n2")
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert environment.read_saved(str(file), ()) == secrets

@@ -1,0 +1,55 @@
+import json
+import os
+
+import pytest
+from django.core.management import CommandError
+
+from tests.raftdjango.hosting.raftsite.machines import python_script, run
+
+pytestmark = pytest.mark.needs("ssh")
+
+
+def test_arguments_stay_text_and_local_options_are_removed(hosts, capfd):
+    hosts[0].on_manage(python_script("import json, sys; print(json.dumps(sys.argv[1:]))"))
+    words = ["shell", "-c", "'$HOME' \"a b\"\\\né; *", "", "--help", "--s", "--node=x", "-v", "2"]
+    run("manage", *words, "--settings", "local", "--pythonpath=.", "--", "--settings=kept")
+    assert json.loads(capfd.readouterr().out) == [*words, "--", "--settings=kept"]
+
+
+def test_binary_input_and_output_pass_unchanged(hosts, capfdbinary, tmp_path):
+    data = b"\n~.\r\ntop-secret" + bytes(range(256))
+    (tmp_path / "input").write_bytes(data)
+    hosts[1].on_manage("cat")
+    with os.fdopen(os.dup(0)) as original, (tmp_path / "input").open() as file:
+        os.dup2(file.fileno(), 0)
+        try:
+            run("manage", "--node=n2", "loaddata", "-")
+        finally:
+            os.dup2(original.fileno(), 0)
+    assert capfdbinary.readouterr().out == data
+
+
+@pytest.mark.parametrize("status", [3, 255])
+def test_a_failed_command_is_not_repeated(hosts, capfd, status):
+    hosts[0].on_manage(f"echo ran; exit {status}")
+    with pytest.raises(SystemExit, match=str(status)):
+        run("manage", "charge")
+    output = capfd.readouterr()
+    assert output.out == "ran\n"
+    assert ("may have run" in output.err) == (status == 255)
+    assert not hosts[1].server.commands
+
+
+@pytest.mark.parametrize("file", ["var/lib/shop.maintenance", "states/shop-raftnode.service"])
+def test_a_machine_in_service_is_preferred(hosts, capfd, file):
+    hosts[0].write(file, "failed")
+    run("manage", "check")
+    assert capfd.readouterr().out == "Healthy on n2\n"
+
+
+def test_a_machine_that_is_down_is_avoided_unless_it_was_named(hosts, capfd):
+    hosts[0].go_down()
+    with pytest.raises(CommandError, match="No machine is available"):
+        run("manage", "--node=n1", "check")
+    run("manage", "check")
+    assert capfd.readouterr().out == "Healthy on n2\n"

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import ENGINE, RESERVED_FOR
+from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.settings.arguments import reject, settings_helper, string_list
 from raftdjango.settings.backups import use_backups
 from raftdjango.settings.data_paths import move_data
@@ -138,7 +139,8 @@ def _use_machines(settings: Namespace, name: str, machines: object) -> None:
     # A project that names some of the files relies on the defaults of the others.
     has_own_files = not options.keys().isdisjoint(TLS_FILES)
     if not has_own_files and any(url.startswith("https:") for url in nodes.values()):
-        options.update({key: f"/etc/{name}/tls/{file}" for key, file in TLS_FILES.items()})
+        directory = SitePaths(name).tls_directory
+        options.update({key: str(directory / file) for key, file in TLS_FILES.items()})
 
 
 def _node_url(node: object, address: object) -> str:
@@ -191,7 +193,7 @@ def _use_wagtail_url(settings: Namespace, host: str, *, https: bool) -> None:
 
 def _data_directory(name: str, data_dir: object) -> Path:
     if data_dir is None:
-        return Path(f"/srv/{name}/data")
+        return SitePaths(name).data_directory
     if not isinstance(data_dir, str | os.PathLike) or not Path(data_dir).root:
         reject("data_dir")
     return Path(data_dir)

@@ -68,6 +68,7 @@ OPS_LAYERS = [
 ]
 HOSTING_LAYERS = ["raftsite subcommands", "cutover systemd", "proxy", "deploy"]
 SHARED = {
+    "raftdjango.hosting.deploy.remote.paths": ("raftdjango.",),
     "raftdjango.hosting.deploy.config": ("raftdjango.ops.alerts.",),
     "raftdjango.management.migration_lease": ("raftdjango.hosting.cutover.",),
 }

@@ -21,6 +21,7 @@ from raftdjango.checks.middleware import find_middleware
 from raftdjango.checks.validators import NAME_PATTERN, Validator, is_loopback, url_problem
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.hosting.deploy.declared import check_jobs_and_processes, is_job
+from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import (
     HTTP_PORT,
     HTTPS_PORT,
@@ -344,7 +345,7 @@ def check_data_paths(name: str, checkout: Path) -> None:
             raise OperationAborted(
                 f"{setting} is inside the project's directory, which every deploy replaces. In "
                 "your production settings, call configure_production() after the lines that set "
-                f"this path, or use an absolute path in /srv/{name}/data."
+                f"this path, or use an absolute path in {SitePaths(name).data_directory}."
             )
 
 

@@ -42,6 +42,7 @@ from raftdjango.hosting.deploy.config import (
     read_config,
 )
 from raftdjango.hosting.deploy.console import Console, on_each
+from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.request import DeployRequest
 from raftdjango.hosting.deploy.rollout import Rollout, check_has_safe_order
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -277,7 +278,8 @@ class _Deployment:
         if shared.generated:
             self._console.say(
                 f"Generated {', '.join(shared.generated)}. These secrets exist only in "
-                f"/etc/{name}.env on the machines, so save a copy with 'raftsite secrets FILE'."
+                f"{SitePaths(name).env_file} on the machines, so save a copy with "
+                "'raftsite secrets FILE'."
             )
         if self._request.raftnodes_only:
             self._console.say("The raftnodes are ready for a restore. The site was not started.")

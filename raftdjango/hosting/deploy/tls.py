@@ -97,7 +97,7 @@ def _inspect(machine: Machine, paths: Paths) -> _Installed:
         raise OperationAborted(
             f"The certificate {paths['cert_file']} is missing or must be renewed. To have it "
             "issued automatically, set CA_FILE, CERT_FILE and KEY_FILE to three different paths "
-            f"in /etc/{machine.site.name}/tls."
+            f"in {machine.site.tls_directory}."
         )
     return _Installed(authorities, needs_certificate)
 

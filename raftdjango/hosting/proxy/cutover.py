@@ -14,6 +14,7 @@ from raftdjango.hosting.proxy.handlers import (
     JSON,
     RERAISE,
     attempt,
+    file_exists,
     respond,
     reverse_proxy,
     route,
@@ -31,12 +32,12 @@ RETRY_INTERVAL = "250ms"
 
 def is_holding(proxy: Proxy) -> JSON:
     """Return a matcher for the time in which new requests must wait."""
-    return {"file": {"root": proxy.runtime_root, "try_files": [f"{proxy.name}.holding"]}}
+    return file_exists(proxy.holding_file)
 
 
 def is_in_maintenance(proxy: Proxy) -> JSON:
     """Return a matcher for the time in which the web server must get no visitors."""
-    return {"file": {"root": proxy.state_root, "try_files": [f"{proxy.name}.maintenance"]}}
+    return file_exists(proxy.maintenance_file)
 
 
 def maintenance_page() -> JSON:

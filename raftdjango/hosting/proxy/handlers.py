@@ -8,7 +8,10 @@ placeholder, which Caddy replaces for each request.
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 JSON = dict[str, Any]
 
@@ -86,3 +89,8 @@ def reverse_proxy(*addresses: str, transport: JSON, **options: Any) -> JSON:
         "transport": defaults | transport,
         **options,
     }
+
+
+def file_exists(path: Path) -> JSON:
+    """Return a matcher for the time in which a marker file exists."""
+    return {"file": {"root": str(path.parent), "try_files": [path.name]}}

@@ -14,6 +14,7 @@ from django.conf import settings
 
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.hosting.deploy.config import LETS_ENCRYPT_URL, Config, read_deploy_setting
+from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ class Forwarding:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Proxy:
+class Proxy(SitePaths):
     """The values from which the configuration of each machine's proxy is generated."""
 
     name: str
@@ -60,18 +61,8 @@ class Proxy:
     loopback_address: str = "127.0.0.1"
     http_port: int = 80
     https_port: int = 443
-    runtime_root: str = "/run"
-    state_root: str = "/var/lib"
-
-    @property
-    def web_socket(self) -> str:
-        """The Unix socket of the web server, which systemd holds."""
-        return f"{self.runtime_root}/{self.name}-web.sock"
-
-    @property
-    def admin_socket(self) -> str:
-        """The Unix socket of Caddy's admin endpoint, in a directory that is private to the site."""
-        return f"{self.runtime_root}/{self.name}-proxy/admin.sock"
+    runtime_root: str = SitePaths.runtime_root
+    state_root: str = SitePaths.state_root
 
     def peers_of(self, node: str) -> list[str]:
         """Return the hosts of all other nodes."""

@@ -24,6 +24,7 @@ from raftdjango.hosting.proxy.handlers import (
     JSON,
     RERAISE,
     attempt,
+    file_exists,
     header_values,
     respond,
     respond_with_json,
@@ -198,4 +199,4 @@ def _health_check(proxy: Proxy, path: str, credentials: dict[str, str]) -> JSON:
 
 
 def _is_switching(proxy: Proxy) -> JSON:
-    return {"file": {"root": proxy.runtime_root, "try_files": [f"{proxy.name}.switching"]}}
+    return file_exists(proxy.switching_file)

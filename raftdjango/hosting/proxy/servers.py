@@ -21,7 +21,7 @@ def caddy_config(proxy: Proxy, node: str) -> JSON:
     return {
         # By default, the admin endpoint is a TCP port, to which every local user can connect.
         "admin": {"listen": f"unix/{proxy.admin_socket}", "config": {"persist": False}},
-        "storage": {"module": "file_system", "root": f"{proxy.state_root}/{proxy.name}-proxy"},
+        "storage": {"module": "file_system", "root": str(proxy.proxy_state)},
         "logging": {"logs": {"default": {"exclude": [HEALTH_CHECK_LOGGER]}}},
         "apps": {"tls": tls_app(proxy), "http": {"servers": _servers(proxy, node)}},
     }

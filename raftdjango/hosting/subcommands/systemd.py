@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.systemd.files import installed_env_file, write_files
+from raftdjango.hosting.systemd.files import write_files
 from raftdjango.hosting.systemd.project import (
     DEFAULT_DRAIN_S,
     DEFAULT_PORT,
@@ -14,7 +14,7 @@ from raftdjango.hosting.systemd.project import (
     is_worker_missing,
     required_paths,
 )
-from raftdjango.hosting.systemd.proxy_units import CONFIG_SUFFIX, installed_config
+from raftdjango.hosting.systemd.proxy_units import CONFIG_SUFFIX
 from raftdjango.ops.subcommands.operation import Argument, Operation
 
 if TYPE_CHECKING:
@@ -137,10 +137,10 @@ def _format_installation(project: Project, directory: Path, paths: list[Path]) -
     data_directories = shlex.join(map(str, project.data_directories))
     unit_files = f"{source}/{project.name}-*.service"
     unit_files += "".join(f" {source}/{path.name}" for path in paths if path.suffix == ".timer")
-    private_files = {f"{node}.env": installed_env_file(project)}
+    private_files = {f"{node}.env": project.paths.env_file}
     if project.proxy:
         unit_files += f" {source}/{project.name}-web.socket"
-        private_files[f"{node}{CONFIG_SUFFIX}"] = installed_config(project.name)
+        private_files[f"{node}{CONFIG_SUFFIX}"] = project.paths.proxy_file
     commands = [
         f"mkdir -p {data_directories} && chown {project.user} {data_directories}",
         *(

@@ -113,16 +113,6 @@ TEMPORARY_DIRECTORIES = ("/tmp/", "/var/tmp/")  # noqa: S108
 """The directories whose contents `PrivateTmp=yes` hides from a service."""
 
 
-def installed_env_file(project: Project) -> str:
-    """Return the path at which the environment file must be installed on each machine."""
-    return f"/etc/{project.name}.env"
-
-
-def drain_directory(project: Project) -> str:
-    """Return the directory in which any file makes the machine drain."""
-    return f"/run/{project.name}-web"
-
-
 def write_files(project: Project, directory: Path) -> list[Path]:
     """Write the units and environment files, and return their paths.
 
@@ -162,14 +152,14 @@ def _create_files(directory: Path, contents: dict[str, str]) -> None:
 def _render_env_file(project: Project, node: str) -> str:
     variables = {NODE_ID_VARIABLE: node, **project.environment}
     lines = [format_assignment(name, value) for name, value in variables.items()]
-    header = f"# Install this file as {installed_env_file(project)} on machine {node} only."
+    header = f"# Install this file as {project.paths.env_file} on machine {node} only."
     return "\n".join([header, *lines, ""])
 
 
 def _render_units(project: Project) -> dict[str, str]:
     """Return all units except those of the proxy, by file name."""
     name = project.name
-    process = process_directives(project, installed_env_file(project), _app_protection(project))
+    process = process_directives(project, str(project.paths.env_file), _app_protection(project))
     units = {
         f"{name}-{service}.service": _render_unit(project, service, SERVICES[service], command)
         for service, command in project.commands.items()
@@ -213,7 +203,7 @@ def _render_unit(project: Project, service: str, kind: Service, command: list[st
         dependencies=dependencies,
         user=project.user,
         directory=escape_line_value(str(project.directory)),
-        env_file=installed_env_file(project),
+        env_file=project.paths.env_file,
         command=format_command_line(command),
         stop_timeout_s=stop_timeout_s,
         directives=directives,
@@ -223,7 +213,7 @@ def _render_unit(project: Project, service: str, kind: Service, command: list[st
 
 def _draining(project: Project) -> str:
     """Return the directives that drain the machine before its web server is stopped."""
-    directory = drain_directory(project)
+    directory = str(project.paths.drain_directory)
     drain_command = ["/bin/sh", "-c", DRAIN_SCRIPT, "drain", directory, str(project.drain_s)]
     return DRAINING_TEMPLATE.format(
         name=project.name,

@@ -23,6 +23,7 @@ from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_l
 from raftdjango.fileio.permissions import current_user_name
 from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.hosting.deploy.config import SECRET_VARIABLE, Config, read_deploy_setting
+from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.proxy.options import Proxy, is_proxy_configured, read_proxy
 from raftdjango.hosting.systemd.celery_app import find_celery_app
 from raftdjango.hosting.systemd.celery_needs import (
@@ -87,6 +88,10 @@ class Project:
     """How long the web server fails its health check before it is stopped."""
     request_timeout_s: int = 0
     """The minimum request timeout for the web server."""
+
+    @property
+    def paths(self) -> SitePaths:
+        return SitePaths(self.name)
 
 
 def inspect_project(

@@ -88,11 +88,6 @@ TasksMax=infinity
 """
 
 
-def installed_config(name: str) -> str:
-    """Return the path at which the proxy's configuration must be installed on each machine."""
-    return f"/etc/{name}{CONFIG_SUFFIX}"
-
-
 def render_proxy_files(proxy: Proxy, user: str) -> dict[str, str]:
     """Return the units, and each node's configuration, by file name."""
     name = proxy.name
@@ -105,7 +100,7 @@ def render_proxy_files(proxy: Proxy, user: str) -> dict[str, str]:
         "name": name,
         "user": user,
         "socket": proxy.web_socket,
-        "config": installed_config(name),
+        "config": proxy.proxy_file,
     }
     files = {file: template.format(**values) for file, template in templates.items()}
     for node in proxy.hosts:

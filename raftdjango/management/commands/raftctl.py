@@ -29,13 +29,18 @@ from raftdjango.management.terminal import Terminal
 from raftdjango.ops import subcommands
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.status import Unreachable
+from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.text.escaping import escape_unprintable
 
 EXIT_FAILED = 1
 EXIT_NOT_ATTEMPTED = 2
 DEFAULT_TIMEOUT_S = 3.0
 TIMEOUT_MAX_S = 3600
-SUBCOMMANDS = {**subcommands.SUBCOMMANDS, Deploy.name: Deploy, Systemd.name: Systemd}
+SUBCOMMANDS: dict[str, type[Operation]] = {
+    **subcommands.SUBCOMMANDS,
+    Deploy.name: Deploy,
+    Systemd.name: Systemd,
+}
 
 
 class Command(CommandWithSubcommands):

@@ -8,7 +8,6 @@ import time
 from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import filterfalse
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from django.apps import apps
@@ -16,6 +15,7 @@ from django.conf import settings
 from django.db import Error, connections
 
 from raftdjango.conf import SERVICE_VARIABLE, get_settings, is_shard, replicated_aliases
+from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.locks import lock_database_alias
 from raftdjango.models import JobRun
 from raftdjango.node.problems import Problem, ProblemKind
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from raftdjango.ops.health.queues import Queue
     from raftdjango.ops.health.site_view import SiteView
 
-MAINTENANCE_DIRECTORY = Path("/var/lib")
 SYSTEMCTL_TIMEOUT_S = 5
 UNIT_PROPERTIES = (
     "ActiveEnterTimestampMonotonic,ActiveState,LoadState,NRestarts,StatusText,UnitFileState"
@@ -70,7 +69,7 @@ def _show_unit(service: str) -> dict[str, str]:
 def _read_maintenance_file() -> str | None:
     if not (name := _site_name()):
         return None
-    path = MAINTENANCE_DIRECTORY / f"{name}.maintenance"
+    path = SitePaths(name).maintenance_file
     try:
         return path.read_text(encoding="utf-8", errors="replace").strip()
     except FileNotFoundError:

@@ -157,7 +157,7 @@ class Machine:
         self.holding = directory / f"{proxy.name}.holding"
         self.maintenance = directory / f"{proxy.name}.maintenance"
         self.caddy = Caddy(program, self.proxy, node, authority)
-        self._server = WebServer(self.proxy.web_socket, Application)
+        self._server = WebServer(str(self.proxy.web_socket), Application)
         self._server.machine = self
         self.start_web_server()
 
@@ -195,7 +195,7 @@ class Machine:
     def count_failed_probes(self, peer):
         with closing(http.client.HTTPConnection("127.0.0.1")) as connection:
             connection.sock = socket.socket(socket.AF_UNIX)
-            connection.sock.connect(self.proxy.admin_socket)
+            connection.sock.connect(str(self.proxy.admin_socket))
             # On a Unix socket, Caddy expects an empty host.
             connection.request("GET", "/reverse_proxy/upstreams", headers={"Host": ""})
             failures = {row["address"]: row["fails"] for row in json.load(connection.getresponse())}

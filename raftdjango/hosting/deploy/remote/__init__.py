@@ -6,7 +6,8 @@ itself. Its functions receive their arguments as JSON on standard input, so no s
 name, a path or a secret.
 
 server.py         receives the calls, and holds the machine's deploy lock
-site.py           the site's settings, and where its files are on a machine
+site.py           the site's settings, and the names of its units
+paths.py          where the site's files are on a machine
 system.py         running programs, reading files and reporting progress
 durable.py        writing and deleting files so that the change survives a power failure
 survey.py         the state of the machine and its network; changes nothing

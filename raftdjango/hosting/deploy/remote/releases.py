@@ -300,7 +300,7 @@ def _create_directories(site: Site, directories: list[Path]) -> None:
             raise StepFailed(
                 f"Your settings have the site write to {directory}, but the code's directory is "
                 "read-only and is replaced at every deploy. Use absolute paths, such as "
-                f"/srv/{site.name}/data, for databases, uploads and log files."
+                f"{site.data_directory}, for databases, uploads and log files."
             )
         create_directory(site, directory)
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.conf import get_settings
+from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.models import JobRun
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.audit_trail import files
@@ -132,7 +133,7 @@ def web_unit(site, monkeypatch, tmp_path):
     unit = {"UnitFileState": "enabled", "ActiveState": "active", "NRestarts": "0"}
     unit["ActiveEnterTimestampMonotonic"] = "0"
     monkeypatch.setenv("RAFTDJANGO_SERVICE", "shop-raftnode")
-    monkeypatch.setattr(services, "MAINTENANCE_DIRECTORY", tmp_path)
+    monkeypatch.setattr(SitePaths, "state_root", tmp_path)
     monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: 1))
     monkeypatch.setattr(services, "_show_unit", lambda service: unit)
     return unit

@@ -9,6 +9,7 @@ from django.utils import timezone
 
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from raftdjango.celery.unit_status import FINISHING_PREFIX
+from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.ops.health import services, untaken_tasks
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import build_site_view
@@ -30,7 +31,7 @@ def units(monkeypatch, settings, tmp_path):
     units = {}
     settings.CELERY_BROKER_URL = "raftdjango://"
     monkeypatch.setenv("RAFTDJANGO_SERVICE", "shop-raftnode")
-    monkeypatch.setattr(services, "MAINTENANCE_DIRECTORY", tmp_path)
+    monkeypatch.setattr(SitePaths, "state_root", tmp_path)
     monkeypatch.setattr(services, "replicated_aliases", lambda: ["default"])
     monkeypatch.setattr(services, "_show_unit", lambda service: units.get(service, {}))
     monkeypatch.setattr(untaken_tasks, "polling", polling)

@@ -19,9 +19,9 @@ OLD = "a" * 12
 NEW = "b" * 12
 CONFINE = """
 import os, pathlib, pwd, shutil, subprocess
-from remote import site, system
+from remote import paths, site, system
 root = pathlib.Path(os.environ["MACHINE"])
-site.Path = lambda first, *rest: pathlib.Path(root, first.lstrip("/"), *rest)
+paths.Path = lambda first, *rest: pathlib.Path(root, first.lstrip("/"), *rest)
 site.UNIT_DIRECTORY = root / "units"
 system.PATH = os.environ["PATH"]
 pwd.getpwnam = lambda name: pwd.getpwuid(os.getuid())

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.init.errors import InitError
 from raftdjango.init.text import format_arguments
+from raftdjango.settings.site_defaults import LATEST_DEFAULTS
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -61,6 +62,7 @@ class Production:
             network["balancer"] = self.balancer
         if self.mail:
             operations["mail"] = self.mail
+        operations["defaults"] = LATEST_DEFAULTS
         opening = "configure_production("
         indent = " " * len(opening)
         return [

@@ -6,6 +6,7 @@ once. They run before Django is set up, so they must not read `django.conf.setti
     features.py     `configure()`: the database, the cache, uploads, Celery and Channels
     production.py   `configure_production()`: the machines, secrets, HTTPS and static files
     proxy.py        the domains or the load balancer that the proxy serves
+    site_defaults.py  the recommended deploy settings of each version
     backups.py      the locations of the archive and the daily backups
     data_paths.py   moves data files out of the checkout
     error_log.py    sends the exceptions of views to the journal

@@ -27,6 +27,7 @@ from raftdjango.settings.namespace import (
     has_app,
 )
 from raftdjango.settings.proxy import use_proxy
+from raftdjango.settings.site_defaults import use_defaults
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -60,6 +61,7 @@ def configure_production(
     proxy: bool = True,
     jobs: Mapping[str, Mapping[str, str]] | None = None,
     processes: Mapping[str, str] | None = None,
+    defaults: str = "0.6",
 ) -> None:
     """Turn a project's settings into the settings of a cluster in production.
 
@@ -68,6 +70,7 @@ def configure_production(
     _check_replicated(settings)
     settings["DEBUG"] = False
     _use_site(settings, name, ssh_user)
+    use_defaults(settings, defaults)
     _add_entries(settings, "jobs", jobs)
     _add_entries(settings, "processes", processes)
     _use_machines(settings, name, machines)

@@ -1,0 +1,31 @@
+"""The recommended deploy settings, which a site selects with `defaults="VERSION"`.
+
+An upgrade must not change how an existing site is hosted. A key that is missing from `DEPLOY`
+therefore keeps its original meaning, and the values of a released version never change.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftdjango.settings.arguments import reject
+
+if TYPE_CHECKING:
+    from raftdjango.settings.namespace import Namespace
+
+LATEST_DEFAULTS = "0.7"
+"""The version that `init` selects for a new site."""
+DEFAULTS: dict[str, dict[str, object]] = {
+    "0.6": {},
+    "0.7": {
+        "MAX_UPLOAD_MB": 25,
+    },
+}
+
+
+def use_defaults(settings: Namespace, version: object) -> None:
+    """Add the given version's values to `DEPLOY`, except for the keys that the project has set."""
+    if not isinstance(version, str) or version not in DEFAULTS:
+        reject("defaults")
+    for key, value in DEFAULTS[version].items():
+        settings["RAFTDJANGO"]["DEPLOY"].setdefault(key, value)

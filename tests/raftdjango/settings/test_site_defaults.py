@@ -1,0 +1,19 @@
+"""A site gets the recommended deploy settings only if it asks for them."""
+
+from raftdjango.hosting.deploy.config import read_deploy_setting
+from raftdjango.settings.site_defaults import DEFAULTS, LATEST_DEFAULTS
+from tests.raftdjango.settings.projects import in_production, project
+
+
+def test_an_existing_site_gets_no_new_keys():
+    assert in_production(project())["RAFTDJANGO"]["DEPLOY"].keys() == {"NAME", "DOMAINS"}
+
+
+def test_the_deploy_accepts_the_latest_defaults(settings):
+    settings.RAFTDJANGO = in_production(project(), defaults=LATEST_DEFAULTS)["RAFTDJANGO"]
+    assert read_deploy_setting().items() > DEFAULTS[LATEST_DEFAULTS].items()
+
+
+def test_the_projects_own_value_takes_precedence():
+    own = project(RAFTDJANGO={"DEPLOY": {"MAX_UPLOAD_MB": 77}})
+    assert in_production(own, defaults="0.7")["RAFTDJANGO"]["DEPLOY"]["MAX_UPLOAD_MB"] == 77

@@ -38,7 +38,14 @@ DEBIAN_PACKAGES = {
     "ssh": "openssh-client",
     "systemd-analyze": "systemd",
 }
-CONDA_PACKAGES = {"actionlint": "actionlint", "python3.14": "python=3.14", "weed": "seaweedfs"}
+CURRENT_CADDY = "caddy-2.11"
+"""The tests need two programs that are both named caddy. Plain "caddy" means Debian's version."""
+CONDA_PACKAGES = {
+    "actionlint": "actionlint",
+    CURRENT_CADDY: "caddy=2.11",
+    "python3.14": "python=3.14",
+    "weed": "seaweedfs",
+}
 """Programs that Debian does not package."""
 FIRST_RELEASE = "28e3a28"
 ONLY_PYTHON = "RAFTDJANGO_ONLY_PYTHON"
@@ -48,6 +55,11 @@ ONLY_PYTHON = "RAFTDJANGO_ONLY_PYTHON"
 def which(program: str) -> str | None:
     """Return the path of a program, also searching Debian's directories outside `PATH`."""
     assert ONLY_PYTHON not in os.environ, f"mark this test with needs({program!r})"
+    if program == "caddy":
+        return shutil.which("/usr/bin/caddy")
+    if program == CURRENT_CADDY:
+        others = [path for path in os.get_exec_path() if Path(path).resolve() != Path("/usr/bin")]
+        return shutil.which("caddy", path=os.pathsep.join(others))
     # Debian's RabbitMQ in /usr/sbin is a wrapper that switches user and clears the environment.
     postgresql = Path("/usr/lib/postgresql").glob("*/bin")
     directories = ["/usr/lib/rabbitmq/bin", os.environ["PATH"], "/usr/sbin", *map(str, postgresql)]

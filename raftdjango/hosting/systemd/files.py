@@ -76,6 +76,10 @@ Environment={variable}={directory}
 ExecStop={drain_command}
 ExecStopPost={undrain_command}
 """
+RAFTNODE_DIRECTIVES = """\
+# If memory runs out, kill any other process first, because all of them depend on the raftnode.
+OOMScoreAdjust=-900
+"""
 STATUS_DIRECTIVES = """\
 # The process reports its state, which a deploy waits for and `systemctl status` shows.
 NotifyAccess=main
@@ -183,7 +187,7 @@ def _render_unit(project: Project, service: str, kind: Service, command: list[st
         dependencies += f"\nRequiresMountsFor={directories}"
         protection = _app_protection(project)
     description, stop_timeout_s = kind
-    directives = ""
+    directives = RAFTNODE_DIRECTIVES if service == "raftnode" else ""
     if service == "beat" or is_worker_command(command):
         directives += STATUS_DIRECTIVES
     if service not in SERVICES:

@@ -21,7 +21,9 @@ installed.py      the code that the installed units run, and whether a path has 
 layout.py         a script for a release's own Python, which prints where the settings store data
 analysis.py       analyzes migrations in the retained releases, with `analysis_script.py`
 apt.py            installs Debian packages
-provisioning.py   the user, directories and certificates
+provisioning.py   the user and the certificates
+directories.py    the directories that the site's user writes to
+unit_validation.py  decides whether root may install a release's units
 caddy_package.py  keeps the package of Caddy from starting a service of its own
 releases.py       builds a release beside the running one, and runs its management commands
 toolchain.py      installs uv and the project's version of Python

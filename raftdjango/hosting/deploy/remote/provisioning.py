@@ -1,13 +1,12 @@
-"""Set up what all releases share: the user, data directories and certificates."""
+"""Set up what all releases share: the user and the certificates."""
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from . import durable
-from .system import StepFailed, progress, read_text, run, try_run
+from .system import progress, read_text, run, try_run
 
 if TYPE_CHECKING:
     from .site import Site
@@ -24,38 +23,11 @@ def create_user(site: Site, user_id: int) -> None:
     durable.sync_file_systems("/etc", site.home)
 
 
-def create_directory(site: Site, directory: Path) -> None:
-    """Make sure that the site's user can write to a directory.
-
-    A directory that already has contents is never given to another owner, because it may belong to
-    the system or to another site.
-    """
-    if _is_writable(site, directory):
-        return
-    try:
-        durable.make_directory(directory, 0o750)
-        if not any(directory.iterdir()):
-            shutil.chown(directory, site.name)
-            durable.sync_directory(directory)
-    except PermissionError:
-        pass  # Root has no privileges on most network file systems. The error below applies.
-    if not _is_writable(site, directory):
-        raise StepFailed(
-            f"The user {site.name} cannot write to {directory}, which your settings name. Create "
-            f"that directory and give it to the user with 'chown -R {site.name}', or choose a "
-            "directory that only this site uses."
-        )
-
-
 def make_read_only(site: Site, directory: Path) -> None:
     """Give root a directory that the site's user has filled, and make its contents durable."""
     run(["chown", "-R", "--no-dereference", f"root:{site.name}", directory])
     run(["chmod", "-R", "g+rX,go-w", directory])
     durable.sync_file_systems(directory)
-
-
-def _is_writable(site: Site, directory: Path) -> bool:
-    return try_run(["test", "-w", directory], user=site.name).returncode == 0
 
 
 def create_probe(site: Site, path: str) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import json
+import pwd
 import re
 import shlex
 import shutil
@@ -20,8 +21,9 @@ from importlib.resources import files as package_files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
 
-from . import durable, package_links, probes, proxy, services, toolchain
-from .provisioning import create_directory, make_read_only
+from . import durable, package_links, probes, proxy, services, toolchain, unit_validation
+from .directories import create_directory
+from .provisioning import make_read_only
 from .site import UNIT_DIRECTORY
 from .system import StepFailed, progress, quote_output, read_text, run, try_run
 from .virtualenvs import Virtualenv
@@ -243,7 +245,8 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
         result = _run_python(site, release, ["manage.py", *arguments])
         report = parse_json(result.stdout)
         units = read_units(site, release["id"], Path(output))
-        proxy_text = read_text(Path(output, f"{site.node}.proxy.json"))
+        proxy_file = Path(output, f"{site.node}.proxy.json")
+        proxy_text = _read_generated(site, proxy_file) if proxy_file.exists() else None
     if site.web_unit not in units:
         raise StepFailed(
             f"The release has no web server. Add gunicorn to {release['dependencies']['file']}, or "
@@ -270,18 +273,23 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
 
 
 def read_units(site: Site, release_id: str, directory: Path) -> dict[str, str]:
-    """Return the units that `raftctl systemd` has written, in the order of their installation."""
+    """Validate the units of `raftctl systemd`, and return them in the order of installation."""
     # Only the services that run the project's code read the environment file.
     env_file_line = f"\nEnvironmentFile={site.env_file}\n"
     release_line = f"Environment={RELEASE_VARIABLE}={release_id}\n"
     units = {}
     for path in sorted(directory.iterdir()):
-        if path.suffix in {".service", ".socket", ".timer"}:
-            units[path.name] = read_text(path) or ""
+        if path.suffix in unit_validation.SECTIONS:
+            units[path.name] = _read_generated(site, path)
+    unit_validation.validate(site, units)
     for unit in units.keys() - {site.raftnode_unit}:
         units[unit] = units[unit].replace(env_file_line, env_file_line + release_line)
     # The proxy and the socket are installed before the web server that needs them.
     return dict(sorted(units.items(), key=lambda item: env_file_line in item[1]))
+
+
+def _read_generated(site: Site, path: Path) -> str:
+    return unit_validation.read_generated(path, pwd.getpwnam(site.name).pw_uid)
 
 
 def parse_json(output: str) -> dict[str, Any]:

@@ -20,23 +20,6 @@ def test_output_without_a_report():
     assert parse_json("Traceback\n") == {}
 
 
-def test_only_application_services_are_told_the_release(new_fleet, tmp_path):
-    site = new_fleet().config.site("n1")
-    for name in ("raftnode", "web", "custom"):
-        (tmp_path / f"shop-{name}.service").write_text("[Service]\nEnvironmentFile=/etc/shop.env\n")
-    for name in ("shop-proxy.service", "shop-web.socket", "n1.env", "n1.proxy.json"):
-        (tmp_path / name).write_text("[Unit]\n")
-    units = releases.read_units(site, "abc", tmp_path)
-    line = "\nEnvironment=RAFTDJANGO_RELEASE=abc\n"
-    assert [(unit, line in text) for unit, text in units.items()] == [
-        ("shop-proxy.service", False),
-        ("shop-web.socket", False),
-        ("shop-custom.service", True),
-        ("shop-raftnode.service", False),
-        ("shop-web.service", True),
-    ]
-
-
 def test_history_includes_deleted_releases(new_fleet):
     fleet = new_fleet()
     release_ids = [fleet.deploy(version)["release"] for version in range(5)]

@@ -19,7 +19,7 @@ HOSTS = {"n1": "192.0.2.1", "n2": "two.invalid", "n3": "[2001:db8::3]"}
 class Host:
     def __init__(self, node, directory):
         self.node = node
-        self.site = SimpleNamespace(name="shop", node_url=f"https://{HOSTS[node]}:7001")
+        self.site = SimpleNamespace(tls_directory=directory, node_url=f"https://{HOSTS[node]}:7001")
         directory.mkdir()
         self.paths = {name: str(directory / name) for name in ("ca_file", "cert_file", "key_file")}
 

@@ -13,10 +13,16 @@ from typing import Any
 import pytest
 from django.core.management import call_command
 
+from raftdjango.hosting.deploy.remote import unit_validation
+from raftdjango.hosting.deploy.remote.site import Site
 from raftdjango.hosting.systemd import project
 
 NODES = {"a": "http://10.0.0.1:7001", "b": "http://10.0.0.2:7001", "c": "http://10.0.0.3:7001"}
 Write = Callable[..., str]
+
+
+def site_named(name: str) -> Site:
+    return Site(name, "a", NODES["a"], "", 8000, 0, 1, "/", {}, "", has_balancer=False)
 
 
 @pytest.fixture
@@ -36,6 +42,10 @@ def write(out: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Write:
     def write(*options: str) -> str:
         arguments = ["systemd", str(out), "--user", "mysite", *options]
         call_command("raftctl", *arguments, skip_checks=False, stdout=(printed := StringIO()))
+        if (out / "mysite-raftnode.service").exists() and "--user" not in options:
+            # A deploy must accept whatever any test makes the command generate.
+            units = {path.name: path.read_text() for path in out.glob("mysite-*")}
+            unit_validation.validate(site_named("mysite"), units)
         return printed.getvalue()
 
     return write

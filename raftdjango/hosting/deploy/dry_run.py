@@ -41,6 +41,8 @@ class DryRun:
         self.console.say(f"This is a dry run for {self.release['description']}.")
         if generated_variables:
             self.console.say(f"Would generate {', '.join(generated_variables)}.")
+        if self.request.new_certificates:
+            self.console.say("Would replace the certificates of all nodes.")
         changes = {
             node: self._describe_machine(node, missing_certificates.get(node, ()))
             for node in self.config.nodes

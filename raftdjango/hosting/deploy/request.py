@@ -27,6 +27,7 @@ class DeployRequest:
     rolling: bool = False
     reverse_migrations: bool = False
     keep_migrations: bool = False
+    new_certificates: bool = False
     release: str | None = None
     """The retained release to deploy instead of the checkout."""
 
@@ -34,6 +35,11 @@ class DeployRequest:
         if self.reverse_migrations and (self.keep_migrations or self.rolling):
             raise UsageError(
                 "--reverse-migrations cannot be combined with --keep-migrations or --rolling."
+            )
+        if self.new_certificates and self.skipped_nodes:
+            raise UsageError(
+                "--new-certificates cannot be combined with --skip, because the other machines "
+                "would no longer trust the skipped machine. Repair or remove that machine first."
             )
         if self.release == "":
             raise UsageError("--release needs the id of a release, or the word 'previous'.")

@@ -16,7 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftdjango.hosting.deploy.console import on_each
-from raftdjango.hosting.deploy.remote import provisioning
+from raftdjango.hosting.deploy.remote import provisioning, proxy, releases
 from raftdjango.ops.certificates import host_name, is_disposable_authority, issue_disposable
 from raftdjango.ops.errors import OperationAborted
 
@@ -65,6 +65,50 @@ def install_certificates(machines: Sequence[Machine], paths: Mapping[str, Paths]
     on_each(in_need, install)
 
 
+def replace_certificates(machines: Sequence[Machine], release_id: str) -> None:
+    """Give all machines new certificates, and revoke those that earlier deploys have issued.
+
+    Each step ends on every machine before the next begins, so the machines always trust each other.
+    """
+    paths = on_each(machines, lambda machine: _replaceable_paths(machine, release_id))
+    hosts = {machine.node: _host(machine) for machine in machines}
+    authority, issued = issue_disposable(hosts, VALIDITY_DAYS)
+
+    def trust(machine: Machine) -> None:
+        path = paths[machine.node]["ca_file"]
+        machine.call(provisioning.add_authorities, path, _to_pem([authority]))
+
+    def install(machine: Machine) -> None:
+        machine.call(provisioning.install_certificate, paths[machine.node], *issued[machine.node])
+
+    def revoke(machine: Machine) -> None:
+        path = paths[machine.node]["ca_file"]
+        own = [item for item in _read(machine, path) if not is_disposable_authority(item.subject)]
+        machine.call(provisioning.set_authorities, path, _to_pem([*own, authority]))
+
+    for step in (trust, install, revoke):
+        on_each(machines, step)
+        # A raftnode notices the new files by itself.
+        on_each(machines, lambda machine: machine.call(proxy.reload_if_outdated))
+
+
+def _replaceable_paths(machine: Machine, release_id: str) -> Paths:
+    build = machine.call(releases.find_build, release_id)
+    assert build is not None
+    paths: Paths = build["paths"]["tls"]
+    chain = _read(machine, paths["cert_file"])
+    if not chain or not is_disposable_authority(chain[0].issuer) or not _are_distinct(paths):
+        raise OperationAborted(
+            "No certificate was replaced, because this machine has none that a deploy has issued. "
+            "Omit --new-certificates, and replace your own certificates with your own tools."
+        )
+    return paths
+
+
+def _are_distinct(paths: Paths) -> bool:
+    return len({"", *paths.values()}) == len(paths) + 1
+
+
 def missing_authorities(
     trusted: Sequence[x509.Certificate], known: Iterable[x509.Certificate]
 ) -> list[x509.Certificate]:
@@ -93,7 +137,7 @@ def _inspect(machine: Machine, paths: Paths) -> _Installed:
         return _Installed(authorities, needs_certificate=False)
     chain = _read(machine, paths["cert_file"])
     needs_certificate = not chain or is_due(chain[0], _host(machine), datetime.now(UTC))
-    if needs_certificate and len({"", *paths.values()}) < 4:
+    if needs_certificate and not _are_distinct(paths):
         raise OperationAborted(
             f"The certificate {paths['cert_file']} is missing or must be renewed. To have it "
             "issued automatically, set CA_FILE, CERT_FILE and KEY_FILE to three different paths "

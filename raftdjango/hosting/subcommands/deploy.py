@@ -98,6 +98,11 @@ class Deploy(Operation):
             help="Leave the migrations that the code does not have applied, even if it may fail.",
         ),
         Argument(
+            "--new-certificates",
+            action="store_true",
+            help="Replace the nodes' certificates, and stop trusting the earlier certificates.",
+        ),
+        Argument(
             "--release",
             metavar="ID",
             help="Deploy a release that the machines have retained, instead of this checkout. "
@@ -138,6 +143,7 @@ class Deploy(Operation):
             rolling=options.rolling,
             reverse_migrations=options.reverse_migrations,
             keep_migrations=options.keep_migrations,
+            new_certificates=options.new_certificates,
             release=options.release,
         )
         self.dialog.report(deploy(request, self.dialog))

@@ -61,6 +61,11 @@ def add_authorities(site: Site, path: str, certificates: str) -> None:
     durable.write_text(Path(path), f"{existing.rstrip()}\n{certificates}".lstrip())
 
 
+def set_authorities(site: Site, path: str, certificates: str) -> None:
+    """Replace the file of trusted authorities."""
+    durable.write_text(Path(path), certificates)
+
+
 def install_certificate(site: Site, paths: dict[str, str], certificate: str, key: str) -> None:
     """Install this machine's private key and certificate."""
     progress("Installing a new TLS certificate.")

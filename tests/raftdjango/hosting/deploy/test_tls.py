@@ -9,7 +9,7 @@ import pytest
 from cryptography import x509
 
 from raftdjango.hosting.deploy import tls
-from raftdjango.hosting.deploy.remote import provisioning
+from raftdjango.hosting.deploy.remote import provisioning, proxy, releases
 from raftdjango.ops.certificates import issue_disposable, make_certificates
 from raftdjango.ops.errors import OperationAborted
 
@@ -19,11 +19,18 @@ HOSTS = {"n1": "192.0.2.1", "n2": "two.invalid", "n3": "[2001:db8::3]"}
 class Host:
     def __init__(self, node, directory):
         self.node = node
-        self.site = SimpleNamespace(tls_directory=directory, node_url=f"https://{HOSTS[node]}:7001")
+        self.site = SimpleNamespace(
+            name="shop", tls_directory=directory, node_url=f"https://{HOSTS[node]}:7001"
+        )
+        self.on_reload = lambda: None
         directory.mkdir()
         self.paths = {name: str(directory / name) for name in ("ca_file", "cert_file", "key_file")}
 
     def call(self, function, *args):
+        if function is releases.find_build:
+            return {"paths": {"tls": self.paths}}
+        if function is proxy.reload_if_outdated:
+            return self.on_reload()
         return function(self.site, *args)
 
     def read(self):
@@ -83,8 +90,29 @@ def test_own_certificates_are_kept_when_a_machine_is_added(hosts, tmp_path):
     for name, file in {"ca_file": "ca.crt", "cert_file": "n1.crt", "key_file": "n1.key"}.items():
         Path(hosts[0].paths[name]).write_text((own / file).read_text())
     install(hosts)
+    with pytest.raises(OperationAborted, match="Omit --new-certificates"):
+        tls.replace_certificates(hosts, "release")
     assert hosts[0].read()["cert_file"] == (own / "n1.crt").read_text()
     assert_all_trust_each_other(hosts)
+
+
+def test_new_certificates_revoke_those_of_a_removed_machine(hosts, tmp_path):
+    install(hosts)
+    *remaining, removed = hosts
+    list(make_certificates(tmp_path / "replicas", {"r1": "192.0.2.9"}, days=1))
+    replicas_authority = (tmp_path / "replicas/ca.crt").read_text()
+    provisioning.add_authorities(None, hosts[0].paths["ca_file"], replicas_authority)
+    hosts[0].on_reload = lambda: assert_all_trust_each_other(remaining)
+
+    tls.replace_certificates(remaining, "release")
+    install(remaining)
+
+    assert_all_trust_each_other(remaining)
+    assert replicas_authority in hosts[0].read()["ca_file"]
+    removed.paths["ca_file"] = hosts[0].paths["ca_file"]
+    for host in remaining:
+        with pytest.raises(ssl.SSLCertVerificationError):
+            assert_all_trust_each_other([host, removed])
 
 
 def test_certificate_is_due_in_its_last_year_or_for_a_new_address():

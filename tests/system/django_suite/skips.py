@@ -27,6 +27,9 @@ if django.VERSION >= (6, 0):
         "backends.base.test_operations.DatabaseOperationTests.test_bulk_batch_size_limited"
     )
     _WHITE_BOX = {
+        "Request bodies use raftdjango's temporary files, not the class that the test mocks": {
+            "asgi.tests.ASGITest.test_read_body_thread",
+        },
         "Test databases are files, never shared-cache memory": {
             "backends.sqlite.test_creation.TestDbSignatureTests."
             "test_setup_worker_connection_respects_test_database_name",

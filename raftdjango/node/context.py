@@ -109,6 +109,7 @@ class Context:
         """Time after which a missing leader counts as an outage rather than a normal election."""
         self.stopping = False
         self.problems.watch(ProblemKind.STOPPING, self._describe_stopping)
+        self.is_checking_integrity = False
         self.corruption = ""
         """A description of confirmed corruption in the database file, or "". While this is set,
         a snapshot is installed as a new file and the corrupt file is quarantined."""

@@ -143,12 +143,15 @@ class CorruptionMonitor(Component):
         started_at = context.now()
         stale_indexes: set[str] = set()
         has_run = True
+        context.is_checking_integrity = True
         try:
             finding = await offload(partial(check_file, self._path, on_stale=stale_indexes.add))
         except (sqlite3.Error, ValueError, MemoryError) as error:
             logger.warning("Could not check %s for corruption: %s", self._path, error)
             finding = None
             has_run = False
+        finally:
+            context.is_checking_integrity = False
         duration_s = context.now() - started_at
         self._next_check_at = context.now() + max(CHECK_DELAY_MIN_S, 10 * duration_s)
         if context.corruption or self.detect_lost_files():

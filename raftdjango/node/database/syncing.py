@@ -155,6 +155,8 @@ class DatabaseSyncer:
         await offload(files.rewrite_database, reader)
         await self._retry_in_applier(self._truncate_wal)
         await offload(files.sync)
+        # A check that is already running would clear the request without seeing the new pages.
+        await wait_until(lambda: not self._context.is_checking_integrity, pause_s=RETRY_DELAY_S)
         await offload(request_integrity_check, self._context.directory)
         files.mark_repaired()
         logger.warning("%s has been written to disk again.", self._context.database)

@@ -21,6 +21,7 @@ from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.node.members import await_log, formed
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import ENOUGH, Notes, await_compaction, first_index
+from tests.support.simulated_nodes.clockwork import Event
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("small_logs")
@@ -83,6 +84,25 @@ def test_log_is_kept_if_the_rewritten_database_is_corrupt(cluster, monkeypatch):
     await_log(cluster, "n1", "page 7 is missing")
     cluster.pass_time(5)
     assert first_index(cluster, "n1") == 1
+
+
+def test_a_check_that_began_before_the_repair_does_not_count(cluster, monkeypatch):
+    may_finish = Event()
+    findings = ["page 7 is missing", None]
+
+    def check_file(path, on_stale):
+        finding = findings.pop()
+        may_finish.wait()
+        return finding
+
+    monkeypatch.setattr(corruption, "check_file", check_file)
+    report_corruption(cluster.data_dir("n1") / GROUP)
+    wait_until(lambda: None not in findings, "the first check")
+    fail_syncs(cluster["n1"])
+    Notes(cluster, "n1").write()
+    cluster.pass_time(1)
+    may_finish.set()
+    await_log(cluster, "n1", "page 7 is missing")
 
 
 def test_failure_during_a_stop_is_repaired_even_after_a_recovery(cluster):

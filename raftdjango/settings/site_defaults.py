@@ -18,6 +18,7 @@ LATEST_DEFAULTS = "0.7"
 DEFAULTS: dict[str, dict[str, object]] = {
     "0.6": {},
     "0.7": {
+        "CADDY": "pinned",
         "MAX_UPLOAD_MB": 25,
     },
 }

@@ -42,7 +42,9 @@ class ProxiedApplication:
             }
         if scope["type"] == "http":
             try:
-                with closing(ASGIDownload(scope["method"], scope["path"], send)) as download:
+                streaming = _header(scope, b"x-raftdjango-streaming")
+                download = ASGIDownload(scope["method"], scope["path"], send, streaming)
+                with closing(download):
                     await self._application(scope, receive, download.send)
             except DiskFull as error:
                 full_disk.log_rejection(scope["path"], error)

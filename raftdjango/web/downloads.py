@@ -7,6 +7,9 @@ gets status 500. If the transfer fails, the visitor's client sees that bytes are
 
 A download that exceeds the limits below is sent without a length, because waiting any longer could
 fill the disk or exceed a load balancer's timeout. So is a download that does not fit on the disk.
+
+Nothing is buffered if the request has passed only through current versions of Caddy, which report
+an interruption. Those proxies send `X-Raftdjango-Streaming: yes`.
 """
 
 from __future__ import annotations
@@ -113,10 +116,14 @@ class _Buffer:
 
 
 class _Download:
-    def __init__(self, method: str, path: str) -> None:
+    def __init__(self, method: str, path: str, streaming_header: str) -> None:
+        self._may_stream = streaming_header == "yes"
         self._method = method
         self._path = path
         self._buffer: _Buffer | None = None
+
+    def _must_buffer(self, status: str, headers: Headers) -> bool:
+        return not self._may_stream and _needs_length(self._method, status, headers)
 
     def close(self) -> None:
         """Discard anything that has not been sent."""
@@ -128,8 +135,10 @@ class _Download:
 class WSGIDownload(_Download):
     """Passes a WSGI response on, and buffers it if it is a download of unknown length."""
 
-    def __init__(self, method: str, path: str, start_response: StartResponse) -> None:
-        super().__init__(method, path)
+    def __init__(
+        self, method: str, path: str, start_response: StartResponse, streaming_header: str = ""
+    ) -> None:
+        super().__init__(method, path, streaming_header)
         self._start_response = start_response
 
     @property
@@ -142,7 +151,7 @@ class WSGIDownload(_Download):
     ) -> Callable[[bytes], object]:
         """Take the place of the server's `start_response()`."""
         self.close()  # A second call replaces the response with an error page.
-        if exc_info or not _needs_length(self._method, status, headers):
+        if exc_info or not self._must_buffer(status, headers):
             return self._start_response(status, headers, exc_info)
         self._buffer = _Buffer(self._path, headers)
         return self._buffer.write
@@ -168,8 +177,14 @@ class WSGIDownload(_Download):
 class ASGIDownload(_Download):
     """Passes an ASGI response on, and buffers it if it is a download of unknown length."""
 
-    def __init__(self, method: str, path: str, send: Callable[[Message], Awaitable[None]]) -> None:
-        super().__init__(method, path)
+    def __init__(
+        self,
+        method: str,
+        path: str,
+        send: Callable[[Message], Awaitable[None]],
+        streaming_header: str = "",
+    ) -> None:
+        super().__init__(method, path, streaming_header)
         self._send = send
 
     async def send(self, message: Message) -> None:
@@ -189,7 +204,7 @@ class ASGIDownload(_Download):
     async def _start(self, message: Message) -> None:
         encoded = list(message.get("headers", ()))
         headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in encoded]
-        if _needs_length(self._method, str(message["status"]), headers):
+        if self._must_buffer(str(message["status"]), headers):
             self._buffer = _Buffer(self._path, headers)
         else:
             await self._send({**message, "headers": encoded})

@@ -41,7 +41,12 @@ class ProxiedApplication:
         """Receive the request, and call the application when the gate admits the request."""
         self._identify_visitor(environ)
         environ["wsgi.multithread"] = True
-        download = WSGIDownload(environ["REQUEST_METHOD"], environ["PATH_INFO"], start_response)
+        download = WSGIDownload(
+            environ["REQUEST_METHOD"],
+            environ["PATH_INFO"],
+            start_response,
+            environ.get("HTTP_X_RAFTDJANGO_STREAMING", ""),
+        )
         with ExitStack() as cleanup:
             cleanup.callback(download.close)
             try:

@@ -37,6 +37,8 @@ from raftdjango.shards.databases import KEYS_ALIAS
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftdjango.hosting.deploy.remote.caddy_download import Source
+
 SECRET_VARIABLE = "RAFTDJANGO_SECRET"  # noqa: S105
 BASE_PACKAGES = ("ca-certificates", "python3-venv", "tzdata")
 PROXY_PACKAGES = ("caddy",)
@@ -62,6 +64,18 @@ def _is_network(value: Any) -> bool:
         return False
     # An IPv6 zone may contain any text.
     return isinstance(value, str) and "%" not in value
+
+
+def _is_caddy(value: Any) -> bool:
+    if not isinstance(value, dict):
+        return value in ("pinned", "system")
+    patterns = {
+        "url": r"https?://([\w.:/%~+?&=\[\]-]|\{version\}|\{arch\})+",
+        "sha512": r"[0-9a-f]{128}",
+    }
+    return "url" in value and all(
+        key in patterns and _matches(patterns[key])(text) for key, text in value.items()
+    )
 
 
 _is_text = _matches(r"[^\x00\n]+")
@@ -99,6 +113,11 @@ VALIDATORS = {
     ),
     "PORT": Validator(_is_integer_between(1024, 65535), "a port number from 1024 to 65535"),
     "PROXY_PORT": Validator(_is_integer_between(1024, 65535), "a port number from 1024 to 65535"),
+    "CADDY": Validator(
+        _is_caddy,
+        '"pinned", "system", or a dictionary with the "url" of an archive and, optionally, its '
+        '"sha512" in lowercase hexadecimal',
+    ),
     "DOMAINS": Validator(
         _is_list_of(_matches(DOMAIN_PATTERN)),
         'a list of lowercase ASCII domain names without wildcards, such as ["www.example.com"]',
@@ -146,6 +165,7 @@ class Config:
     stop_timeout_s: int = STOP_TIMEOUT_S
     port: int = 8000
     proxy_port: int = 7002
+    caddy: str | Source | None = None
     domains: list[str] = field(default_factory=list)
     acme_url: str = LETS_ENCRYPT_URL
     balancer: list[str] | None = None

@@ -210,6 +210,7 @@ class _Deployment:
         # A restore only has to read the backups, and a rollback may be urgent.
         if not self._request.raftnodes_only and not self._request.release:
             background.check_backup_locations(machines, release_by_node, installations)
+            staging.choose_caddy(machines, release_by_node, self._config, self._console)
         return changes
 
     def _connect(self) -> list[Machine]:

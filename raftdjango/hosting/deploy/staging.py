@@ -7,7 +7,13 @@ import secrets
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import on_each
-from raftdjango.hosting.deploy.remote import apt, caddy_package, provisioning, releases
+from raftdjango.hosting.deploy.remote import (
+    apt,
+    caddy_choice,
+    caddy_package,
+    provisioning,
+    releases,
+)
 from raftdjango.hosting.deploy.remote.virtualenvs import parse_versions
 from raftdjango.hosting.deploy.tls import install_certificates
 from raftdjango.ops.errors import OperationAborted
@@ -19,6 +25,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.deploy.remote.caddy_download import Source
     from raftdjango.hosting.deploy.remote.releases import Build, Installation, Release
     from raftdjango.hosting.deploy.remote.survey import MachineState
 
@@ -108,6 +115,27 @@ def stage(
     for warnings in dict.fromkeys(on_each(pending, finish).values()):
         if "WARNINGS" in warnings:
             console.warn(warnings)
+
+
+def choose_caddy(
+    machines: Sequence[Machine],
+    release_by_node: Mapping[str, Release],
+    config: Config,
+    console: Console,
+) -> None:
+    """Give a staged release a current Caddy, if the site has opted in."""
+    if not config.has_proxy or config.caddy == "system":
+        return
+    if config.caddy is None:
+        console.say('For a current Caddy with HTTP/2, set DEPLOY["CADDY"] to "pinned".')
+        return
+    source: Source = {} if isinstance(config.caddy, str) else config.caddy
+    warnings = on_each(
+        machines, lambda item: item.call(caddy_choice.choose, release_by_node[item.node], source)
+    )
+    for warning in dict.fromkeys(filter(None, warnings.values())):
+        nodes = [node for node in warnings if warnings[node] == warning]
+        console.warn(f"{', '.join(nodes)}: {warning}")
 
 
 def _find_builds(

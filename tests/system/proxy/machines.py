@@ -15,7 +15,9 @@ from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
+from raftdjango.hosting.deploy.remote.proxy_config import for_current_caddy
 from raftdjango.hosting.proxy.servers import caddy_config
+from tests.support.needs import CURRENT_CADDY, find
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 TCP_LISTEN = "0A"
@@ -36,14 +38,14 @@ class Caddy:
         self.config = config
         self.log = directory / "caddy.log"
         self._host = proxy.hosts[node]
-        self._program = program
+        self.program = program
         self._config_file = directory / "caddy.json"
         self._environment = {"HOME": str(directory), "SSL_CERT_FILE": str(authority)}
         self.process = None
 
     def start(self, *, own_session=False):
         self._config_file.write_text(json.dumps(self.config))
-        command = [self._program, "run", "--config", self._config_file]
+        command = [self.program, "run", "--config", self._config_file]
         with self.log.open("w") as log:
             self.process = subprocess.Popen(
                 command, env=self._environment, stderr=log, start_new_session=own_session
@@ -56,8 +58,8 @@ class Caddy:
 
     def reload(self):
         self._config_file.write_text(json.dumps(self.config))
-        old_listeners = self._listeners()
-        command = [self._program, "reload", "--force", "--config", self._config_file]
+        old_listeners = self._listeners() & self._own_sockets()
+        command = [self.program, "reload", "--force", "--config", self._config_file]
         result = subprocess.run(command, env=self._environment, capture_output=True, text=True)
         assert result.returncode == 0, result.stderr
         # Caddy closes its old listening sockets in the background, which resets any connections
@@ -69,6 +71,18 @@ class Caddy:
         address = f"{int.from_bytes(socket.inet_aton(self._host), sys.byteorder):08X}:"
         rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
         return {row[9] for row in rows if row[1].startswith(address) and row[3] == TCP_LISTEN}
+
+    def _own_sockets(self):
+        inodes = set()
+        for descriptor in Path(f"/proc/{self.process.pid}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                inodes.add(str(descriptor.stat().st_ino))
+        return inodes
+
+    def use_current_version(self):
+        """Change the program and the configuration as a deploy does. Call this before `start()`."""
+        self.program = find(CURRENT_CADDY)
+        self.config = json.loads(for_current_caddy(json.dumps(self.config)))
 
     def freeze(self):
         """Suspend the process, and wait until none of its threads can respond any more."""

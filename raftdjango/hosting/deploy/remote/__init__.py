@@ -25,6 +25,8 @@ provisioning.py   the user and the certificates
 directories.py    the directories that the site's user writes to
 unit_validation.py  decides whether root may install a release's units
 caddy_package.py  keeps the package of Caddy from starting a service of its own
+caddy_download.py  downloads and verifies the pinned Caddy
+caddy_choice.py   chooses the Caddy that runs a release's proxy
 releases.py       builds a release beside the running one, and runs its management commands
 toolchain.py      installs uv and the project's version of Python
 virtualenvs.py    installs a release's packages with uv
@@ -35,8 +37,9 @@ services.py       the systemd units, and the files that define them
 workers.py        stops and starts Celery and the other processes beside the web server
 backups.py        checks that the directories of backups and the archive accept a file
 probes.py         HTTP requests to the machine's own raftnode, web server and proxy
-proxy_config.py   reads and restricts the proxy's configuration
+proxy_config.py   reads and adapts the proxy's configuration
 proxy.py          starts the proxy, and reloads it only if necessary
+standby.py        a second proxy, which serves while the first one restarts or reloads
 acme.py           obtains the certificates for the domains, and then opens port 443
 static.py         the links to the static files of the retained releases
 visitors.py       keeps visitors away from a web server that restarts

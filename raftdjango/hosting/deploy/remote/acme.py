@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from .site import Site
 
 POLL_INTERVAL_S = 1
+RATE_LIMITED = "urn:ietf:params:acme:error:rateLimited"
 
 
 def missing_certificates(site: Site, domains: list[str]) -> list[str]:
@@ -94,6 +95,13 @@ def _wait_for_certificates(site: Site, domains: list[str], requested_at: float) 
     reason = None
     while missing := missing_certificates(site, domains):
         latest_reason = _last_error(site, requested_at)
+        if latest_reason and _is_rate_limit(latest_reason):
+            raise StepFailed(
+                f"The release is running, but this machine got no certificate for "
+                f"{', '.join(missing)}, because the certificate authority reports a rate limit:\n"
+                f"{quote_output(latest_reason)}\nDeploy again when the limit has expired. Until "
+                "then, point your DNS records only at machines that have a certificate."
+            )
         if latest_reason and latest_reason != reason:
             reason = latest_reason
             progress(f"The request failed, and will be repeated:\n{quote_output(reason)}")
@@ -106,6 +114,11 @@ def _wait_for_certificates(site: Site, domains: list[str], requested_at: float) 
                 "reach the site, also through a load balancer. Fix the cause, and deploy again."
             )
         time.sleep(POLL_INTERVAL_S)
+
+
+def _is_rate_limit(reason: str) -> bool:
+    # An overloaded Let's Encrypt uses the same type of error, but a retry may then succeed.
+    return RATE_LIMITED in reason and "Service busy" not in reason
 
 
 def _last_error(site: Site, since: float) -> str | None:

@@ -200,7 +200,8 @@ def complete_after_cutover(site: Site, release_id: str) -> None:
         StartedUnit(site.alerts_unit)
     files = acme.without_new_domains(site, releases.files_of(site, release_id))
     config = files.get(str(site.proxy_file))
-    if config and config != read_text(site.proxy_file):
+    # If the unit has changed, the configuration may need another Caddy. A switch then follows.
+    if config and config != read_text(site.proxy_file) and proxy.can_keep_running(site, files):
         time.sleep(visitors.NOTICE_S)  # A held request needs a moment to notice its release.
         proxy.configure(site, config)
     if services.runs_in(site.raftnode_unit, site.releases / release_id):

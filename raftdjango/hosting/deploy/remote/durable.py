@@ -15,6 +15,11 @@ from .system import run
 
 
 def write_text(path: Path, text: str, *, mode: int = 0o644, group_of: str = "root") -> None:
+    """Write a text file like `write_bytes()`."""
+    write_bytes(path, text.encode(errors="surrogateescape"), mode=mode, group_of=group_of)
+
+
+def write_bytes(path: Path, data: bytes, *, mode: int = 0o644, group_of: str = "root") -> None:
     """Replace a file atomically and durably. It belongs to root and to the given user's group."""
     make_directory(path.parent)
     temporary_path = path.with_name(f".{path.name}.new")
@@ -23,7 +28,7 @@ def write_text(path: Path, text: str, *, mode: int = 0o644, group_of: str = "roo
     with os.fdopen(descriptor, "wb") as file:
         os.fchown(descriptor, 0, pwd.getpwnam(group_of).pw_gid)
         os.fchmod(descriptor, mode)
-        file.write(text.encode(errors="surrogateescape"))
+        file.write(data)
         file.flush()
         os.fsync(descriptor)
     temporary_path.replace(path)

@@ -24,7 +24,7 @@ class SitePaths:
 
     @property
     def toolchain(self) -> Path:
-        """The directory with uv, and with the versions of Python that uv has downloaded."""
+        """The directory with uv, Caddy, and the versions of Python that uv has downloaded."""
         return self.releases.with_name("toolchain")
 
     @property
@@ -104,6 +104,15 @@ class SitePaths:
     def proxy_file(self) -> Path:
         """The proxy's configuration, which contains a secret."""
         return Path("/etc", f"{self.name}.proxy.json")
+
+    @property
+    def standby_file(self) -> Path:
+        """The configuration of the temporary proxy that serves while the proxy restarts."""
+        return Path(self.runtime_root, f"{self.name}-proxy.standby.json")
+
+    @property
+    def standby_unit_file(self) -> Path:
+        return Path(self.runtime_root, "systemd/system", f"{self.name}-proxy.standby.service")
 
     @property
     def admin_socket(self) -> Path:

@@ -1,6 +1,6 @@
 """Start the proxy, and reload or restart it only if it runs with outdated files.
 
-A reload closes WebSockets and a restart refuses connections, so an ordinary deploy does neither.
+Both a reload and a restart close WebSockets, so an ordinary deploy does neither.
 Two records hold digests of what the running proxy has loaded. Each is written only after the proxy
 has loaded the files, so the next deploy makes up for a reload that an interrupted deploy missed.
 """
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import shutil
 import tempfile
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from . import caddy_package, durable, probes, proxy_config, services
 from .services import StartedUnit
+from .standby import FIRST, SECOND, Standby
 from .system import progress, read_text, run
 
 if TYPE_CHECKING:
@@ -24,6 +26,12 @@ if TYPE_CHECKING:
 
 UNIT_RECORD = "proxy-unit.sha256"
 CONFIG_RECORD = "proxy-config.sha256"
+
+
+def program_in(unit: str) -> Path:
+    """Return the Caddy that the text of a proxy's unit names, or else the distribution's Caddy."""
+    match = re.search(r"^ExecStart=(\S+)", unit, re.MULTILINE)
+    return Path(match[1]) if match else caddy_package.PROGRAM
 
 
 def validate(site: Site, files: Files) -> None:
@@ -35,7 +43,7 @@ def validate(site: Site, files: Files) -> None:
         durable.write_text(path, files[str(site.proxy_file)], mode=0o640, group_of=site.name)
         shutil.chown(directory, site.name)
         run(
-            [caddy_package.PROGRAM, "validate", "--config", path],
+            [program_in(services.unit_in(files, site.proxy_unit)), "validate", "--config", path],
             user=site.name,
             environment={"HOME": directory},
             advice="The site was not changed. The proxy needs Caddy 2.6 or newer, and the user "
@@ -58,8 +66,11 @@ def start(site: Site) -> StartedUnit:
         return StartedUnit(site.proxy_unit)
     progress("Starting the proxy.")
     durable.remove(site.records / UNIT_RECORD)
-    services.stop([site.proxy_unit])
-    unit = StartedUnit(site.proxy_unit)
+    with Standby(site) as standby:
+        services.stop([site.proxy_unit])
+        standby.steer(FIRST)
+        unit = StartedUnit(site.proxy_unit)
+        standby.hand_over(SECOND)
     unit.wait(site, "The proxy", lambda: probes.proxy_problem(site))
     _record(site, CONFIG_RECORD, _config_digest(site))
     _record(site, UNIT_RECORD, _digest([services.unit_in(files, site.proxy_unit)]))
@@ -87,11 +98,20 @@ def reload_if_outdated(site: Site) -> None:
         return
     progress("Reloading the proxy.")
     mark_outdated(site)
+    if proxy_config.is_for_current_caddy(read_text(site.proxy_file)):
+        with Standby(site) as standby:
+            _reload(site)
+            standby.hand_over(FIRST)
+    else:
+        _reload(site)  # Caddy 2.6 still serves the connections that it has accepted.
+    _record(site, CONFIG_RECORD, digest)
+
+
+def _reload(site: Site) -> None:
     run(
         ["systemctl", "reload", site.proxy_unit],
         advice=f"For the reason, run 'journalctl -u {site.proxy_unit}' on this machine.",
     )
-    _record(site, CONFIG_RECORD, digest)
 
 
 def _config_digest(site: Site) -> str:

@@ -1,4 +1,4 @@
-"""Read the proxy's configuration, and adapt it to a machine whose certificates are missing."""
+"""Read the proxy's configuration, and adapt it to a machine's certificates and its Caddy."""
 
 from __future__ import annotations
 
@@ -8,11 +8,23 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+STREAMING_HEADER = "X-Raftdjango-Streaming"
+"""Is "yes" if all proxies that a request has passed through report an interrupted response."""
+CHOSEN_PEER = [{"dial": "{http.vars.peer}"}]
+
 
 def ports(text: str | None) -> dict[str, int]:
     """Return the port of each server: "http", "https", "balancer" and "peers", if they exist."""
-    servers = _apps(text).get("http", {}).get("servers", {})
-    return {name: int(server["listen"][0].rpartition(":")[2]) for name, server in servers.items()}
+    return {server: port for server, (_, port) in addresses(text).items()}
+
+
+def addresses(text: str | None) -> dict[str, tuple[str, int]]:
+    """Return the host and the port of each server. An empty host means all addresses."""
+    result = {}
+    for name, server in _apps(text).get("http", {}).get("servers", {}).items():
+        host, _, port = server["listen"][0].rpartition(":")
+        result[name] = (host, int(port))
+    return result
 
 
 def domains(text: str | None) -> list[str]:
@@ -34,6 +46,37 @@ def restrict(text: str, kept_domains: Sequence[str], *, serve_https: bool) -> st
     return json.dumps(config, indent=2) + "\n"
 
 
+def is_for_current_caddy(text: str | None) -> bool:
+    """Return whether a configuration is a result of `for_current_caddy()`."""
+    return STREAMING_HEADER in (text or "")
+
+
+def for_current_caddy(text: str) -> str:
+    """Return a configuration without the precautions that Caddy 2.6 needs.
+
+    A peer may still run 2.6, for example during a deploy or after a failed download. That does not
+    affect HTTP/2, because the proxies use HTTP/1.1 among themselves. But the peer's web server must
+    keep buffering downloads. A forwarded request therefore only has the value "requested" in
+    `STREAMING_HEADER`, and only a current peer changes that value to "yes".
+    """
+    if is_for_current_caddy(text):
+        return text
+    config = json.loads(text)
+    servers = config["apps"]["http"]["servers"]
+    allow_streaming = {"handler": "headers", "request": {"set": {STREAMING_HEADER: ["yes"]}}}
+    for name, server in servers.items():
+        matchers = [{"header": {STREAMING_HEADER: ["requested"]}}] if name == "peers" else []
+        server["routes"].insert(0, {"match": matchers, "handle": [allow_streaming]})
+    for handler in _objects_in(servers):
+        if handler.get("upstreams") == CHOSEN_PEER:
+            handler["headers"]["request"]["set"][STREAMING_HEADER] = ["requested"]
+    if https := servers.get("https"):
+        https["protocols"] = ["h1", "h2"]
+        for policy in https["tls_connection_policies"]:
+            policy["alpn"] = ["h2", "http/1.1"]
+    return json.dumps(config, indent=2) + "\n"
+
+
 def _apps(text: str | None) -> dict[str, Any]:
     try:
         return dict(json.loads(text or "")["apps"])
@@ -44,14 +87,17 @@ def _apps(text: str | None) -> dict[str, Any]:
 
 def certificate_files(text: str | None) -> list[str]:
     """Return the paths of the node's certificate and of the authorities that it trusts."""
-    return sorted(set(_find_certificate_files(_apps(text))))
+    paths: set[str] = set()
+    for item in _objects_in(_apps(text)):
+        paths.update(item.get("root_ca_pem_files", []))
+        paths.update(pair["certificate"] for pair in item.get("load_files", []))
+    return sorted(paths)
 
 
-def _find_certificate_files(value: Any) -> Iterator[str]:
+def _objects_in(value: Any) -> Iterator[dict[str, Any]]:
     if isinstance(value, dict):
-        yield from value.get("root_ca_pem_files", [])
-        yield from (pair["certificate"] for pair in value.get("load_files", []))
+        yield value
         value = list(value.values())
     if isinstance(value, list):
         for item in value:
-            yield from _find_certificate_files(item)
+            yield from _objects_in(item)

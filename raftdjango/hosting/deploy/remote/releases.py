@@ -328,8 +328,13 @@ def finish(site: Site, release: Release, result: Build) -> str:
     check = _run_python(site, checked, ["manage.py", "check", "--deploy"])
     proxy.validate(site, result["files"])
     make_read_only(site, site.releases / release["id"])
-    durable.write_text(_record_path(site, release["id"]), json.dumps(result), mode=0o600)
+    write_record(site, release["id"], result)
     return check.stderr.strip()
+
+
+def write_record(site: Site, release_id: str, result: Build) -> None:
+    """Create or replace the record that marks a release as complete."""
+    durable.write_text(_record_path(site, release_id), json.dumps(result), mode=0o600)
 
 
 # -- Using and deleting ----------------------------------------------------------------------------

@@ -1,7 +1,7 @@
-"""Install uv and Python, which the releases of a site share.
+"""Install uv, Python and Caddy, which the releases of a site share.
 
-Each tool has a directory that is named after its version. Like a release, it is installed by the
-site's user, taken over by root, and complete once its record exists. It never changes afterward.
+Each tool has a directory that is named after its version. Like a release, it belongs to root, and
+is complete once its record exists. It never changes afterward. Installers run as the site's user.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Tools(NamedTuple):
 def provide(site: Site, release: Release) -> Tools:
     """Return the tools for an unpacked release, after installing any that are missing."""
     directory = _directory(site, "uv", release, SYSTEM_PYTHON.resolve().name)
-    if not _is_complete(directory):
+    if not is_complete(directory):
         progress("Installing uv.")
         with _installing(site, directory):
             _install_uv(site, release, directory)
@@ -81,7 +81,8 @@ def _directory(site: Site, tool: str, release: Release, python_version: str) -> 
     return site.toolchain / f"{tool}-{hashlib.sha256(versions.encode()).hexdigest()[:12]}"
 
 
-def _is_complete(directory: Path) -> bool:
+def is_complete(directory: Path) -> bool:
+    """Return whether a tool's installation has finished."""
     return directory.with_suffix(RECORD_SUFFIX).exists() and directory.is_dir()
 
 
@@ -93,6 +94,12 @@ def _installing(site: Site, directory: Path) -> Iterator[None]:
     yield
     make_read_only(site, directory)
     durable.write_text(directory.with_suffix(RECORD_SUFFIX), "")
+
+
+def install_program(program: Path, contents: bytes) -> None:
+    """Install a tool that consists of one verified file, which the site's user never owns."""
+    durable.write_bytes(program, contents, mode=0o755)
+    durable.write_text(program.parent.with_suffix(RECORD_SUFFIX), "")
 
 
 def _install_uv(site: Site, release: Release, directory: Path) -> None:
@@ -123,7 +130,7 @@ def _provide_python(site: Site, release: Release, uv: Path, environment: dict[st
     if _is_system_python_suitable(site, uv, request):
         return SYSTEM_PYTHON
     directory = _directory(site, "python", release, request)
-    if not _is_complete(directory):
+    if not is_complete(directory):
         progress(f"Installing Python {version}.")
         options = ["--no-bin", "--no-cache", f"--install-dir={directory}"]
         with _installing(site, directory):
@@ -158,7 +165,7 @@ def _interpreter_in(directory: Path) -> Path:
 
 def prune(site: Site, names_in_use: Collection[str]) -> None:
     """Delete all tools except those in the given directories."""
-    for pattern in ("uv-????????????", "python-????????????"):
+    for pattern in ("uv-????????????", "python-????????????", "caddy-????????????"):
         for directory in list(site.toolchain.glob(pattern)):
             if directory.name not in names_in_use:
                 _delete(directory)

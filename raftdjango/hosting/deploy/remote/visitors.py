@@ -15,7 +15,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Self
 
-from . import durable, probes, proxy, proxy_config, releases, services
+from . import durable, probes, proxy_config, releases, services
 from .system import progress, read_text
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ IN_FLIGHT_S = 0.3
 def must_drain(site: Site, release_id: str | None) -> bool:
     """Return whether a handover is impossible. Without a release, only the raftnode restarts."""
     files = releases.files_of(site, release_id) if release_id else services.installed_files(site)
-    if not proxy.can_keep_running(site, files):
+    if not services.unit_in(files, site.proxy_unit) or not services.is_active(site.proxy_unit):
         return True
     if not site.has_balancer:
         return False

@@ -30,6 +30,8 @@ from raftdjango.hosting.deploy.remote import (
     acme,
     activation,
     bundle,
+    caddy_choice,
+    caddy_download,
     caddy_package,
     cutover,
     cutover_command,
@@ -41,6 +43,7 @@ from raftdjango.hosting.deploy.remote import (
     proxy,
     releases,
     services,
+    standby,
     static,
     survey,
     system,
@@ -51,7 +54,7 @@ from raftdjango.hosting.deploy.remote import (
 from raftdjango.hosting.deploy.remote.site import Site
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.hosting.deploy.proxy_model import PROXY, SOCKET, Caddy, Network
+from tests.raftdjango.hosting.deploy.proxy_model import PROXY, SOCKET, STANDBY, Caddy, Network
 from tests.raftdjango.hosting.deploy.schema_model import Schema
 
 RAFTNODE = "shop-raftnode.service"
@@ -68,6 +71,7 @@ REAL_CALLS = {
     activation.switch_raftnode,
     activation.wait_for_new_raftnode,
     activation.wait_for_raftnode,
+    caddy_choice.choose,
     caddy_package.mask_service,
     cutover.add_upgraded_nodes,
     cutover.begin,
@@ -144,6 +148,8 @@ class RootedSite(Site):
     maintenance_file = _below_root("maintenance_file")
     return_time_file = _below_root("return_time_file")
     proxy_file = _below_root("proxy_file")
+    standby_file = _below_root("standby_file")
+    standby_unit_file = _below_root("standby_unit_file")
     certificates = _below_root("certificates")
     static_links = _below_root("static_links")
 
@@ -240,7 +246,7 @@ class Host:
         (self.site.releases / release["id"]).mkdir(parents=True, exist_ok=True)
         project = json.loads(self._upload) | {"release": release["id"]}
         self.fleet.projects[release["id"]] = project
-        return {"packages": "", "layout": project["layout"]}
+        return {"packages": "", "layout": project["layout"], "tools": []}
 
     def build(self, release, installation):
         project = self.fleet.projects[release["id"]]
@@ -336,6 +342,12 @@ class Host:
                 output = self._properties(unit)["UnitFileState"]
             case ["dpkg-query", *_, package]:
                 output = "" if package in self.missing_packages else "installed"
+            case [program, "version"]:
+                output = program.read_text() if program.exists() else "2.6.2"
+            case ["systemctl", action, unit] if unit == STANDBY:
+                self.caddy.has_standby = action == "start"
+            case ["sh", "-c", _]:
+                pass
             case ["journalctl", *_]:
                 output = self.caddy.log
             case _:
@@ -412,6 +424,7 @@ class Host:
         self.is_up = False
         self.running.clear()
         self.caddy.stop()
+        self.caddy.has_standby = False
         shutil.rmtree(self.site.root / "run", ignore_errors=True)
 
     def boot(self):
@@ -455,9 +468,9 @@ class Host:
 
     def passes_health_check(self):
         markers = [self.site.switching_file, self.site.holding_file]
-        if self.caddy.loaded and any(marker.exists() for marker in markers):
+        if self.caddy.is_listening and any(marker.exists() for marker in markers):
             return True
-        return bool(self.caddy.loaded or self.web_port()) and self.web_status() == "ok"
+        return bool(self.caddy.is_listening or self.web_port()) and self.web_status() == "ok"
 
     def versions(self):
         return {unit: project["version"] for unit, project in self.running.items()}
@@ -470,7 +483,7 @@ class Fleet:
         self.directory = directory
         self.config = Config(name="shop", nodes={}, acme_url="https://acme.invalid/directory")
         self.network = Network(self)
-        self.proxy_unit = "[Service]"
+        self.proxy_unit = f"[Service]\nExecStart={directory}/caddy run"
         self.hosts = {}
         self.current = None
         self.dialog = Dialog()
@@ -549,6 +562,7 @@ class Fleet:
                 (PROXY in host.enabled) == host.site.proxy_file.exists() == bool(host.caddy.loaded)
             )
             assert host.passes_health_check()
+            assert not host.caddy.has_standby
             assert not host.site.switching_file.exists()
             assert not host.site.maintenance_file.exists()
             assert not host.site.raftnode_env_file.exists()
@@ -626,7 +640,15 @@ class Fleet:
 
     def enter(self, host):
         self.current = host
-        for module in (activation, caddy_package, installed, services, survey, watchdog):
+        for module in (
+            activation,
+            caddy_choice,
+            caddy_package,
+            installed,
+            services,
+            survey,
+            watchdog,
+        ):
             module.UNIT_DIRECTORY = host.unit_directory
 
     def _sleep(self, seconds):
@@ -695,6 +717,17 @@ class Fleet:
             system: {"subprocess": None},
             durable: {"write_text": write_text, "sync_directory": self._sync_directory, "run": run},
             acme: {"try_run": run, "progress": self._progress, "time": clock},
+            caddy_choice: {"try_run": run, "UNIT_DIRECTORY": None},
+            # Without a URL, no test can download the official release.
+            caddy_download: {"URL": "", "progress": self._progress},
+            standby: {
+                "run": run,
+                "try_run": run,
+                "time": clock,
+                "progress": self._progress,
+                "_steer": lambda site, address, position: None,
+                "_is_in_use": lambda address: address[1] in self.current.caddy.ports.values(),
+            },
             caddy_package: {
                 "run": run,
                 "PROGRAM": self.directory / "caddy",
@@ -703,7 +736,7 @@ class Fleet:
             },
             network: {"resolve": self.network.resolve, "contact": self.network.contact},
             ports: {"_bind": self.network.bind},
-            proxy: {"run": run, "progress": self._progress},
+            proxy: {"run": run, "validate": lambda site, files: None, "progress": self._progress},
             visitors: {"progress": self._progress, "time": clock},
             workers: {"run": run, "try_run": run, "progress": self._progress, "time": clock},
             services: {

@@ -3,9 +3,10 @@
 import json
 from types import SimpleNamespace
 
-from raftdjango.hosting.deploy.remote import probes, proxy_config
+from raftdjango.hosting.deploy.remote import probes, proxy, proxy_config
 
 PROXY = "shop-proxy.service"
+STANDBY = "shop-proxy.standby.service"
 SOCKET = "shop-web.socket"
 AUTHORITY = "acme.invalid-directory"
 
@@ -22,10 +23,18 @@ class Caddy:
         self.ports = {}
         self.loads = 0
         self.log = ""
+        self.program = None
+        self.has_standby = False
+
+    @property
+    def is_listening(self):
+        return bool(self.loaded) or self.has_standby
 
     def generate_config(self):
         config = self.fleet.config
-        servers = {name: {"listen": [f":{port}"]} for name, port in config.ports.items()}
+        servers = {
+            name: {"listen": [f":{port}"], "routes": []} for name, port in config.ports.items()
+        }
         apps = {
             "http": {"servers": servers, "root_ca_pem_files": [str(self.ca_file)]},
             "tls": {"certificates": {"automate": config.domains}},
@@ -36,6 +45,10 @@ class Caddy:
         self.loaded = self.host.site.proxy_file.read_text()
         self.ports = proxy_config.ports(self.loaded)
         self.loads += 1
+        unit = (self.host.unit_directory / PROXY).read_text()
+        self.program = self.program or proxy.program_in(unit)
+        if proxy_config.is_for_current_caddy(self.loaded):
+            assert self.program.read_text().startswith("v2.11")
         assert self.host.web_port() not in self.ports.values()
         domains = proxy_config.domains(self.loaded)
         if "https" in self.ports:
@@ -45,6 +58,7 @@ class Caddy:
                 self._obtain(domain)
 
     def stop(self):
+        self.program = None
         self.loaded = None
         self.ports = {}
 
@@ -133,7 +147,7 @@ class Balancer:
             self._update(host)
         assert self.admitted
         for host in map(self.fleet.hosts.get, self.admitted):
-            assert host.web_port() or host.caddy.loaded
+            assert host.web_port() or host.caddy.is_listening
             assert host.web_status() in {"ok", "draining"} or host.caddy.has_peer()
 
     def _update(self, host):

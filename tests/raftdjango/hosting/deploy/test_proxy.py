@@ -125,15 +125,22 @@ def test_failed_takeover_restores_the_previous_units(old_fleet, fault, port):
     assert {path: path.read_text() for path in directory.iterdir()} == before
 
 
-@pytest.mark.parametrize(("port", "unit", "starts"), [(8001, "", 1), (8000, "\nNice=1", 2)])
-def test_machine_is_drained_before_its_proxy_closes_the_port(fleet, port, unit, starts):
-    fleet.configure(port=port)
-    fleet.proxy_unit += unit
+def test_machine_is_drained_before_its_proxy_closes_the_port(fleet):
+    fleet.configure(port=8001)
     balancer = Balancer(fleet)
     fleet.deploy(2)
     fleet.assert_deployed(2)
     assert balancer.removals == ["n1", "n2", "n3"]
-    assert fleet.hosts["n1"].starts.count(PROXY) == starts
+    assert fleet.hosts["n1"].starts.count(PROXY) == 1
+
+
+def test_proxy_restarts_without_draining(fleet):
+    fleet.proxy_unit += "\nNice=1"
+    balancer = Balancer(fleet)
+    fleet.deploy(2)
+    fleet.assert_deployed(2)
+    assert balancer.removals == []
+    assert fleet.hosts["n1"].starts.count(PROXY) == 2
 
 
 def test_all_proxies_trust_a_new_authority_before_the_first_switch(fleet):

@@ -143,7 +143,7 @@ def _use_machines(settings: Namespace, name: str, machines: object) -> None:
     has_own_files = not options.keys().isdisjoint(TLS_FILES)
     if not has_own_files and any(url.startswith("https:") for url in nodes.values()):
         directory = SitePaths(name).tls_directory
-        options.update({key: str(directory / file) for key, file in TLS_FILES.items()})
+        options.update({key: (directory / file).as_posix() for key, file in TLS_FILES.items()})
 
 
 def _node_url(node: object, address: object) -> str:

@@ -121,12 +121,6 @@ class _Deployment:
         self._console.say(f"Deploying {release['description']} as release {release['id']}.")
         on_each(machines, lambda item: staging.provision(item, states[item.node], user_id, config))
         changes = self._stage(machines, release_by_node)
-        if self._request.new_certificates:
-            tls.replace_certificates(machines, release["id"])
-            self._console.say(
-                "The earlier node certificates are no longer trusted. If a replica or Prometheus "
-                "has a copy of CA_FILE, update that copy now."
-            )
         rollout = Rollout(
             config=config,
             console=self._console,
@@ -138,6 +132,12 @@ class _Deployment:
             request=self._request,
         )
         self._roll_out(rollout, shared)
+        if self._request.new_certificates:
+            tls.replace_certificates(machines, release["id"])
+            self._console.say(
+                "The earlier node certificates are no longer trusted. If a replica or Prometheus "
+                "has a copy of CA_FILE, update that copy now."
+            )
         return {"release": release["id"], "nodes": self._nodes}
 
     def _pack(self) -> str:

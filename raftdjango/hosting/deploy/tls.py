@@ -9,13 +9,14 @@ has issued is never replaced.
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from itertools import product
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from raftdjango.hosting.deploy.console import on_each
+from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import provisioning, proxy, releases
 from raftdjango.ops.certificates import host_name, is_disposable_authority, issue_disposable
 from raftdjango.ops.errors import OperationAborted
@@ -86,10 +87,16 @@ def replace_certificates(machines: Sequence[Machine], release_id: str) -> None:
         own = [item for item in _read(machine, path) if not is_disposable_authority(item.subject)]
         machine.call(provisioning.set_authorities, path, _to_pem([*own, authority]))
 
-    for step in (trust, install, revoke):
-        on_each(machines, step)
-        # A raftnode notices the new files by itself.
-        on_each(machines, lambda machine: machine.call(proxy.reload_if_outdated))
+    try:
+        for step, machine in product((trust, install, revoke), machines):
+            with errors_of(machine.node):
+                step(machine)
+                machine.call(proxy.reload_if_outdated)  # A raftnode notices new files by itself.
+    except OperationAborted as error:
+        raise OperationAborted(
+            f"{error}\nThe earlier certificates may still be trusted. Deploy again with "
+            "--new-certificates."
+        ) from error
 
 
 def _replaceable_paths(machine: Machine, release_id: str) -> Paths:

@@ -19,10 +19,15 @@ if TYPE_CHECKING:
     from .site import Site
 
 SYSTEM_DIRECTORIES = (
-    *("/bin", "/boot", "/etc", "/lib", "/lib64", "/proc", "/root", "/run", "/sbin", "/sys", "/usr"),
-    *("/var/cache/apt", "/var/lib/apt", "/var/lib/cloud", "/var/lib/dpkg", "/var/lib/polkit-1"),
-    *("/var/lib/systemd", "/var/spool"),
+    *(f"/{name}" for name in ("bin", "boot", "etc", "lib", "proc", "root", "run", "sbin", "sys")),
+    *(f"/usr/{name}" for name in ("bin", "lib", "lib64", "libexec", "sbin", "share")),
+    *(f"/usr/local/{name}" for name in ("bin", "etc", "lib", "sbin", "share")),
+    *(f"/var/lib/{name}" for name in ("apt", "cloud", "dpkg", "polkit-1", "systemd")),
+    "/var/cache/apt",
+    "/var/spool/cron",
 )
+NGINX_ROOT = "/usr/share/nginx/html"
+"""A common location for `STATIC_ROOT`."""
 
 
 def create_directory(site: Site, directory: Path) -> None:
@@ -51,12 +56,13 @@ def create_directory(site: Site, directory: Path) -> None:
 
 def is_reserved(site: Site, directory: Path) -> bool:
     """Return whether only the operator may give this directory to the site's user."""
-    if any(map(directory.is_relative_to, [site.toolchain, site.records.parent])):
+    if any(map(directory.is_relative_to, map(Path.resolve, [site.toolchain, site.records.parent]))):
         return True
     if directory.is_relative_to("/home") and "/." in str(directory):
         return True
+    exceptions = [NGINX_ROOT, *(f"{parent}/{site.name}" for parent in SYSTEM_DIRECTORIES)]
     is_in_system = any(map(directory.is_relative_to, SYSTEM_DIRECTORIES))
-    return is_in_system and site.name not in directory.parts
+    return is_in_system and not any(map(directory.is_relative_to, exceptions))
 
 
 def _give_to_user_if_empty(site: Site, directory: Path) -> None:

@@ -69,6 +69,7 @@ def set_authorities(site: Site, path: str, certificates: str) -> None:
 def install_certificate(site: Site, paths: dict[str, str], certificate: str, key: str) -> None:
     """Install this machine's private key and certificate."""
     progress("Installing a new TLS certificate.")
-    # The certificate comes last, so that the next deploy starts over if this one is interrupted.
+    # If this is interrupted, the next deploy must find no certificate rather than a mismatched one.
+    durable.remove(Path(paths["cert_file"]))
     durable.write_text(Path(paths["key_file"]), key, mode=0o640, group_of=site.name)
     durable.write_text(Path(paths["cert_file"]), certificate)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import re
 import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -58,14 +59,14 @@ def read_generated(path: Path, owner_id: int) -> str:
     Root would otherwise follow a link, and copy a secret into a file that the user can read.
     """
     # Without O_NONBLOCK, opening a named pipe would wait for a writer.
-    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY)
-    with os.fdopen(descriptor, "rb") as file:
-        status = os.fstat(descriptor)
-        if not stat.S_ISREG(status.st_mode) or status.st_uid != owner_id:
-            raise StepFailed(
-                f"The generated file {path.name} is not a regular file of the site's user. {ADVICE}"
-            )
-        return file.read().decode(errors="surrogateescape")
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+    with suppress(OSError), os.fdopen(os.open(path, flags), "rb") as file:
+        status = os.fstat(file.fileno())
+        if stat.S_ISREG(status.st_mode) and status.st_uid == owner_id:
+            return file.read().decode(errors="surrogateescape")
+    raise StepFailed(
+        f"The generated file {path.name} is not a regular file of the site's user. {ADVICE}"
+    )
 
 
 def validate(site: Site, units: Mapping[str, str]) -> None:
@@ -138,11 +139,13 @@ def _value_patterns(site: Site, unit: str, units: Collection[str]) -> dict[str, 
 
 
 def _service_patterns(site: Site, unit: str) -> dict[str, str]:
-    # systemd gives these directories to the user, even if they exist.
-    patterns = dict.fromkeys(["RuntimeDirectory", "StateDirectory"], re.escape(Path(unit).stem))
-    patterns["User"] = re.escape(site.name)
+    patterns = {"User": re.escape(site.name)}
+    # systemd gives a runtime or state directory to the user, even if it exists.
+    if unit in {site.proxy_unit, site.web_unit}:
+        patterns["RuntimeDirectory"] = re.escape(Path(unit).stem)
     if unit == site.proxy_unit:
         patterns |= dict.fromkeys(COMMAND_DIRECTIVES, f"{COMMAND}|{re.escape(PROXY_ROOT_COMMAND)}")
+        patterns["StateDirectory"] = re.escape(site.proxy_state.name)
         patterns["AmbientCapabilities"] = "CAP_NET_BIND_SERVICE"
         patterns["Environment"] = f"{PROXY_VARIABLE}(?: {PROXY_VARIABLE})*"
     else:

@@ -115,6 +115,23 @@ def test_new_certificates_revoke_those_of_a_removed_machine(hosts, tmp_path):
             assert_all_trust_each_other([host, removed])
 
 
+def test_a_replacement_that_stopped_after_the_key_is_completed(hosts, monkeypatch):
+    def write_text(path, text, **options):
+        if path.name == "cert_file":
+            raise OperationAborted("The disk is full.")
+        path.write_text(text)
+
+    install(hosts)
+    with monkeypatch.context() as patch:
+        patch.setattr(provisioning.durable, "write_text", write_text)
+        with pytest.raises(OperationAborted, match="again with --new-certificates"):
+            tls.replace_certificates(hosts, "release")
+    install(hosts)
+    assert_all_trust_each_other(hosts)
+    tls.replace_certificates(hosts, "release")
+    assert hosts[0].read()["ca_file"].count("BEGIN") == 1
+
+
 def test_certificate_is_due_in_its_last_year_or_for_a_new_address():
     pem = issue_disposable({"n1": "192.0.2.1"}, tls.VALIDITY_DAYS)[1]["n1"][0]
     certificate = x509.load_pem_x509_certificate(pem.encode())

@@ -265,7 +265,10 @@ def receive_messages(count):
 
 def retire_a_release():
     """Record a release as retired, as a cutover does, and return its id."""
-    from raftdjango.hosting.cutover import records  # This feature was added in release 0.6.
+    try:
+        from raftdjango.hosting.cutover import records
+    except ImportError:  # Release 0.6 added this feature, in another package.
+        from raftdjango.management.cutover import records
 
     release = "0123456789ab"
     records.retire(["default"], [release], cutover="stored")

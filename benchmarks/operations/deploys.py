@@ -62,8 +62,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(options: argparse.Namespace) -> None:
     if not sandbox.is_inside():
-        image.debian()
-        image.wheelhouse()
+        image.download(image.DEBIAN_13)
         sys.exit(sandbox.run([sys.executable, "-m", "benchmarks", "deploys"]))
     os.umask(0o022)
     LOGS.mkdir(parents=True, exist_ok=True)

@@ -6,6 +6,8 @@
 | `sandbox`     | isolates a run in Linux namespaces, and cleans up after it                 |
 | `network`     | creates the bridge that connects the hosts                                 |
 | `host`        | boots, reboots, powers off and wipes one host                              |
+| `memory`      | limits and measures a host's memory                                        |
+| `disks`       | creates the disks of the hosts and the NAS                                 |
 | `laptop`      | is a developer's home directory and SSH key                                |
 | `name_server` | answers DNS queries for the site's name                                    |
 | `authority`   | runs Pebble, the certificate authority                                     |
@@ -24,6 +26,6 @@
 | `steps`       | has the tests                                                              |
 | `scenarios`   | lists the steps of each scenario                                           |
 
-The hosts share one kernel, clock and page cache, and their disks are in memory. A power-off
-therefore loses no unflushed data, and proves nothing about real power cuts.
+The hosts share one kernel, clock and page cache. A power-off therefore loses no unflushed data, and
+proves nothing about real power cuts.
 """

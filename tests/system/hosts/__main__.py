@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import datetime
 from pathlib import Path
@@ -28,12 +27,25 @@ from tests.system.hosts.deployment import (
     EarlierSite,
     Site,
 )
+from tests.system.hosts.host import QUICK_SERVER, SMALL_SERVER, Server
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.plugin import SitePlugin
 from tests.system.hosts.procedures import ManualSite
+from tests.system.hosts.services import WRITABLE_PATH
 from tests.system.hosts.shop import ShopSite
 
-PROGRAMS = ["chromium", "debootstrap", "git", "haproxy", "ip", "pebble", "python3.14", "ssh"]
+PROGRAMS = [
+    "chromium",
+    "debootstrap",
+    "git",
+    "haproxy",
+    "ip",
+    "mkfs.ext4",
+    "pebble",
+    "python3.14",
+    "ssh",
+    needs.CURRENT_CADDY,
+]
 SITES = {"dns": DnsSite, "balancer": BalancedSite, "migrations": ShopSite, "procedures": ManualSite}
 ALL_SCENARIOS = [
     *(f"--scenario={name}" for name in SITES),
@@ -60,15 +72,17 @@ def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     return parser.parse_known_args()
 
 
+def choose_server(options: argparse.Namespace) -> Server:
+    return QUICK_SERVER if options.brief else SMALL_SERVER
+
+
 def start_sandboxes(options: argparse.Namespace) -> int:
     """Download what is missing, and run this program again in a sandbox for each scenario."""
     if os.geteuid():
         sys.exit("The test hosts need root. Run this command with `sudo --preserve-env=PATH`.")
     if missing := [program for program in PROGRAMS if not needs.which(program)]:
         sys.exit(f"The test hosts need more programs. Run: {needs.advice(missing)[0]}")
-    with ThreadPoolExecutor() as pool:
-        for download in [pool.submit(image.debian), pool.submit(image.wheelhouse)]:
-            download.result()
+    image.download(choose_server(options).debian)
     command = [sys.executable, "-u", "-m", "tests.system.hosts", *sys.argv[1:]]
     if any([options.brief, options.scenario, options.upgrade, options.shell, options.up]):
         return sandbox.run(command)
@@ -104,9 +118,11 @@ def run_in_sandbox(options: argparse.Namespace, pytest_options: list[str]) -> in
     logs = Path(tempfile.mkdtemp(prefix=f"hosts-{datetime.now():%H%M%S}-", dir=LOGS))
     logs.chmod(0o755)
     # The load balancer of a site without a proxy knows only the ordinary health URL.
-    lab = Lab(logs, "/raft/health") if options.upgrade == RELEASE_WITHOUT_PROXY else Lab(logs)
-    with closing(lab):
+    health_path = "/raft/health" if options.upgrade == RELEASE_WITHOUT_PROXY else WRITABLE_PATH
+    with closing(Lab(logs, health_path, choose_server(options))) as lab:
         print(lab.describe())
+        if options.shell or options.up:
+            print(f"Add this line to a new site's production settings:\n    {lab.caddy_setting}")
         if options.shell:
             return subprocess.run([lab.laptop.shell]).returncode
         status = 0

@@ -20,6 +20,9 @@ if [ -e $path ]; then
     mount --bind $path $path
     mount -o remount,bind,rw $path
 fi
+if [ -e "$disk/meminfo" ]; then
+    mount --bind -o ro "$disk/meminfo" proc/meminfo
+fi
 mount -t sysfs -o ro sysfs sys
 mount -t cgroup2 cgroup2 sys/fs/cgroup
 

@@ -29,6 +29,10 @@ class Checkout:
         self.commands: list[Command] = []
         self._logs = logs
 
+    @property
+    def settings_file(self) -> str:
+        return self.settings.replace(".", "/") + ".py"
+
     def run(self, script: str) -> str:
         return self.laptop.run(f"{self.prelude}; {script}")
 

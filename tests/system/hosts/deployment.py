@@ -14,7 +14,6 @@ from pathlib import Path
 import requests
 from cryptography import x509
 
-from tests.support.harness import releases
 from tests.system.hosts import image, network
 from tests.system.hosts.authority import ROOT_CERTIFICATE
 from tests.system.hosts.checkout import Checkout
@@ -68,6 +67,7 @@ class Site(ABC):
         shutil.copy(lab.wheel, directory / "vendor")
         requirements = f"./vendor/{lab.wheel.name}[celery]\ngunicorn\n"
         (directory / "requirements.txt").write_text(requirements)
+        self.checkout.append(".python-version", lab.server.debian.python_version)
         self.checkout.run("git init")
         self.checkout.commit("Start the project")
 
@@ -247,15 +247,15 @@ class EarlierSite(BalancedSite):
     def __init__(self, lab: Lab, release: str) -> None:
         super().__init__(lab)
         self._release = release
+        self.first_release: str | None = None
+        """The id of the release that the earlier raftdjango has built on the machines."""
 
     def install(self) -> None:
         if self.clients:
             return
         checkout = self.checkout
         sources = checkout.laptop.home / self._release
-        sources.mkdir()
-        releases.unpack(self._release, sources)
-        wheel = image.build_wheel(sources, sources)
+        wheel = image.build_earlier_wheel(self._release, sources)
         checkout.run(
             f"cp {wheel} vendor; cp {sources}/tests/system/hosts/project/mysite/"
             "{settings,production}.py mysite"
@@ -267,6 +267,7 @@ class EarlierSite(BalancedSite):
         checkout.commit(f"Use raftdjango {self._release}")
         checkout.raftdjango = sources
         super().install()
+        self.first_release = current_release(self.hosts[0]).name
         checkout.raftdjango = None
         checkout.run("git tag earlier; git revert --no-edit HEAD")
 
@@ -283,6 +284,12 @@ def served_certificate(host: Host) -> x509.Certificate:
 
 def current_release(host: Host) -> Path:
     return host.path("/srv/mysite/current").readlink()
+
+
+def runs_current_caddy(host: Host) -> bool:
+    """Return whether the proxy runs the Caddy from the mirror, instead of Debian's."""
+    pid = host.run(f"systemctl show --property=MainPID --value {PROXY}")
+    return host.run(f"readlink /proc/{pid}/exe").startswith("/srv/mysite/toolchain/")
 
 
 def is_switching(host: Host) -> bool:

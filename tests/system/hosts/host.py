@@ -1,6 +1,6 @@
 """A Debian host whose process 1 is systemd, running in Linux namespaces.
 
-Its disk is an overlay on the shared Debian tree. Every boot gets new namespaces and a new control
+Its disk is an overlay on the Debian tree. Every boot gets new namespaces and a new control
 group, so only the disk survives a reboot.
 """
 
@@ -13,9 +13,10 @@ import subprocess
 import threading
 import uuid
 from pathlib import Path
+from typing import NamedTuple
 
 from tests.support.waiting import TIMEOUT_S
-from tests.system.hosts import authority, image, network, sandbox
+from tests.system.hosts import authority, disks, image, memory, network, sandbox
 from tests.system.hosts.network import ip
 from tests.system.hosts.waiting import wait_until
 
@@ -24,16 +25,34 @@ SSH_USER = "admin"
 SSH_USER_ID = 1000
 NAS = sandbox.DIRECTORY / "nas"
 """The shared directory that every host mounts at `/mnt/nas`."""
+JOIN_CGROUP = ["sh", "-ec", 'echo $$ > "$0/cgroup.procs"; exec "$@"']
 ENVIRONMENT = {"HOME": "/root", "LANG": "C.UTF-8", "PATH": "/usr/local/bin:/usr/sbin:/usr/bin"}
+
+
+class Server(NamedTuple):
+    """A kind of host."""
+
+    debian: image.Debian
+    is_limited: bool
+    """Whether the host has the memory and the disk of a small rented server."""
+
+
+SMALL_SERVER = Server(image.DEBIAN_13, is_limited=True)
+QUICK_SERVER = Server(image.DEBIAN_12, is_limited=False)
+"""Keeps its disk in memory, and needs neither loop devices nor a memory controller."""
 
 
 class Host:
     """The host `nN` at `10.0.0.N`, whose user `admin` accepts the given SSH keys and has sudo."""
 
-    def __init__(self, number: int, authorized_keys: str, logs: Path) -> None:
+    def __init__(self, number: int, server: Server, authorized_keys: str, logs: Path) -> None:
         self.name = f"n{number}"
         self.address = f"10.0.0.{number}"
         self.mac_address = f"02:00:00:00:00:{number:02x}"
+        self.cgroup = sandbox.cgroup() / self.name
+        self.cgroup.mkdir()
+        self.memory = memory.Memory(self.cgroup) if server.is_limited else None
+        self._server = server
         self._authorized_keys = authorized_keys
         self._logs = logs
         self._disk = sandbox.DIRECTORY / self.name
@@ -86,7 +105,12 @@ class Host:
         """Power off and delete the disk. The next boot is an empty machine with a new SSH key."""
         if self.is_on:
             self.power_off()
+        if self._server.is_limited:
+            disks.unmount(self._disk)
         shutil.rmtree(self._disk)
+
+    def written_bytes(self) -> int:
+        return disks.written_bytes(self._disk)
 
     def run(self, script: str, *, check: bool = True) -> str:
         """Run a shell script as root, without SSH, and return its output."""
@@ -129,19 +153,21 @@ class Host:
             pass
 
     def _boot_and_wait(self) -> int:
-        cgroup = sandbox.cgroup() / self.name
+        cgroup = self.cgroup / "boot"
         cgroup.mkdir()
         ip("netns", "add", self.name)
         host_end = ["name", "eth0", "address", self.mac_address, "netns", self.name]
         bridge_end = [self.name, "up", "master", network.BRIDGE]
         ip("link", "add", *bridge_end, "type", "veth", "peer", *host_end)
 
-        debian = image.debian()
-        command = ["sh", "-ec", 'echo $$ > "$0"; exec "$@"', cgroup / "cgroup.procs"]
+        debian = self._disk if self._server.is_limited else image.debian(self._server.debian)
+        command = [*JOIN_CGROUP, cgroup]
+        if self.memory and self.memory.v1_group:
+            command += [*JOIN_CGROUP, self.memory.v1_group]
         command += ["nsenter", f"--net=/run/netns/{self.name}"]
         command += ["unshare", "--mount", "--uts", "--ipc", "--cgroup", "--pid", "--fork"]
         command += ["sh", BOOT_SCRIPT, debian / "tree", self._disk, NAS]
-        command += [debian / "apt", image.wheelhouse()]
+        command += [debian / "apt", image.wheelhouse(self._server.debian)]
         with (self._logs / f"{self.name}-console.log").open("a") as console:
             self._unshare = subprocess.Popen(
                 command,
@@ -162,8 +188,13 @@ class Host:
 
     def _create_disk(self) -> None:
         """Write the files that a hosting provider would configure on a new machine."""
+        self._disk.mkdir()
+        if self._server.is_limited:
+            # With a shared tree, only one host would be charged for the memory of Debian's programs.
+            disks.mount(self._disk, image.debian(self._server.debian))
+            (self._disk / "meminfo").write_text(memory.meminfo())
         for directory in ("upper", "work", "root"):
-            (self._disk / directory).mkdir(parents=True)
+            (self._disk / directory).mkdir()
         upper = self._disk / "upper"
         files = {
             "etc/apt/sources.list": f"deb [trusted=yes] file:{image.APT_REPOSITORY} ./\n",
@@ -176,6 +207,10 @@ class Host:
             "etc/systemd/network/eth0.network": (
                 "[Match]\nName=eth0\n"
                 f"[Network]\nAddress={self.address}/24\nLinkLocalAddressing=no\nIPv6AcceptRA=no\n"
+            ),
+            # Debian 13 lets /tmp use half of the memory, but the kernel knows only the real size.
+            "etc/systemd/system/tmp.mount.d/size.conf": (
+                f"[Mount]\nOptions=mode=1777,nosuid,nodev,size={memory.SIZE_MB // 2}M\n"
             ),
             "etc/uv/uv.toml": image.UV_CONFIG,
             f"home/{SSH_USER}/.ssh/authorized_keys": self._authorized_keys,

@@ -14,24 +14,34 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 from raftdjango.hosting.deploy.dependencies import UV_VERSION
 from raftdjango.init.requirements.wheels import BEAT_RELEASE
 from tests import ROOT
 from tests.support import python_mirror, sources
+from tests.support.harness import releases
 from tests.support.needs import find
 from tests.system.hosts import network
 
+
+class Debian(NamedTuple):
+    codename: str
+    python_version: str
+
+
+DEBIAN_12 = Debian("bookworm", "3.11")
+DEBIAN_13 = Debian("trixie", "3.13")
 CACHE = sources.CACHE / "hosts"
-DEBIAN_RELEASE = "bookworm"
-PYTHON_VERSION = "3.11"
 NEWER_PYTHON_VERSION = python_mirror.VERSION
 NEWER_PACKAGES = ["django~=6.1.0", "django-allauth", "django-environ", "psycopg[binary]"]
 """The packages for the newer Python, in addition to the packages for the hosts' own Python."""
 OTHER_PLATFORMS_PACKAGES = ["colorama", "typing-extensions", "tzdata"]
 """`uv lock` also resolves the dependencies for Windows and for other versions of Python."""
 GLIBC_MINOR_VERSION = 36
+"""The version in Debian 12. Wheels for this version also work on Debian 13."""
 INSTALLED_PACKAGES = [
     "dbus",
     "iproute2",
@@ -63,16 +73,24 @@ MIRROR_URL = f"http://{network.ADDRESS}:{MIRROR_PORT}"
 UV_CONFIG = f'python-downloads-json-url = "{MIRROR_URL}/python.json"\n'
 
 
-def debian() -> Path:
+def download(release: Debian) -> None:
+    """Fill the cache. Call this function outside the sandbox, which has no internet access."""
+    with ThreadPoolExecutor() as pool:
+        for future in [pool.submit(debian, release), pool.submit(wheelhouse, release)]:
+            future.result()
+
+
+def debian(release: Debian) -> Path:
     """Return a directory with the hosts' root file system in `tree`, and their packages in `apt`."""
-    inputs = [DEBIAN_RELEASE, *INSTALLED_PACKAGES, "available:", *AVAILABLE_PACKAGES]
-    return _cached("debian", inputs, _build_debian)
+    inputs = [release.codename, *INSTALLED_PACKAGES, "available:", *AVAILABLE_PACKAGES]
+    return _cached("debian", inputs, lambda directory: _build_debian(directory, release))
 
 
-def wheelhouse() -> Path:
+def wheelhouse(release: Debian) -> Path:
     """Return a directory with the wheels and the Python that hosts and laptops can install."""
-    inputs = [PYTHON_VERSION, *_requirements(), NEWER_PYTHON_VERSION, *NEWER_PACKAGES, MIRROR_URL]
-    return _cached("wheels", inputs, _build_wheelhouse)
+    python = release.python_version
+    inputs = [python, *_requirements(), NEWER_PYTHON_VERSION, *NEWER_PACKAGES, MIRROR_URL]
+    return _cached("wheels", inputs, lambda directory: _build_wheelhouse(directory, python))
 
 
 def build_wheel(directory: Path, root: Path = ROOT) -> Path:
@@ -91,6 +109,13 @@ def build_wheel(directory: Path, root: Path = ROOT) -> Path:
     return wheel
 
 
+def build_earlier_wheel(release: str, directory: Path) -> Path:
+    """Unpack a release's sources into a new directory, and build its wheel there."""
+    directory.mkdir()
+    releases.unpack(release, directory)
+    return build_wheel(directory, directory)
+
+
 def _cached(name: str, inputs: list[str], build: Callable[[Path], None]) -> Path:
     digest = hashlib.sha256("\n".join(inputs).encode()).hexdigest()[:12]
     directory = CACHE / f"{name}-{digest}"
@@ -107,12 +132,12 @@ def _cached(name: str, inputs: list[str], build: Callable[[Path], None]) -> Path
     return directory
 
 
-def _build_debian(directory: Path) -> None:
+def _build_debian(directory: Path, release: Debian) -> None:
     tree = directory / "tree"
     # The namespaces ensure that an interrupted debootstrap leaves no mounts or processes behind.
     isolated = ["unshare", "--mount", "--pid", "--fork", "--kill-child"]
     options = ["--variant=minbase", f"--include={','.join(INSTALLED_PACKAGES)}"]
-    _run(*isolated, find("debootstrap"), *options, DEBIAN_RELEASE, tree)
+    _run(*isolated, find("debootstrap"), *options, release.codename, tree)
     _build_apt_repository(tree, directory / "apt")
     for pattern in (
         "etc/ssh/ssh_host_*",
@@ -142,9 +167,9 @@ def _build_apt_repository(tree: Path, repository: Path) -> None:
     options = ["--yes", "--download-only", "--no-install-recommends"]
     _run(*apt_get, "install", *options, *AVAILABLE_PACKAGES)
     records = []
-    for download in sorted(repository.glob("*.deb")):
+    for path in sorted(repository.glob("*.deb")):
         # apt would decode the "%3a" in a file name that contains an epoch.
-        package = download.rename(download.with_name(download.name.replace("%", "_")))
+        package = path.rename(path.with_name(path.name.replace("%", "_")))
         content = package.read_bytes()
         records.append(
             f"{_run('dpkg-deb', '--field', package)}"
@@ -168,8 +193,8 @@ def _requirements() -> list[str]:
     return requirements
 
 
-def _build_wheelhouse(directory: Path) -> None:
-    _download_wheels(directory, PYTHON_VERSION, _requirements())
+def _build_wheelhouse(directory: Path, python_version: str) -> None:
+    _download_wheels(directory, python_version, _requirements())
     # django-celery-beat excludes the newer Django, and its wheels work with any Python.
     requirements = [name for name in _requirements() if not name.startswith("django-celery-beat")]
     _download_wheels(directory, NEWER_PYTHON_VERSION, [*requirements, *NEWER_PACKAGES])

@@ -24,7 +24,7 @@ exec env -i {variables} TERM="$TERM" unshare --mount \\
 class Laptop:
     """`shell` is a program that starts bash on the laptop, and accepts bash's arguments."""
 
-    def __init__(self, user: str) -> None:
+    def __init__(self, user: str, wheelhouse: Path) -> None:
         directory = sandbox.DIRECTORY / user
         self.home = directory / "home"
         self.shell = directory / "shell"
@@ -46,7 +46,7 @@ class Laptop:
             "HOME": self.home,
             "LANG": "C.UTF-8",
             "PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/sbin:/usr/bin",
-            "PIP_FIND_LINKS": image.wheelhouse(),
+            "PIP_FIND_LINKS": wheelhouse,
             "PIP_NO_INDEX": "1",
             "PYTHONPATH": ROOT,
             "PYTHONUNBUFFERED": "1",

@@ -31,6 +31,18 @@ class SitePlugin:
     def __init__(self, site: Site) -> None:
         self._site = site
 
+    @pytest.fixture(autouse=True)
+    def check_memory(self, record_property) -> Iterator[None]:
+        """Report the highest memory use of any host, and fail if a host has run out of memory."""
+        yield
+        if not self._site.lab.server.is_limited:
+            return
+        hosts = self._site.hosts
+        peak_mb = max(host.memory.take_peak_mb() for host in hosts)
+        record_property("peak memory", f"{peak_mb:.0f} MB")
+        for host in hosts:
+            assert not host.memory.oom_kills(), f"{host} ran out of memory, and killed a process."
+
     @pytest.fixture
     def project(self) -> Site:
         """Return the site, which may not be installed yet."""

@@ -1,6 +1,6 @@
 """Run a command in its own network, mount and process namespaces, and clean up after it.
 
-The network has no route to the outside. All files of the run are in a private `/run` in memory.
+The network has no route to the outside. All files of the run are below a private `/run`.
 When the command exits or this process is killed, the kernel kills every process in the sandbox and
 frees its network devices and files. Concurrent runs can therefore use the same addresses and paths.
 
@@ -37,6 +37,18 @@ def cgroup() -> Path:
     return Path(os.environ[CGROUP_VARIABLE])
 
 
+def v1_memory_group(group: Path) -> Path | None:
+    """Return the counterpart of a run's group, if the memory controller uses cgroup v1.
+
+    It is below this process's own group, so any limit on this process applies to the hosts too.
+    """
+    for line in Path("/proc/self/cgroup").read_text().splitlines():
+        _, controllers, path = line.split(":", 2)
+        if controllers == "memory":
+            return Path(f"/sys/fs/cgroup/memory{path}", group.name)
+    return None
+
+
 def enter_command() -> str:
     """Return the prefix that runs a command in this sandbox from another terminal."""
     pid = os.environ[PID_VARIABLE]
@@ -64,6 +76,10 @@ def remove_cgroup(group: Path) -> None:
     """Wait until the group's processes have exited, and remove it with its subgroups."""
     events = group / "cgroup.events"
     wait_until(lambda: "populated 0" in events.read_text(), f"the processes in {group} to exit")
+    _remove_directories(group)
+
+
+def _remove_directories(group: Path) -> None:
     for directory, _, _ in os.walk(group, topdown=False):
         Path(directory).rmdir()
 
@@ -92,6 +108,8 @@ def _remove_unused_cgroups(root: Path) -> None:
         try:
             with _locked(group, fcntl.LOCK_NB):
                 remove_cgroup(group)
+                if memory_group := v1_memory_group(group):
+                    _remove_directories(memory_group)
         except BlockingIOError:
             pass  # Another run is using this group.
 

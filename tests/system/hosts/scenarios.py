@@ -25,6 +25,7 @@ SCENARIOS = {
     # A project in the layout of cookiecutter-django, with a uv.lock and a newer Python.
     "migrations": [
         "cutovers",
+        "small_servers",
         "failed_cutovers",
         "interrupted_cutovers",
         "background_work",

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import runpy
+import shlex
 import shutil
 import uuid
 from collections.abc import Iterator
@@ -40,12 +42,10 @@ INSTALLED_APPS += ["shop.orders"]
 CELERY_BEAT_SCHEDULE = {
     "heartbeat": {"task": "shop.orders.tasks.heartbeat", "args": ["beat"], "schedule": 5},
 }
-CELERY_WORKER_CONCURRENCY = 1
 """
 CLUSTER_SETTINGS = f"""
 RAFTDJANGO["ALERT_AFTER_S"] = 30
 RAFTDJANGO["DEPLOY"]["ACME_URL"] = "https://{network.AUTHORITY_NAME}:14000/dir"
-RAFTDJANGO["DEPLOY"]["WORKERS"] = 1
 # Three machines that share a busy processor need more time than real machines.
 RAFTDJANGO["DEPLOY"]["FINISH_S"] = 30
 RAFTDJANGO["DEPLOY"]["HOLD_S"] = 70
@@ -62,8 +62,9 @@ class Migration(migrations.Migration):
 """
 
 
-def create_project(checkout: Checkout, wheel: Path, python: str) -> None:
-    """Write a project that does not use raftdjango yet, and then follow the manual."""
+def create_project(checkout: Checkout) -> None:
+    """Write a project that does not use raftdjango yet."""
+    python = image.NEWER_PYTHON_VERSION
     cookiecutter.write_project(checkout.directory, PACKAGES, f"=={python}.*")
     ignore = shutil.ignore_patterns("__pycache__")
     shutil.copytree(APP, checkout.directory / "shop/orders", ignore=ignore)
@@ -73,14 +74,27 @@ def create_project(checkout: Checkout, wheel: Path, python: str) -> None:
     checkout.append("config/urls.py", 'urlpatterns += [path("", include("shop.orders.urls"))]')
     checkout.append(".gitignore", "__pycache__/")
     checkout.append(".python-version", python)
-    checkout.prelude += "; unset PYTHONPATH"
-    checkout.run(f"git init; uv sync; uv pip install {wheel}")
-    assignments = " ".join(f"{name}={value}" for name, value in VARIABLES.items())
-    checkout.prelude += f"; . .venv/bin/activate; export {assignments}"
+    create_environment(checkout, VARIABLES)
     checkout.run("python manage.py makemigrations users orders")
-    checkout.run(f"python -m raftdjango init {INIT_OPTIONS}")
-    checkout.settings = "config.settings.cluster"
-    checkout.append(SETTINGS_FILE, CLUSTER_SETTINGS)
+
+
+def create_environment(checkout: Checkout, variables: dict[str, str]) -> None:
+    """Install the project's packages, and use them and these variables in all later commands."""
+    checkout.prelude += "; unset PYTHONPATH"
+    checkout.run("git init; uv sync")
+    checkout.prelude += "; . .venv/bin/activate"
+    for name, value in variables.items():
+        checkout.prelude += f"; export {name}={shlex.quote(value)}"
+
+
+def run_init(checkout: Checkout, wheel: Path, extra_settings: str = "") -> None:
+    """Prepare a project for its first deploy, as the manual describes."""
+    script = f"uv pip install {wheel}; python -m raftdjango init {INIT_OPTIONS}"
+    with checkout.start(script, "init") as command:
+        result = command.wait()
+    assert result.status == 0, result.output
+    checkout.settings = re.findall(r"--settings[ =]([\w.]*\w)", result.output)[-1]
+    checkout.append(checkout.settings_file, CLUSTER_SETTINGS + extra_settings)
     checkout.commit("Start the project")
 
 
@@ -119,7 +133,8 @@ class ShopSite(DnsSite):
     """A WSGI site with a uv.lock, and with separate databases for its cache and its uploads."""
 
     def _create_project(self) -> None:
-        create_project(self.checkout, self.lab.wheel, image.NEWER_PYTHON_VERSION)
+        create_project(self.checkout)
+        run_init(self.checkout, self.lab.wheel, self.lab.caddy_setting)
 
     def install(self) -> None:
         if self.clients is None:

@@ -3,7 +3,25 @@
 from __future__ import annotations
 
 from raftdjango import __version__
-from tests.system.hosts.deployment import Site, proxies_are_undisturbed
+from raftdjango.settings.site_defaults import LATEST_DEFAULTS
+from tests.system.hosts.deployment import (
+    PROXY,
+    EarlierSite,
+    Site,
+    proxies_are_undisturbed,
+    runs_current_caddy,
+)
+from tests.system.hosts.host import Host
+
+
+def runs_current_raftdjango(host: Host) -> bool:
+    script = "mysite-manage shell -c 'import raftdjango; print(raftdjango.__version__)'"
+    return __version__ in host.run(script)
+
+
+def proxy_services(host: Host) -> list[str]:
+    units = host.run("systemctl list-units --all --plain --no-legend 'mysite-proxy*.service'")
+    return [line.split()[0] for line in units.splitlines()]
 
 
 def test_site_is_upgraded_with_its_earlier_settings(site: Site) -> None:
@@ -14,9 +32,34 @@ def test_site_is_upgraded_with_its_earlier_settings(site: Site) -> None:
     with proxies_are_undisturbed(site):
         site.deploy()
 
-    script = "mysite-manage shell -c 'import raftdjango; print(raftdjango.__version__)'"
     for host in site.hosts:
-        assert __version__ in host.run(script)
+        assert runs_current_raftdjango(host)
+        assert not runs_current_caddy(host)
     site.assert_tasks_run()
     # The next step commits the current settings, if they differ.
     checkout.run("git restore --source=HEAD~ mysite")
+
+
+def test_site_opts_in_to_the_new_defaults_and_is_rolled_back(site: EarlierSite) -> None:
+    checkout = site.checkout
+    settings = checkout.settings_file
+    checkout.replace(settings, "ssh_user=", f'defaults="{LATEST_DEFAULTS}", ssh_user=')
+    checkout.replace(settings, 'RAFTDJANGO["DEPLOY"]["WORKERS"] = 2', site.lab.caddy_setting)
+    site.commit_new_version()
+
+    assert "cannot be steered" not in site.deploy()
+
+    for host in site.hosts:
+        assert runs_current_caddy(host)
+        assert proxy_services(host) == [PROXY]
+    site.assert_tasks_run()
+
+    rollback = checkout.raftsite("rollback", site.first_release, "--yes")
+
+    assert rollback.status == 0, rollback.output
+    for host in site.hosts:
+        assert site.get(host, "/about/")["version"] == 1
+        assert not runs_current_raftdjango(host)
+        assert proxy_services(host) == [PROXY]
+    site.wait_until_healthy()
+    site.assert_tasks_run()

@@ -1,0 +1,1 @@
+"""What a deployed site costs each of its machines."""

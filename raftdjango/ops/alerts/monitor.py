@@ -95,6 +95,25 @@ class Monitor:
         except OperationAborted as error:
             log(f"{error} The proxies are not monitored until you correct the setting.")
 
+    @property
+    def poll_interval_s(self) -> float:
+        """The time until the next poll. A machine with something to report must not miss a turn."""
+        watches: list[ServiceWatch | ProxyWatch] = [*self._services, *self._proxies]
+        is_healthy = not self._history.present_since and not self._reported
+        if is_healthy and all(watch.is_quiet for watch in watches):
+            return self.schedule.quiet_poll_interval_s
+        return self.schedule.poll_interval_s
+
+    @property
+    def _services(self) -> list[ServiceWatch]:
+        watches = [self._web_server, self._release, self._tasks, self._rehearsals]
+        return [*watches, *self._jobs.values()]
+
+    @property
+    def _reported(self) -> frozenset[Condition]:
+        words = self._last_alert["key"].split(".")
+        return frozenset(condition for condition in Condition if condition in words)
+
     def poll(self) -> None:
         """Observe the site once, and send an email if one is due."""
         overviews = run_concurrently((_fetch_overview, alias) for alias in replicated_aliases())
@@ -110,8 +129,7 @@ class Monitor:
         self._release.observe(check_release(site), time.monotonic())
         self._rehearsals.observe(check_rehearsals(site), time.monotonic())
         events = read_audit_trail(self._alias)
-        watches = (self._web_server, self._release, self._tasks, self._rehearsals)
-        for watch in (*watches, *self._jobs.values()):
+        for watch in self._services:
             watch.read_reports(events)
             if watch.is_due and (watch.is_urgent or self.schedule.may_act(wall_time())):
                 self._report_service(watch)
@@ -194,8 +212,7 @@ class Monitor:
         events = [event for event in read_audit_trail(self._alias) if event.kind == "alert"]
         alerts.extend({"time": event.time, "key": event.key} for event in events)
         self._last_alert = max(alerts, key=lambda alert: (alert["time"], alert["key"]))
-        words = self._last_alert["key"].split(".")
-        return frozenset(condition for condition in Condition if condition in words)
+        return self._reported
 
     def _publish(self, decision: Decision, text: str) -> None:
         key = ".".join([uuid4().hex, *sorted(decision.reported)])

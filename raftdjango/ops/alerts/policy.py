@@ -72,6 +72,15 @@ class Schedule:
     def poll_interval_s(self) -> float:
         return self.turn_s / 4
 
+    @property
+    def quiet_poll_interval_s(self) -> float:
+        """The interval while no email can become due.
+
+        It is shorter than a turn, which is the margin that a machine without a raftnode allows for
+        the other machines to notice a problem.
+        """
+        return 3 * self.poll_interval_s
+
     def may_act(self, wall_time: float) -> bool:
         """Return whether the given Unix time is in the first half of this machine's turn."""
         return (wall_time - self.position * self.turn_s) % self.round_s < self.turn_s / 2

@@ -6,6 +6,7 @@ import socket
 import ssl
 from datetime import UTC, datetime
 from enum import StrEnum
+from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.node.status.audit_trail.files import wall_time
@@ -60,13 +61,18 @@ def probe(target: Target) -> list[Finding]:
             return [_unreachable(target.node, "127.0.0.1", target.local_port, error)]
     if not target.domains:
         return []
-    # A new context picks up any change to the system's certificate authorities.
-    context = ssl.create_default_context()
+    context = _tls_context()
     try:
         findings = [_check_certificate(target, domain, context) for domain in target.domains]
     except OSError as error:
         return [_unreachable(target.node, target.host, HTTPS_PORT, error)]
     return [finding for finding in findings if finding]
+
+
+@cache
+def _tls_context() -> ssl.SSLContext:
+    """Load the system's certificate authorities, which costs far more than a probe does."""
+    return ssl.create_default_context()
 
 
 def _unreachable(node: str, host: str, port: int, error: OSError) -> Finding:
@@ -84,6 +90,8 @@ def _check_certificate(target: Target, domain: str, context: ssl.SSLContext) -> 
         ):
             certificate = tls.getpeercert() or {}
     except ssl.SSLCertVerificationError as error:
+        # The system may have a new certificate authority. An alert takes at least two probes.
+        _tls_context.cache_clear()
         text = f"The certificate for {domain} on {target.node} is invalid ({error.verify_message})."
         return Finding(State.INVALID_CERTIFICATE, text)
     except ssl.SSLError as error:

@@ -78,6 +78,11 @@ class ProxyWatch:
         return max(states, key=lambda state: state.severity, default=State.OK)
 
     @property
+    def is_quiet(self) -> bool:
+        """Whether there is no change to report."""
+        return self._change is None
+
+    @property
     def is_due(self) -> bool:
         """Whether an email about the current state should be sent."""
         return self._change is not None and self._change.duration_s >= self._delay_s

@@ -68,6 +68,12 @@ class ServiceWatch:
         return self._problems[0].code if self._problems else OK
 
     @property
+    def is_quiet(self) -> bool:
+        """Whether there is neither a problem nor a recovery to report."""
+        _, reported_state = self._report
+        return self._state == reported_state == OK
+
+    @property
     def is_urgent(self) -> bool:
         """Whether the problem is known to need an operator, so that waiting is pointless."""
         return self._state == ProblemKind.MAINTENANCE.code

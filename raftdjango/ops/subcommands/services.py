@@ -70,7 +70,7 @@ class Alerts(Operation):
         self.dialog.warn(f"Watching the cluster. Alerts go to {', '.join(admin_addresses())}.")
         while True:
             monitor.poll()
-            time.sleep(monitor.schedule.poll_interval_s)
+            time.sleep(monitor.poll_interval_s)
 
     def _send_test_email(self) -> None:
         backend = send_to_admins(

@@ -198,3 +198,25 @@ def test_each_declared_job_is_reported_until_it_succeeds(site, settings, monkeyp
     assert emails_after("bill", None) == []
     assert emails_after("tidy", 75) == ["The job tidy has failed"]
     assert emails_after("bill", 0) == ["The job bill has succeeded again"]
+
+
+def test_polls_are_frequent_only_from_a_failure_until_its_recovery_is_reported(site, web_unit):
+    service = monitor.Monitor(log=print)
+
+    def intervals_until_email():
+        site.emails = []
+        intervals = set()
+        for _ in range(100):
+            service.poll()
+            if site.emails:
+                break
+            intervals.add(service.poll_interval_s)
+            site.now += service.poll_interval_s
+        return intervals
+
+    failures = [(web_unit, "ActiveState", "failed"), (site.status, "health", down_health("Down."))]
+    for state, key, failure in failures:
+        for value in (failure, state[key]):
+            state[key] = value
+            assert intervals_until_email() == {5}
+        assert intervals_until_email() == {15}

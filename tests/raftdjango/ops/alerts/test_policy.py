@@ -88,10 +88,13 @@ class Simulation:
 
     def poll(self, name, running):
         machine = self.machines[name]
-        machine.next_poll = self.now + machine.schedule.poll_interval_s + self.random.uniform(0, 2)
         if name in self.raftnodes_down and running and running[0].record[0] > machine.record[0]:
             machine.record = running[0].record
         machine.history = machine.history.after_observing(self.observe(name), self.now)
+        interval_s = machine.schedule.quiet_poll_interval_s
+        if machine.history.present_since or machine.record[1]:
+            interval_s = machine.schedule.poll_interval_s
+        machine.next_poll = self.now + interval_s + self.random.uniform(0, 2)
         wall_time = self.now + machine.clock_offset
         decision = decide(
             machine.history,

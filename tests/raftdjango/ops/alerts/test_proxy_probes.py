@@ -5,6 +5,7 @@ import ssl
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -49,7 +50,9 @@ def server(monkeypatch):
 
 @pytest.fixture
 def probe_certificate(server, tmp_path, monkeypatch):
-    def run(pem, *, is_trusted=True, domains=(DOMAIN,)):
+    def run(pem, *, is_trusted=True, domains=(DOMAIN,), is_new_process=True):
+        if is_new_process:
+            proxy_probes._tls_context.cache_clear()
         path = tmp_path / "certificate.pem"
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         if pem:
@@ -103,3 +106,13 @@ def test_port_of_the_load_balancer(server):
     assert [finding.state for finding in probe(target)] == [State.UNREACHABLE]
     server.listen()
     assert probe(target) == []
+
+
+def test_authorities_are_loaded_again_only_after_a_failure(probe_certificate, monkeypatch):
+    load = Mock(wraps=ssl.create_default_context)
+    monkeypatch.setattr(ssl, "create_default_context", load)
+    pem = self_signed()
+    assert probe_certificate(pem, is_trusted=False)
+    for _ in range(3):
+        assert probe_certificate(pem, is_new_process=False) == []
+    assert load.call_count == 2

@@ -10,6 +10,7 @@ These functions do nothing with other C libraries.
 
 from __future__ import annotations
 
+import gc
 import os
 import time
 from functools import cache
@@ -33,6 +34,17 @@ def release_free_memory() -> None:
     """Return the heap's unused pages to the operating system."""
     if glibc := _load_glibc():
         glibc.malloc_trim(0)
+
+
+def freeze_heap() -> None:
+    """Free the garbage from loading the project, and exempt all other objects from collection.
+
+    A collection writes to every object that it examines. After a fork, that would copy the pages
+    that the parent and its children share.
+    """
+    gc.collect()
+    gc.freeze()
+    release_free_memory()
 
 
 class PeriodicRelease:

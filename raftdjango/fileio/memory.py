@@ -17,23 +17,39 @@ LIMIT_FILES = {"": "memory.max", "memory": "memory.limit_in_bytes"}
 def available_memory() -> int:
     """Return the available bytes of the machine or of a smaller container, or 0 if unknown."""
     try:
-        text = (ROOT / "proc/meminfo").read_text("utf-8")
-        kibibytes = int(text.partition("MemAvailable:")[2].split()[0])
-        return min([kibibytes * 1024, *_available_in_cgroups()])
+        unused = [max(limit - _used_bytes(cgroup), 0) for cgroup, limit in _cgroup_limits()]
+        return min([_read_meminfo("MemAvailable"), *unused])
     except (OSError, IndexError, ValueError):
         return 0
 
 
-def _available_in_cgroups() -> Iterator[int]:
+def total_memory() -> int:
+    """Return the total bytes of the machine or of a smaller container, or 0 if unknown."""
+    try:
+        return min([_read_meminfo("MemTotal"), *(limit for _, limit in _cgroup_limits())])
+    except (OSError, IndexError, ValueError):
+        return 0
+
+
+def cgroup_directories() -> Iterator[tuple[str, Path]]:
+    """Yield the controller and directory of each cgroup whose limits apply to this process."""
     for line in (ROOT / "proc/self/cgroup").read_text("utf-8").splitlines():
         _, controller, name = line.split(":", 2)
-        if controller not in LIMIT_FILES:
-            continue
         group = Path(name.lstrip("/"))
         for directory in (group, *group.parents):
-            path = ROOT / "sys/fs/cgroup" / controller / directory / LIMIT_FILES[controller]
+            yield controller, ROOT / "sys/fs/cgroup" / controller / directory
+
+
+def _read_meminfo(name: str) -> int:
+    text = (ROOT / "proc/meminfo").read_text("utf-8")
+    return int(text.partition(f"{name}:")[2].split()[0]) * 1024
+
+
+def _cgroup_limits() -> Iterator[tuple[Path, int]]:
+    for controller, directory in cgroup_directories():
+        if controller in LIMIT_FILES:
             with suppress(OSError, ValueError):  # Without a limit, the file contains "max".
-                yield max(int(path.read_text("utf-8")) - _used_bytes(path.parent), 0)
+                yield directory, int((directory / LIMIT_FILES[controller]).read_text("utf-8"))
 
 
 def _used_bytes(cgroup: Path) -> int:

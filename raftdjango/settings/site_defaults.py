@@ -20,6 +20,8 @@ DEFAULTS: dict[str, dict[str, object]] = {
     "0.7": {
         "CADDY": "pinned",
         "MAX_UPLOAD_MB": 25,
+        "WORKERS": "auto",
+        "CELERY_CONCURRENCY": "auto",
     },
 }
 

@@ -21,8 +21,10 @@ from django.utils.module_loading import import_string
 
 from raftdjango.admission.slots import SWITCH_INTERVAL_S
 from raftdjango.fileio.allocator import use_one_arena
+from raftdjango.fileio.sizing import AUTO, local_size
 from raftdjango.web.asgi import ProxiedApplication
 from raftdjango.web.asgi_gate import GatedApplication
+from raftdjango.web.preloading import preload_views
 from raftdjango.web.uvicorn_worker import Worker
 
 if TYPE_CHECKING:
@@ -118,7 +120,7 @@ def main() -> int:
     """Run the server that the command line describes, and return its exit status."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("application", help="the value of ASGI_APPLICATION")
-    parser.add_argument("--workers", type=int, required=True)
+    parser.add_argument("--workers", required=True, help="a number of processes, or 'auto'")
     parser.add_argument(
         "--timeout", type=int, required=True, help="seconds for which a worker may hang"
     )
@@ -141,8 +143,13 @@ def main() -> int:
         application, proxy_headers=options.port is not None, access_log=False, log_config=None
     )
     config.load()
+    if options.workers == AUTO:
+        preload_views()
+        workers = local_size().web_workers
+    else:
+        workers = int(options.workers)
     supervisor = Supervisor(config, listener, options.timeout)
-    return supervisor.run(options.workers, options.graceful_timeout)
+    return supervisor.run(workers, options.graceful_timeout)
 
 
 if __name__ == "__main__":

@@ -7,10 +7,12 @@ from importlib.util import find_spec
 
 from django.conf import settings
 
+from raftdjango.fileio.sizing import AUTO
+
 WORKER_CLASS = "raftdjango.web.gunicorn_worker.Worker"
 
 
-def server_command(*, port: int | None, workers: int, timeout_s: int) -> list[str] | None:
+def server_command(*, port: int | None, workers: int | str, timeout_s: int) -> list[str] | None:
     """Return the web server's command line, or None if the required server is not installed.
 
     If `port` is None, the server inherits a Unix socket from systemd and trusts the proxy's
@@ -24,22 +26,27 @@ def server_command(*, port: int | None, workers: int, timeout_s: int) -> list[st
 
 
 def _gunicorn_command(
-    application: str, port: int | None, workers: int, timeout_s: int
+    application: str, port: int | None, workers: int | str, timeout_s: int
 ) -> list[str] | None:
     if not find_spec("gunicorn"):
         return None
     # With --preload, gunicorn loads the project before it accepts connections.
-    options = ["--preload", "--workers", str(workers)]
+    options = ["--preload"]
+    if workers == AUTO:
+        module = "raftdjango.web.wsgi_server"
+    else:
+        module = "gunicorn"
+        options += ["--workers", str(workers)]
     if port is None:
         options += ["--worker-class", WORKER_CLASS]
     else:
         options += ["--bind", f"0.0.0.0:{port}"]
     options += ["--timeout", str(timeout_s), "--graceful-timeout", str(timeout_s)]
-    return [sys.executable, "-m", "gunicorn", ":".join(application.rsplit(".", 1)), *options]
+    return [sys.executable, "-m", module, ":".join(application.rsplit(".", 1)), *options]
 
 
 def _uvicorn_command(
-    application: str, port: int | None, workers: int, timeout_s: int
+    application: str, port: int | None, workers: int | str, timeout_s: int
 ) -> list[str] | None:
     # Without a WebSocket library, uvicorn would start but reject every WebSocket.
     if not find_spec("uvicorn") or not (find_spec("websockets") or find_spec("wsproto")):

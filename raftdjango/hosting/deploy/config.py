@@ -20,6 +20,7 @@ from raftdjango.checks.lenient_settings import LenientSettings, database_name_se
 from raftdjango.checks.middleware import find_middleware
 from raftdjango.checks.validators import NAME_PATTERN, Validator, is_loopback, url_problem
 from raftdjango.conf import is_shard, replicated_aliases
+from raftdjango.fileio.sizing import AUTO
 from raftdjango.hosting.deploy.declared import check_jobs_and_processes, is_job
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import (
@@ -79,6 +80,10 @@ def _is_caddy(value: Any) -> bool:
 
 
 _is_text = _matches(r"[^\x00\n]+")
+_PROCESS_COUNT = Validator(
+    lambda value: value == AUTO or _is_integer_between(1, 256)(value),
+    'a number of processes from 1 to 256, or "auto"',
+)
 VALIDATORS = {
     "NAME": Validator(
         _matches(r"[a-z][a-z0-9_-]{0,30}"),
@@ -128,7 +133,8 @@ VALIDATORS = {
     "BALANCER": Validator(
         _is_list_of(_is_network), 'a list of IP addresses or networks, such as ["10.0.0.0/24"]'
     ),
-    "WORKERS": Validator(_is_integer_between(1, 256), "a number of processes from 1 to 256"),
+    "WORKERS": _PROCESS_COUNT,
+    "CELERY_CONCURRENCY": _PROCESS_COUNT,
     "MAX_UPLOAD_MB": Validator(_is_integer_between(1, 10**9), "a whole number of megabytes"),
     "READMIT_S": Validator(_is_integer_between(0, 3600), "a whole number of seconds up to 3600"),
     "DRAIN_S": Validator(_is_integer_between(0, 600), "a whole number of seconds up to 600"),
@@ -169,7 +175,8 @@ class Config:
     domains: list[str] = field(default_factory=list)
     acme_url: str = LETS_ENCRYPT_URL
     balancer: list[str] | None = None
-    workers: int = 4
+    workers: int | str = 4
+    celery_concurrency: int | str | None = None
     max_upload_mb: int | None = None
     readmit_s: int = 180
     drain_s: int = 10

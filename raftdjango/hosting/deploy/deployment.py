@@ -23,6 +23,7 @@ from raftdjango import __version__
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
 from raftdjango.hosting.deploy import (
     background,
+    capacity,
     cutover,
     dependencies,
     domains,
@@ -103,6 +104,7 @@ class _Deployment:
         new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
         on_each(new_machines, live_data.check_site_name)
         self._check_network(machines, states)
+        capacity.warn_if_too_small(config, machines, self._console)
         user_id = preflight.choose_user_id(config.name, states.values())
         shared = self._merge_environment(machines, states)
         if code_digest:

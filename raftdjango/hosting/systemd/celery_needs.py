@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -44,6 +46,7 @@ MISSING_CONSUMER = (
     "that worker yourself, add 'queue:{queue}' to the list DEPLOY['EXTERNAL']."
 )
 SKIP_CHECKS_VARIABLE = "CELERY_SKIP_CHECKS"
+SERVICE_MODULE = "raftdjango.celery.service"
 
 
 def sends_tasks() -> bool:
@@ -58,7 +61,8 @@ def is_worker_command(command: Sequence[str]) -> bool:
 
 
 def _is_celery_command(command: Sequence[str]) -> bool:
-    return Path(command[0]).name == "celery" or list(command[1:3]) == ["-m", "celery"]
+    runs_module = tuple(command[1:3]) in {("-m", "celery"), ("-m", SERVICE_MODULE)}
+    return runs_module or Path(command[0]).name == "celery"
 
 
 class CeleryApp:
@@ -77,6 +81,45 @@ class CeleryApp:
                 f"The Celery app {name!r} or its scheduler cannot be loaded: {error}. Specify the "
                 "app with DEPLOY['CELERY'] or --celery, using the same value as for celery -A."
             ) from None
+
+    def worker_command(self, concurrency: int | str | None) -> list[str]:
+        """Return the worker's command line for the given `DEPLOY["CELERY_CONCURRENCY"]`."""
+        command = [*self._program(concurrency), "worker", "--loglevel", "INFO"]
+        if isinstance(concurrency, int):
+            command += ["--concurrency", str(concurrency)]
+        return command
+
+    def beat_command(self, concurrency: int | str | None) -> list[str]:
+        """Return the scheduler's command line for the given `DEPLOY["CELERY_CONCURRENCY"]`."""
+        command = self._program(concurrency)
+        # Celery ignores the results of Django's checks, but the checks import all views.
+        if concurrency and not self._may_need_views():
+            command.append("--skip-checks")
+        return [*command, "beat", "--loglevel", "INFO"]
+
+    def _program(self, concurrency: int | str | None) -> list[str]:
+        return [sys.executable, "-m", SERVICE_MODULE if concurrency else "celery", "-A", self._name]
+
+    def _may_need_views(self) -> bool:
+        """Return whether importing the URLconf may register something that the scheduler uses."""
+        urlconf = getattr(settings, "ROOT_URLCONF", "")
+        if urlconf in sys.modules:
+            return True
+        before = self._count_registrations()
+        try:
+            import_module(urlconf)
+        except Exception:  # A view may need the database, which does not exist yet.
+            return True
+        return self._count_registrations() != before
+
+    def _count_registrations(self) -> list[int]:
+        from celery import signals
+
+        registries = [self._app.tasks, self._app.conf.beat_schedule]
+        registries += [getattr(signals, name).receivers for name in signals.__all__]
+        changes = sys.modules.get("raftdjango.celery.changes")
+        registries.append(changes.declared_listeners if changes else [])
+        return [len(registry) for registry in registries]
 
     def has_raftdjango_scheduler(self) -> bool:
         """Return whether `celery beat` can run on every machine."""

@@ -133,7 +133,7 @@ def inspect_project(
         _add_proxy(project, raft_settings, static_directories)
     _add_web_server(project, web, defaults.get("WORKERS", Config.workers))
     _add_jobs_and_processes(project, defaults, [sys.executable, *manage_arguments])
-    _add_celery(project, celery or defaults.get("CELERY", ""), defaults.get("EXTERNAL", ()))
+    _add_celery(project, celery or defaults.get("CELERY", ""), defaults)
     _add_writable_directories(project, raft_settings)
     _add_backups_and_alerts(project, raft_settings, [sys.executable, *manage_arguments, "raftctl"])
     return project
@@ -388,7 +388,7 @@ def _check_can_publish(project: Project, static_directory: Path) -> None:
             )
 
 
-def _add_web_server(project: Project, web_command: str, workers: int) -> None:
+def _add_web_server(project: Project, web_command: str, workers: int | str) -> None:
     if web_command and project.proxy:
         raise OperationAborted(
             "The proxy cannot be combined with your own web server command. To use the proxy, "
@@ -433,7 +433,8 @@ def _add_jobs_and_processes(project: Project, deploy: dict[str, Any], manage: li
         project.jobs[name] = (Schedule.parse(schedule), [*raftonce, "--", *command])
 
 
-def _add_celery(project: Project, app: str, external: Sequence[str]) -> None:
+def _add_celery(project: Project, app: str, deploy: dict[str, Any]) -> None:
+    external = deploy.get("EXTERNAL", ())
     package = project.environment[ENVIRONMENT_VARIABLE].partition(".")[0]
     app = app or find_celery_app(package, project.directory)
     if not app:
@@ -444,12 +445,12 @@ def _add_celery(project: Project, app: str, external: Sequence[str]) -> None:
                 "No units were generated for Celery. Specify the Celery app with --celery."
             )
         return
-    command = [sys.executable, "-m", "celery", "-A", app]
-    project.commands["celery"] = [*command, "worker", "--loglevel", "INFO"]
+    concurrency = deploy.get("CELERY_CONCURRENCY")
     celery_app = CeleryApp(app)
+    project.commands["celery"] = celery_app.worker_command(concurrency)
     project.problems += celery_app.find_problems(project.processes.values(), external)
     if celery_app.has_raftdjango_scheduler():
-        project.commands["beat"] = [*command, "beat", "--loglevel", "INFO"]
+        project.commands["beat"] = celery_app.beat_command(concurrency)
     else:
         project.notes.append(
             "No unit was generated for celery beat, because its scheduler is not "

@@ -17,6 +17,7 @@ from django.test import override_settings
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import unix_connect
 
+from raftdjango.fileio.sizing import local_size
 from raftdjango.middleware.health import HEALTH_PATH, WRITABLE_PATH
 from raftdjango.web.command import server_command
 from tests.support.harness import free_ports
@@ -336,3 +337,11 @@ def test_a_killed_asgi_worker_is_replaced(site):
     os.kill(int(first_pid), signal.SIGKILL)
     wait_until(lambda: "exited with status -9" in site.log.read_text(), "the worker's exit")
     assert site.fetch("/pid") != first_pid
+
+
+@both_servers
+def test_automatic_number_of_workers_serves_on_the_inherited_socket(site, interface):
+    site.serve(interface, workers="auto")
+    site.finish_stream(site.open_stream())
+    children = Path(f"/proc/{site.process.pid}/task/{site.process.pid}/children")
+    wait_until(lambda: len(children.read_text().split()) == local_size().web_workers, "all workers")

@@ -11,6 +11,7 @@ paths.py          where the site's files are on a machine
 system.py         running programs, reading files and reporting progress
 durable.py        writing and deleting files so that the change survives a power failure
 survey.py         the state of the machine and its network; changes nothing
+resources.py      the size of the machine's memory and disks
 inspection.py     the services, releases and logs, for `raftsite`
 commands.py       runs the installed release's management commands, for `raftsite`
 pausing.py        pauses the workers during `raftsite import`, and restarts the site afterward

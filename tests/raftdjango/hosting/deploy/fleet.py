@@ -225,6 +225,9 @@ class Host:
         assert "caddy.service" in self.masked
         self.missing_packages -= set(packages)
 
+    def measure_resources(self, databases):
+        return {"memory_bytes": 2**32, "cores": 2, "disks": []}
+
     def start_listening(self, port):
         self.other_ports.add(port)
 

@@ -13,6 +13,7 @@ from importlib import import_module
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError
@@ -450,3 +451,27 @@ def test_missing_worker_is_reported_for_any_broker(
     shutil.rmtree(out)
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"EXTERNAL": ["worker"]}}
     assert "no worker would run" not in write()
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "views", "skips_checks"),
+    [
+        ("auto", "", True),
+        (3, "@app.task(shared=False)\ndef send(): pass", False),
+        (3, "raise OSError", False),
+    ],
+)
+def test_scheduler_of_a_sized_site_imports_the_views_only_if_they_may_matter(
+    write, out, settings, monkeypatch, concurrency, views, skips_checks
+):
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"CELERY_CONCURRENCY": concurrency}}
+    name = f"app_{uuid4().hex}"
+    settings.ROOT_URLCONF = f"{name}_urls"
+    (out.parent / f"{name}_urls.py").write_text(f"from {name} import app\n{views}")
+    ours = "type('Scheduler', (), {'__module__': 'raftdjango.celery.scheduler'})"
+    write("--celery", celery_app(out.parent, name, ours, monkeypatch))
+    assert ("--skip-checks beat" in (out / "mysite-beat.service").read_text()) == skips_checks
+    worker = (out / "mysite-celery.service").read_text()
+    assert f"-m raftdjango.celery.service -A {name} worker" in worker
+    assert ("--concurrency 3" in worker) == (concurrency == 3)
+    assert "NotifyAccess=main" in worker

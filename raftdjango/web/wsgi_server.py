@@ -1,0 +1,27 @@
+"""Run gunicorn for `DEPLOY["WORKERS"] = "auto"`. The arguments are gunicorn's own."""
+
+from __future__ import annotations
+
+import sys
+
+import gunicorn
+from gunicorn.app.wsgiapp import WSGIApplication
+
+from raftdjango.fileio.sizing import local_size
+from raftdjango.web.preloading import preload_views
+
+
+class Application(WSGIApplication):  # type: ignore[misc]
+    """Lets gunicorn's workers share the project's views."""
+
+    def load(self) -> object:
+        application = super().load()
+        preload_views()
+        return application
+
+
+if __name__ == "__main__":
+    # Projects and monitoring tools recognize the server by its program name.
+    sys.argv[0] = f"{gunicorn.__path__[0]}/__main__.py"
+    sys.argv += ["--workers", str(local_size().web_workers)]
+    Application().run()

@@ -1,6 +1,9 @@
 """Serve the static files from the first directory that has the requested file.
 
 A request for a missing file goes to the application, which may serve other URLs with that prefix.
+
+Only static files are compressed. The size of a compressed page can reveal the secrets in it (the
+BREACH attack), so that decision is left to the project's middleware.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ HEADERS = {
 IMMUTABLE_HEADERS = {"Cache-Control": "public, max-age=31536000, immutable"}
 HASHED_NAME_PATTERN = r"\.[0-9a-f]{12}\.\w+$"
 """Matches the names that `ManifestStaticFilesStorage` gives to files."""
+COMPRESSIBLE_NAME_PATTERN = r"(?i)\.(css|csv|html|ico|m?js|json|map|otf|svg|ttf|txt|wasm|xml)$"
+"""Content types would be unreliable, because they depend on the machine's MIME database."""
 
 
 def static_routes(proxy: Proxy) -> list[JSON]:
@@ -49,11 +54,20 @@ def _serve_from(directories: list[str], prefix: str) -> JSON:
             {"handler": "rewrite", "path_regexp": [{"find": prefix_pattern, "replace": ""}]},
             _set_headers(HEADERS),
             subroute(route(_set_headers(IMMUTABLE_HEADERS), when=is_hashed)),
+            _compress(),
             # Try every directory again, because a deploy may have changed a link since the match.
             *map(_file_server, directories),
             respond(404),
         ],
     }
+
+
+def _compress() -> JSON:
+    """Return a handler that compresses a file unless it has a precompressed version."""
+    is_compressible = {"path_regexp": {"pattern": COMPRESSIBLE_NAME_PATTERN}}
+    # Caddy 2.6 would also compress a partial response, whose range would then be wrong.
+    encode = {"handler": "encode", "encodings": {"gzip": {}}, "match": {"status_code": [200]}}
+    return subroute(route(encode, when=is_compressible))
 
 
 def _file_server(directory: str) -> JSON:

@@ -53,3 +53,26 @@ def test_a_file_stays_available_while_a_deploy_changes_the_links(start, director
                 (directory / "link").replace(directory / "current")
 
     assert {response.result().body for response in responses} == {b"old"}
+
+
+def test_only_whole_static_text_files_are_compressed(start, directory):
+    content = b"body { color: red }\n" * 500
+    for name in ("site.css", "photo.png", "packed.js"):
+        (directory / name).write_bytes(content)
+    packed = gzip.compress(content, compresslevel=0)
+    (directory / "packed.js.gz").write_bytes(packed)
+    (n1,) = start(1, static_directories=[str(directory / "missing"), str(directory)])
+    accept = {"Accept-Encoding": "gzip, br"}
+
+    response = n1.request("/static/site.css", headers=accept)
+    assert gzip.decompress(response.body) == content
+    assert response.headers["Vary"] == "Accept-Encoding"
+    revalidation = accept | {"If-None-Match": response.headers["ETag"]}
+    assert n1.request("/static/site.css", headers=revalidation).status == 304
+    part = n1.request("/static/site.css", headers=accept | {"Range": "bytes=1000-"})
+    assert part.body == content[1000:]
+    assert n1.request("/static/site.css").body == content
+    assert n1.request("/static/photo.png", headers=accept).body == content
+    assert n1.request("/static/packed.js", headers=accept).body == packed
+    for page in ("/account.html", "/static/generated.css"):
+        assert n1.echo(page, headers=accept | {"Padding": "x" * 2000})["path"] == page

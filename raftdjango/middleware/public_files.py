@@ -15,6 +15,7 @@ from raftdjango.middleware.base import Middleware
 from raftdjango.storage import serve
 from raftdjango.storage.backend import public_prefixes_of
 from raftdjango.storage.public import aliases_with_public_prefixes
+from raftdjango.storage.views import freshness_directive
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
@@ -51,7 +52,7 @@ class PublicFilesMiddleware(Middleware):
     def _serve(self, request: HttpRequest, candidates: dict[str, str]) -> HttpResponseBase | None:
         for alias, name in candidates.items():
             try:
-                return serve(request, name, storage=alias, max_age=self.max_age_s)
+                response = serve(request, name, storage=alias)
             except Http404:
                 continue
             except ClusterUnavailable as error:
@@ -64,6 +65,9 @@ class PublicFilesMiddleware(Middleware):
                     content_type="text/plain; charset=utf-8",
                     headers={"Retry-After": str(RETRY_AFTER_S), "Cache-Control": "no-store"},
                 )
+            # Unlike a private file, this file may be stored by a shared cache.
+            response["Cache-Control"] = freshness_directive(self.max_age_s)
+            return response
         return None
 
 

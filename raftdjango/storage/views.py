@@ -45,7 +45,8 @@ def serve(
 ) -> HttpResponseBase:
     """Serve the file `path` from `STORAGES[storage]`, without any access control.
 
-    Browsers may cache the file for `max_age` seconds before revalidating it.
+    Browsers may cache the file for `max_age` seconds before revalidating it. Shared caches must
+    not store it, because they would bypass the caller's permission check.
     """
     bucket = bucket_of(storages[storage])
     if bucket is None:
@@ -67,8 +68,13 @@ def serve(
             _set_content_headers(response, file.name)
     response["ETag"] = etag
     response["Last-Modified"] = http_date(file.modified)
-    response["Cache-Control"] = f"max-age={max_age}" if max_age else "no-cache"
+    response["Cache-Control"] = f"private, {freshness_directive(max_age)}"
     return response
+
+
+def freshness_directive(max_age: int) -> str:
+    """Return the `Cache-Control` directive that requires revalidation after `max_age` seconds."""
+    return f"max-age={max_age}" if max_age else "no-cache"
 
 
 def _requested_range(request: HttpRequest, etag: str, size: int) -> range | None:

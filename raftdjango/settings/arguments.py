@@ -32,6 +32,10 @@ EXPECTED = {
         "the IP address or network from which the load balancer connects, or a list of them, as in "
         'balancer="10.0.0.0/24"'
     ),
+    "cdn": (
+        "the IP address or network from which the CDN connects, a list of them, or the name in "
+        'cdn="cloudflare"'
+    ),
     "machines": (
         "a dictionary that maps each node id to a different address, as in "
         'machines={"n1": "10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"}'

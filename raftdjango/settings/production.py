@@ -26,7 +26,7 @@ from raftdjango.settings.namespace import (
     editable,
     has_app,
 )
-from raftdjango.settings.proxy import use_proxy
+from raftdjango.settings.proxy import use_cdn, use_proxy
 from raftdjango.settings.site_defaults import use_defaults
 
 if TYPE_CHECKING:
@@ -57,6 +57,7 @@ def configure_production(
     ssh_user: str | None = None,
     data_dir: str | os.PathLike[str] | None = None,
     balancer: str | Sequence[str] | None = None,
+    cdn: str | Sequence[str] | None = None,
     https: bool = True,
     proxy: bool = True,
     jobs: Mapping[str, Mapping[str, str]] | None = None,
@@ -85,6 +86,7 @@ def configure_production(
             "The argument 'balancer' configures the proxy, so it has no effect with proxy=False. "
             "Remove one of the two arguments."
         )
+    use_cdn(settings, cdn)
     move_data(settings, _data_directory(name, data_dir))
     log_errors(settings)
     use_mail_server(settings, mail)

@@ -1,4 +1,4 @@
-"""Chooses how visitors reach each machine's proxy: directly, or through a load balancer."""
+"""Chooses how visitors reach each machine's proxy: directly, or through a load balancer or CDN."""
 
 from __future__ import annotations
 
@@ -15,6 +15,31 @@ if TYPE_CHECKING:
 
 DOMAIN_PATTERN = r"(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)+[a-z][a-z0-9-]{0,61}[a-z0-9]"
 """The names for which the proxy can request a certificate."""
+CLOUDFLARE_NETWORKS = (
+    "103.21.244.0/22",
+    "103.22.200.0/22",
+    "103.31.4.0/22",
+    "104.16.0.0/13",
+    "104.24.0.0/14",
+    "108.162.192.0/18",
+    "131.0.72.0/22",
+    "141.101.64.0/18",
+    "162.158.0.0/15",
+    "172.64.0.0/13",
+    "173.245.48.0/20",
+    "188.114.96.0/20",
+    "190.93.240.0/20",
+    "197.234.240.0/22",
+    "198.41.128.0/17",
+    "2400:cb00::/32",
+    "2405:8100::/32",
+    "2405:b500::/32",
+    "2606:4700::/32",
+    "2803:f800::/32",
+    "2a06:98c0::/29",
+    "2c0f:f248::/32",
+)
+"""Cloudflare publishes this list at https://www.cloudflare.com/ips/."""
 
 
 def use_proxy(settings: Namespace, hosts: list[str], balancer: object, *, https: bool) -> None:
@@ -26,7 +51,7 @@ def use_proxy(settings: Namespace, hosts: list[str], balancer: object, *, https:
             "key, or pass proxy=False to configure_production()."
         )
     if balancer is not None:
-        deploy["BALANCER"] = _networks(balancer)
+        deploy["BALANCER"] = _networks("balancer", balancer)
     elif https:
         for host in hosts:
             _check_can_get_certificate(host)
@@ -35,15 +60,28 @@ def use_proxy(settings: Namespace, hosts: list[str], balancer: object, *, https:
         deploy.setdefault("BALANCER", [])
 
 
-def _networks(balancer: object) -> list[str]:
-    networks = string_list("balancer", balancer)
+def use_cdn(settings: Namespace, cdn: object) -> None:
+    """Set `DEPLOY["CDN"]`, if the site has a CDN."""
+    if cdn is None:
+        return
+    deploy = settings["RAFTDJANGO"]["DEPLOY"]
+    deploy["CDN"] = _networks("cdn", CLOUDFLARE_NETWORKS if cdn == "cloudflare" else cdn)
+    if not deploy.get("DOMAINS") and not deploy.get("BALANCER"):
+        raise ImproperlyConfigured(
+            "The argument 'cdn' has no effect, because the site has neither a proxy that serves "
+            "HTTPS nor a load balancer. Remove 'cdn', or remove https=False and proxy=False."
+        )
+
+
+def _networks(argument: str, value: object) -> list[str]:
+    networks = string_list(argument, value)
     if not networks:
-        reject("balancer")
+        reject(argument)
     for network in networks:
         try:
             ipaddress.ip_network(network, strict=False)
         except ValueError:
-            reject("balancer")
+            reject(argument)
     return networks
 
 

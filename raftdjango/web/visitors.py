@@ -4,6 +4,8 @@ The proxy always overwrites `X-Raftdjango-Remote` with the address that connecte
 address belongs to a load balancer, the last item of `X-Forwarded-For` is the address that connected
 to the balancer, and so on. The first address that is not a balancer's is the visitor's. Any items
 further to the left came from the visitor, and may be forged.
+
+A CDN is trusted for only one item, because its other customers can send requests from its networks.
 """
 
 from __future__ import annotations
@@ -26,21 +28,26 @@ ADDRESS_AND_PORT = re.compile(r"\[(?P<ipv6>.*)\](?::\d+)?|(?P<ipv4>[\d.]+):\d+")
 
 
 class Balancers:
-    """The load balancers in `DEPLOY["BALANCER"]`, whose `X-Forwarded-For` headers are trusted."""
+    """The networks in `BALANCER` and `CDN`, whose `X-Forwarded-For` headers are trusted."""
 
     def __init__(self) -> None:
         deploy = raw_settings().get("DEPLOY") or {}
         self._networks = [ip_network(text, strict=False) for text in deploy.get("BALANCER") or ()]
+        self._cdn_networks = [ip_network(text, strict=False) for text in deploy.get("CDN") or ()]
 
     def visitor_address(self, remote: str, forwarded_for: str) -> str:
         """Return the visitor's IP address, given `X-Raftdjango-Remote` and `X-Forwarded-For`."""
         visitor = LOCAL_ADDRESS
+        has_passed_cdn = False
         for hop in (remote, *reversed(forwarded_for.split(","))):
             address = _parse_address(hop.strip())
             if address is None:
                 break
             visitor = str(address)
-            if not any(address in network for network in self._networks):
+            if has_passed_cdn:
+                break
+            has_passed_cdn = any(address in network for network in self._cdn_networks)
+            if not has_passed_cdn and not any(address in network for network in self._networks):
                 break
         return visitor
 

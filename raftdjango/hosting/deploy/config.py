@@ -130,6 +130,9 @@ VALIDATORS = {
     "ACME_URL": Validator(
         _matches(r"https://[\w.:/%~\[\]-]+"), "the https:// URL of an ACME directory"
     ),
+    "CDN": Validator(
+        _is_list_of(_is_network), 'a list of IP addresses or networks, such as ["192.0.2.0/24"]'
+    ),
     "BALANCER": Validator(
         _is_list_of(_is_network), 'a list of IP addresses or networks, such as ["10.0.0.0/24"]'
     ),
@@ -174,6 +177,7 @@ class Config:
     caddy: str | Source | None = None
     domains: list[str] = field(default_factory=list)
     acme_url: str = LETS_ENCRYPT_URL
+    cdn: list[str] = field(default_factory=list)
     balancer: list[str] | None = None
     workers: int | str = 4
     celery_concurrency: int | str | None = None

@@ -5,6 +5,9 @@ behind NAT does not know its public address, so the check connects to each addre
 which machine has answered. It connects from the developer's computer if possible, because that is
 outside the firewall.
 
+An address of a CDN or load balancer does not identify a machine, and may lead to a dead machine
+that this deploy replaces. Such an address therefore causes at most a warning.
+
 Only domains with a missing certificate are checked, so that DNS never blocks an ordinary deploy.
 """
 
@@ -59,6 +62,10 @@ class _DomainCheck:
         self._missing = missing
         self._without_python = sorted(set(missing) - {machine.node for machine in machines})
         self._site = config.site(next(iter(config.nodes)))
+        self._intermediaries = [
+            ipaddress.ip_network(text, strict=False)
+            for text in (*config.cdn, *(config.balancer or ()))
+        ]
         self._node_by_address: dict[str, str] = {}
         self._problems: list[str] = []
 
@@ -82,13 +89,40 @@ class _DomainCheck:
                 "machine, and deploy again when the records are visible."
             )
             return
+        indirect = {
+            address: contacts.pop(address)
+            for address in list(contacts)
+            if self._is_intermediary(address, contacts[address])
+        }
+        if indirect and not self._identify(indirect):
+            self._console.warn(
+                f"The site does not answer for {domain} on port 80 of {', '.join(indirect)}. If "
+                "that is your load balancer or CDN, it must pass requests for "
+                "/.well-known/acme-challenge/ on to a running machine. It must not redirect them "
+                "to HTTPS until a machine has a certificate."
+            )
+        if contacts:
+            self._check_direct_records(domain, contacts)
+
+    def _is_intermediary(self, address: str, contact: Contact) -> bool:
+        """Return whether an address appears to belong to the site's CDN or load balancer."""
+        if not self._intermediaries or address in map(self._config.host, self._config.nodes):
+            return False
+        if any(ipaddress.ip_address(address) in network for network in self._intermediaries):
+            return True
+        # An intermediary may receive requests at other addresses than it sends them from. It may
+        # also have IPv6 addresses although neither this computer nor the machines can use IPv6.
+        is_other_server = not contact["error"] and not self._identify({address: contact})
+        return is_other_server or not contact["has_route"]
+
+    def _check_direct_records(self, domain: str, contacts: Mapping[str, Contact]) -> None:
         found = self._identify(contacts)
         self._node_by_address.update(found)
         strays = {address: contacts[address] for address in contacts if address not in found}
         unlisted = [node for node in self._config.nodes if node not in found.values()]
         if strays:
             self._report_strays(domain, strays, unlisted)
-        elif unlisted:
+        elif unlisted and not self._config.cdn:
             self._console.warn(
                 f"No DNS record of {domain} leads to {', '.join(unlisted)}. Add a record for each "
                 "machine, so that browsers can use it when another machine is down."
@@ -114,12 +148,7 @@ class _DomainCheck:
                 f"there on port 80 ({contact['error'] or 'another server responds'})."
             )
             same_family_count = list(map(_version, strays)).count(_version(address))
-            if self._config.balancer and not contact["error"]:
-                self._console.warn(
-                    f"{problem} If that is your load balancer, it must pass requests for "
-                    "/.well-known/acme-challenge/ on to the site."
-                )
-            elif self._without_python and contact["error"]:
+            if self._without_python and contact["error"]:
                 self._console.say(
                     f"{domain} has the address {address}. A deploy will check it after installing "
                     f"Python on {', '.join(self._without_python)}."

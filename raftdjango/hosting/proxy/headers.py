@@ -22,10 +22,34 @@ CLIENT_ADDRESS = "{http.request.remote.host}"
 
 def from_visitor(proxy: Proxy) -> list[JSON]:
     """Return the routes that prepare a request that has arrived over HTTPS."""
-    routes = [route(_remove_forwarded_headers(proxy)), *_describe_client("https")]
+    routes = [*_keep_only_trusted_address(proxy), *_describe_client("https")]
     if proxy.ssl_header:
         routes.append(route(_set_header(*proxy.ssl_header)))
     return routes
+
+
+def _keep_only_trusted_address(proxy: Proxy) -> list[JSON]:
+    """Return routes that remove the forwarded headers, except for the address that a CDN added.
+
+    A CDN passes on most of a visitor's headers, so only the last item of `X-Forwarded-For` is
+    reliable. That holds even if the item is one of the CDN's own addresses, because the CDN's other
+    customers can send requests from there.
+    """
+    remove = route(_remove_forwarded_headers(proxy))
+    if not proxy.trusted_networks:
+        return [remove]
+    earlier_items = {"X-Forwarded-For": [{"search_regexp": r"^.*,\s*", "replace": ""}]}
+    is_trusted = {
+        "remote_ip": {"ranges": proxy.trusted_networks},
+        "header": {"X-Forwarded-For": ["*"]},
+    }
+    save = set_variables(is_trusted="yes", forwarded_for=_header("X-Forwarded-For"))
+    restore = route(
+        _set_header("X-Forwarded-For", "{http.vars.forwarded_for}"),
+        {"handler": "headers", "request": {"replace": earlier_items}},
+        when={"vars": {"is_trusted": ["yes"]}},
+    )
+    return [route(save, when=is_trusted), remove, restore]
 
 
 def from_balancer(proxy: Proxy) -> list[JSON]:

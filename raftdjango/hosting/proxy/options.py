@@ -50,6 +50,7 @@ class Proxy(SitePaths):
     acme_url: str = LETS_ENCRYPT_URL
     balancer: list[str] | None = None
     """The networks of the load balancer, or None if the settings don't mention a load balancer."""
+    cdn: list[str] = field(default_factory=list)
     forwarding: Forwarding | None = None
     max_upload_mb: int | None = None
     ssl_header: tuple[str, str] | None = None
@@ -63,6 +64,11 @@ class Proxy(SitePaths):
     https_port: int = 443
     runtime_root: str = SitePaths.runtime_root
     state_root: str = SitePaths.state_root
+
+    @property
+    def trusted_networks(self) -> list[str]:
+        """The networks that may report a visitor's address on the HTTPS port."""
+        return [*self.cdn, *(self.balancer or ())]
 
     def peers_of(self, node: str) -> list[str]:
         """Return the hosts of all other nodes."""
@@ -98,6 +104,7 @@ def read_proxy(
         domains=list(dict.fromkeys(deploy.get("DOMAINS", ()))),
         acme_url=deploy.get("ACME_URL", LETS_ENCRYPT_URL),
         balancer=_networks(deploy["BALANCER"]) if "BALANCER" in deploy else None,
+        cdn=_networks(deploy.get("CDN", ())),
         forwarding=forwarding,
         max_upload_mb=deploy.get("MAX_UPLOAD_MB", default_limit),
         hold_s=deploy.get("HOLD_S", Config.hold_s),

@@ -14,6 +14,10 @@ if TYPE_CHECKING:
 
 HEALTH_CHECK_LOGGER = "http.handlers.reverse_proxy.health_checker"
 """This logger would write several lines per second for as long as a machine is down."""
+BROWSER_IDLE_TIMEOUT = "5s"
+"""A browser hangs if it reuses a connection to a machine that has since lost power."""
+BALANCER_IDLE_TIMEOUT = "16m"
+"""A load balancer or CDN must close an idle connection first. Cloudflare waits 15 minutes."""
 
 
 def caddy_config(proxy: Proxy, node: str) -> JSON:
@@ -35,8 +39,7 @@ def _servers(proxy: Proxy, node: str) -> JSON:
             proxy.https_port,
             [*headers.from_visitor(proxy), *_site_routes(proxy, node)],
             tls_connection_policies=[{"match": {"sni": proxy.domains}, "alpn": ["http/1.1"]}],
-            # A browser hangs if it reuses a connection to a machine that has since lost power.
-            idle_timeout="5s",
+            idle_timeout=BALANCER_IDLE_TIMEOUT if proxy.trusted_networks else BROWSER_IDLE_TIMEOUT,
         )
     if proxy.balancer or not proxy.domains:
         servers["balancer"] = _server(
@@ -61,8 +64,7 @@ def _server(port: int, routes: list[JSON], **options: Any) -> JSON:
         "protocols": ["h1"],
         "automatic_https": {"disable": True},
         "read_header_timeout": "60s",
-        # A load balancer must close an idle connection first. Some keep it for ten minutes.
-        "idle_timeout": "11m",
+        "idle_timeout": BALANCER_IDLE_TIMEOUT,
         "routes": routes,
         **options,
     }

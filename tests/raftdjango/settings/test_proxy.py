@@ -4,6 +4,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.hosting.deploy.config import read_deploy_setting
+from raftdjango.settings.proxy import CLOUDFLARE_NETWORKS
 from tests.raftdjango.settings.projects import in_production, project
 
 
@@ -14,6 +15,11 @@ from tests.raftdjango.settings.projects import in_production, project
         ({"domain": ["A.test.", "a.test", "b.xn--p1ai"]}, {"DOMAINS": ["a.test", "b.xn--p1ai"]}),
         ({"balancer": "10.0.0.9"}, {"BALANCER": ["10.0.0.9"]}),
         ({"balancer": ("fd00::/8",), "https": False}, {"BALANCER": ["fd00::/8"]}),
+        ({"cdn": "192.0.2.0/24"}, {"DOMAINS": ["www.example.com"], "CDN": ["192.0.2.0/24"]}),
+        (
+            {"cdn": "cloudflare", "balancer": "::1"},
+            {"BALANCER": ["::1"], "CDN": list(CLOUDFLARE_NETWORKS)},
+        ),
         ({"https": False}, {"BALANCER": []}),
         ({"proxy": False}, {}),
     ],
@@ -43,3 +49,9 @@ def test_a_web_command_requires_turning_off_the_proxy():
         in_production(project(RAFTDJANGO=own))
     computed = in_production(project(RAFTDJANGO=own), proxy=False)
     assert computed["RAFTDJANGO"]["DEPLOY"] == {"NAME": "shop", "WEB": "daphne"}
+
+
+@pytest.mark.parametrize("arguments", [{"https": False}, {"proxy": False}, {"cdn": "other"}])
+def test_an_unusable_cdn_is_rejected(arguments):
+    with pytest.raises(ImproperlyConfigured, match="'cdn'"):
+        in_production(project(), **{"cdn": "cloudflare", **arguments})

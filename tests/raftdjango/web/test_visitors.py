@@ -42,3 +42,11 @@ def test_no_balancer_is_trusted_by_default():
 )
 def test_the_servers_address_comes_from_the_host_header(host, expected):
     assert visitors.server_address(host, is_secure=True) == expected
+
+
+@pytest.mark.parametrize("visitor", ["203.0.113.7", "192.0.2.2", "10.0.0.9"])
+def test_a_cdn_is_trusted_for_one_address(settings, visitor):
+    settings.RAFTDJANGO = {"DEPLOY": {"BALANCER": ["10.0.0.9"], "CDN": ["192.0.2.0/24"]}}
+    find = visitors.Balancers().visitor_address
+    assert find("192.0.2.1", f"198.51.100.1, {visitor}") == visitor
+    assert find("10.0.0.9", f"198.51.100.1, {visitor}, 192.0.2.1") == visitor

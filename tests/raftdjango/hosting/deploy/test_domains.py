@@ -102,6 +102,20 @@ def test_record_of_a_replaced_machine_is_a_warning(fleet, warnings):
     assert fleet.network.issued[3:] == [("n2", DOMAIN)]
 
 
+@pytest.mark.parametrize("key", ["cdn", "balancer"])
+def test_a_machine_is_replaced_behind_a_cdn(fleet, warnings, key):
+    fleet.configure(**{key: ["198.51.100.0/24", "2001:db8::/32"]})
+    fleet.network.records[DOMAIN] = ["198.51.100.1", "2001:db8::1"]
+    fleet.network.public_addresses["198.51.100.1"] = "n2"
+    fleet.deploy(1)
+    assert warnings == []
+    fleet.add_host("n2", "https://n2.elsewhere.invalid:7001")
+    del fleet.network.public_addresses["198.51.100.1"]
+    fleet.deploy(1)
+    fleet.assert_deployed(1)
+    assert "load balancer or CDN" in warnings[0]
+
+
 def test_domain_is_added_while_a_machine_is_skipped(fleet, warnings):
     def check(kind):
         assert "https" in fleet.hosts["n1"].caddy.ports

@@ -19,6 +19,7 @@ DEFAULTS: dict[str, dict[str, object]] = {
     "0.6": {},
     "0.7": {
         "CADDY": "pinned",
+        "ACCESS_LOG": True,
         "MAX_UPLOAD_MB": 25,
         "WORKERS": "auto",
         "CELERY_CONCURRENCY": "auto",

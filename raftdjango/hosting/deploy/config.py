@@ -140,6 +140,7 @@ VALIDATORS = {
     "CELERY_CONCURRENCY": _PROCESS_COUNT,
     "MAX_UPLOAD_MB": Validator(_is_integer_between(1, 10**9), "a whole number of megabytes"),
     "READMIT_S": Validator(_is_integer_between(0, 3600), "a whole number of seconds up to 3600"),
+    "ACCESS_LOG": Validator(lambda value: isinstance(value, bool), "True or False"),
     "DRAIN_S": Validator(_is_integer_between(0, 600), "a whole number of seconds up to 600"),
     "HOLD_S": Validator(_is_integer_between(1, 600), "a whole number of seconds from 1 to 600"),
     "FINISH_S": Validator(_is_integer_between(1, 60), "a whole number of seconds from 1 to 60"),
@@ -183,6 +184,7 @@ class Config:
     celery_concurrency: int | str | None = None
     max_upload_mb: int | None = None
     readmit_s: int = 180
+    access_log: bool = False
     drain_s: int = 10
     hold_s: int = 20
     finish_s: int = 10

@@ -7,6 +7,7 @@ cutover.py       holds requests during a cutover, and shows the maintenance page
 headers.py       decides which forwarded headers are trusted
 static_files.py  serves the static files
 certificates.py  obtains the certificates, and forwards ACME challenges
+logs.py          writes the access log, and keeps credentials out of all logs
 handlers.py      builds the elements of Caddy's JSON format
 
 The configuration uses only features that all versions since Caddy 2.6.2 have. It names no release,

@@ -53,6 +53,7 @@ class Proxy(SitePaths):
     cdn: list[str] = field(default_factory=list)
     forwarding: Forwarding | None = None
     max_upload_mb: int | None = None
+    access_log: bool = False
     ssl_header: tuple[str, str] | None = None
     """The name and the value of the HTTP header in `SECURE_PROXY_SSL_HEADER`."""
     allowed_host: str = "localhost"
@@ -107,6 +108,7 @@ def read_proxy(
         cdn=_networks(deploy.get("CDN", ())),
         forwarding=forwarding,
         max_upload_mb=deploy.get("MAX_UPLOAD_MB", default_limit),
+        access_log=deploy.get("ACCESS_LOG", Config.access_log),
         hold_s=deploy.get("HOLD_S", Config.hold_s),
         ssl_header=_ssl_header(),
         allowed_host=_allowed_host(),

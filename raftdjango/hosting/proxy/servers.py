@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.hosting.proxy import headers, routing
+from raftdjango.hosting.proxy import headers, logs, routing
 from raftdjango.hosting.proxy.certificates import NODE_CERTIFICATE_TAG, challenge_routes, tls_app
 from raftdjango.hosting.proxy.handlers import JSON, respond, route, subroute
 from raftdjango.hosting.proxy.static_files import static_routes
@@ -12,8 +12,6 @@ from raftdjango.hosting.proxy.static_files import static_routes
 if TYPE_CHECKING:
     from raftdjango.hosting.proxy.options import Proxy
 
-HEALTH_CHECK_LOGGER = "http.handlers.reverse_proxy.health_checker"
-"""This logger would write several lines per second for as long as a machine is down."""
 BROWSER_IDLE_TIMEOUT = "5s"
 """A browser hangs if it reuses a connection to a machine that has since lost power."""
 BALANCER_IDLE_TIMEOUT = "16m"
@@ -26,7 +24,7 @@ def caddy_config(proxy: Proxy, node: str) -> JSON:
         # By default, the admin endpoint is a TCP port, to which every local user can connect.
         "admin": {"listen": f"unix/{proxy.admin_socket}", "config": {"persist": False}},
         "storage": {"module": "file_system", "root": str(proxy.proxy_state)},
-        "logging": {"logs": {"default": {"exclude": [HEALTH_CHECK_LOGGER]}}},
+        "logging": logs.logging_config(proxy),
         "apps": {"tls": tls_app(proxy), "http": {"servers": _servers(proxy, node)}},
     }
 
@@ -40,11 +38,13 @@ def _servers(proxy: Proxy, node: str) -> JSON:
             [*headers.from_visitor(proxy), *_site_routes(proxy, node)],
             tls_connection_policies=[{"match": {"sni": proxy.domains}, "alpn": ["http/1.1"]}],
             idle_timeout=BALANCER_IDLE_TIMEOUT if proxy.trusted_networks else BROWSER_IDLE_TIMEOUT,
+            **logs.server_options(proxy),
         )
     if proxy.balancer or not proxy.domains:
         servers["balancer"] = _server(
             proxy.port,
             [*_connection_routes(), *headers.from_balancer(proxy), *_site_routes(proxy, node)],
+            **logs.server_options(proxy),
         )
     if proxy.forwarding:
         policy = {"certificate_selection": {"any_tag": [NODE_CERTIFICATE_TAG]}}
@@ -95,6 +95,7 @@ def _redirect_routes(proxy: Proxy, node: str) -> list[JSON]:
 
 def _site_routes(proxy: Proxy, node: str) -> list[JSON]:
     return [
+        *logs.access_routes(proxy),
         *challenge_routes(proxy, node),
         *routing.status_routes(proxy, node),
         *_upload_limit_routes(proxy),

@@ -1,4 +1,4 @@
-"""`raftsite logs`: the journals of all machines, merged by time.
+"""`raftsite logs`: the journals and access logs of all machines, merged by time.
 
 The journals are read in pages, even with `--follow`. This limits the memory that a long period
 needs, and leaves no `journalctl` running on a machine after the connection has ended.
@@ -12,7 +12,7 @@ from collections import deque
 from concurrent.futures import wait
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.hosting.deploy.remote import inspection
+from raftdjango.hosting.deploy.remote import access_log, inspection
 from raftdjango.hosting.raftsite.session import NO_MACHINE
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.parallel import start_threads
@@ -38,7 +38,7 @@ class _Entry(NamedTuple):
 
 
 class _Journal:
-    """A position in one machine's journal."""
+    """A position in one machine's journal or access log."""
 
     def __init__(self, session: Session, machine: Machine, services: list[str], start: str) -> None:
         self.is_available = True
@@ -52,7 +52,7 @@ class _Journal:
         node = self._machine.node
         with self._session.tolerating_failure(node):
             while True:
-                page = self._machine.call(inspection.read_log, self._services, self._options)
+                page = self._read_page()
                 for entry in page:
                     self._options = [f"--after-cursor={entry['cursor']}"]
                     yield _Entry(entry["time_us"], node, entry["service"], entry["message"])
@@ -62,6 +62,11 @@ class _Journal:
             self._options = [item for item in self._options if not item.startswith("--lines")]
             return
         self.is_available = False
+
+    def _read_page(self) -> list[inspection.LogEntry]:
+        if self._services == [access_log.SERVICE]:
+            return self._machine.call(access_log.read, self._options)
+        return self._machine.call(inspection.read_log, self._services, self._options)
 
 
 def show_logs(
@@ -84,6 +89,9 @@ def show_logs(
 
 
 def _select_services(session: Session, selected: list[str]) -> list[str]:
+    if access_log.SERVICE in selected:
+        _check_access_log(session, selected)
+        return selected
     by_node = session.ask_all(lambda machine: machine.call(inspection.list_services))
     known = sorted({name for names in by_node.values() for name in names})
     if unknown := [name for name in selected if name not in known]:
@@ -91,6 +99,18 @@ def _select_services(session: Session, selected: list[str]) -> list[str]:
             f"The site has no service called {unknown[0]}. Choose from: {', '.join(known)}."
         )
     return selected or known
+
+
+def _check_access_log(session: Session, selected: list[str]) -> None:
+    if len(selected) > 1:
+        raise UsageError(
+            "The access log cannot be merged with other logs. Pass only --service access."
+        )
+    if not session.config.access_log:
+        session.console.warn(
+            "The access log is turned off. To record requests, set "
+            "RAFTDJANGO['DEPLOY']['ACCESS_LOG'] to True, and deploy."
+        )
 
 
 def _follow(session: Session, journals: list[_Journal]) -> None:

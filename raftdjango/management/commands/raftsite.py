@@ -64,7 +64,8 @@ SUBCOMMANDS: dict[str, tuple[str, list[Argument]]] = {
                 "--service",
                 action="append",
                 default=[],
-                help="Show only this service, such as web or celery. Can be used multiple times.",
+                help="Show only this service, such as web or celery. Can be used multiple times. "
+                "The name 'access' selects the access log.",
             ),
             NODE,
         ],

@@ -13,6 +13,7 @@ durable.py        writing and deleting files so that the change survives a power
 survey.py         the state of the machine and its network; changes nothing
 resources.py      the size of the machine's memory and disks
 inspection.py     the services, releases and logs, for `raftsite`
+access_log.py     reads the proxy's access log, for `raftsite`
 commands.py       runs the installed release's management commands, for `raftsite`
 pausing.py        pauses the workers during `raftsite import`, and restarts the site afterward
 transfers.py      temporary directories for the backups that `raftsite` uploads and downloads

@@ -125,6 +125,11 @@ class SitePaths:
         return Path(self.state_root, f"{self.name}-proxy")
 
     @property
+    def access_log_file(self) -> Path:
+        """The current access log. Caddy adds a timestamp to the names of the rotated files."""
+        return self.proxy_state / "access.log"
+
+    @property
     def certificates(self) -> Path:
         """The directory in which the proxy keeps the certificates of the site's domains."""
         return self.proxy_state / "certificates"

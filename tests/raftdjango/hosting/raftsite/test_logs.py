@@ -1,3 +1,4 @@
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -37,6 +38,28 @@ ALL = ["n1 web: one", "n2 web: key=[hidden]", r"n1 celery: \x1b[0m", "n1 web: fi
 def test_entries_are_selected_and_merged(capfd, options, expected):
     run("logs", *options)
     assert shown(capfd) == expected
+
+
+def requests(*seconds):
+    lines = []
+    for second in seconds:
+        request = {"remote_ip": "192.0.2.1", "method": "GET", "host": "", "uri": f"/{second}"}
+        fields = {"ts": 1_700_000_000 + second, "status": 200, "size": 5, "duration": 0.01}
+        lines.append(json.dumps({"request": request, **fields}) + "\n")
+    return "".join(lines)
+
+
+@pytest.mark.parametrize("option", ["--lines=5", "--since=2023-11-14T22:13:22Z"])
+def test_the_access_log_includes_rotated_files(hosts, capfd, option):
+    hosts[0].write("var/lib/shop-proxy/access-1.log", requests(1, 2) + "corrupt\n")
+    hosts[0].write("var/lib/shop-proxy/access-2.log", requests(3, 5))
+    current = hosts[0].write("var/lib/shop-proxy/access.log", requests(6, 7).rstrip())
+    current.with_name("access-3.log").symlink_to(hosts[0].write("private", requests(8)))
+    hosts[1].write("var/lib/shop-proxy/access.log", requests(4))
+    run("logs", "--service=access", option)
+    lines = shown(capfd)
+    assert [line.split()[4] for line in lines] == ["/2", "/3", "/4", "/5", "/6"]
+    assert lines[2] == "n2 access: 192.0.2.1 GET /4 200 5 B 10 ms"
 
 
 def test_an_unknown_service_is_rejected():

@@ -53,6 +53,11 @@ def test_a_public_file_is_served_at_its_url(get):
     assert get(storages["default"].url("pub/a.txt")) == "pub/a.txt"
 
 
+def test_a_shared_cache_may_store_a_public_file(client, monkeypatch):
+    monkeypatch.setattr(f"{MIDDLEWARE}.max_age_s", 60)
+    assert client.get("/media/pub/a.txt")["Cache-Control"] == "max-age=60"
+
+
 def test_a_name_is_decoded_once(client):
     assert client.get(storages["default"].url(NAMES[1])).getvalue().decode() == NAMES[1]
 

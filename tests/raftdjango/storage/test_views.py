@@ -119,3 +119,10 @@ def test_under_asgi_the_file_is_streamed(get, wrapped):
 
     assert response.is_async
     assert async_to_sync(chunks)() == [DATA[:7], DATA[7:14], DATA[14:]]
+
+
+def test_a_shared_cache_may_not_store_the_file(get, rf):
+    assert get()["Cache-Control"] == "private, no-cache"
+    for headers in ({}, {"range": "bytes=1-2"}, {"if-none-match": get()["ETag"]}):
+        response = serve(rf.get("/", headers=headers), "dir/film.mp4", max_age=3600)
+        assert response["Cache-Control"] == "private, max-age=3600"

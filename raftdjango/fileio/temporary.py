@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import io
+import math
 import os
 import shutil
 import tempfile
@@ -137,6 +138,15 @@ def _available_bytes(directory: Path) -> int:
     return shutil.disk_usage(directory).free - _reserved_bytes(directory)
 
 
+def spare_bytes(directory: Path) -> float:
+    """Return how much more a directory can hold without endangering the databases or the memory."""
+    # Some network and in-memory file systems report a capacity of zero.
+    spare = _available_bytes(directory) if shutil.disk_usage(directory).total else math.inf
+    if _is_in_memory(directory):
+        spare = min(spare, available_memory() * MEMORY_FRACTION_MAX)
+    return max(0, spare)
+
+
 def check_space(directory: Path, size: int = 0, *, is_chunk: bool = False) -> None:
     """Raise `DiskFull` unless `size` more bytes fit without using the databases' reserved space.
 
@@ -200,6 +210,8 @@ def temporary_file(directory: Path | None = None) -> IO[bytes]:
 class SpooledBody(tempfile.SpooledTemporaryFile[bytes]):
     """The body of a request. Above `max_size`, it moves to `upload_directory()`."""
 
+    directory: Path
+    """The location of the data after the rollover."""
     _file: Any
     _rolled: bool
 
@@ -208,7 +220,8 @@ class SpooledBody(tempfile.SpooledTemporaryFile[bytes]):
         if self._rolled:
             return
         memory = self._file
-        self._file = temporary_file(upload_directory())
+        self.directory = upload_directory()
+        self._file = temporary_file(self.directory)
         self._rolled = True
         self._file.write(memory.getvalue())
         self._file.seek(memory.tell())

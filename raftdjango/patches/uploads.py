@@ -15,6 +15,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from django.conf import settings
 
+from raftdjango.fileio.body_budget import MEMORY_BYTES, body_factory
 from raftdjango.fileio.scratch import UPLOAD_PREFIX, remove_leftovers
 from raftdjango.fileio.temporary import DiskFull, SpooledBody, check_space, temporary_directory
 
@@ -70,7 +71,8 @@ def relocate_body(read_body: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(read_body)
     async def wrapper(self: Any, receive: Callable[[], Any]) -> IO[bytes]:
-        memory_bytes = settings.FILE_UPLOAD_MAX_MEMORY_SIZE
+        create_body = body_factory.get()
+        memory_bytes = MEMORY_BYTES if create_body else settings.FILE_UPLOAD_MAX_MEMORY_SIZE
         errors: list[DiskFull] = []
 
         async def receive_and_store() -> dict[str, Any]:
@@ -90,7 +92,8 @@ def relocate_body(read_body: Callable[..., Any]) -> Callable[..., Any]:
             return message
 
         with ExitStack() as on_failure:
-            body = on_failure.enter_context(SpooledBody(memory_bytes))
+            body = create_body() if create_body else SpooledBody(memory_bytes)
+            on_failure.callback(body.close)
             empty_file = await read_body(self, receive_and_store)
             empty_file.close()
             if errors:

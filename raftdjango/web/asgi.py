@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from asgiref.compatibility import guarantee_single_callable
 
+from raftdjango.fileio.body_budget import BudgetedBody, body_factory
 from raftdjango.fileio.temporary import DiskFull
 from raftdjango.web import full_disk
 from raftdjango.web.downloads import ASGIDownload
 from raftdjango.web.visitors import Balancers, is_https, server_address
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 PLAIN_SCHEMES = {"http": "http", "websocket": "ws"}
 SECURE_SCHEMES = {"http": "https", "websocket": "wss"}
@@ -25,6 +26,7 @@ class ProxiedApplication:
     def __init__(self, application: Callable[..., Any]) -> None:
         self._application = guarantee_single_callable(application)  # type: ignore[no-untyped-call]
         self._balancers = Balancers()
+        self._budget = full_disk.create_budget()
 
     async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
         """Call the application with a scope that describes the visitor's connection."""
@@ -44,7 +46,7 @@ class ProxiedApplication:
             try:
                 streaming = _header(scope, b"x-raftdjango-streaming")
                 download = ASGIDownload(scope["method"], scope["path"], send, streaming)
-                with closing(download):
+                with self._budgeting(address), closing(download):
                     await self._application(scope, receive, download.send)
             except DiskFull as error:
                 full_disk.log_rejection(scope["path"], error)
@@ -53,6 +55,18 @@ class ProxiedApplication:
                 await send({"type": "http.response.body", "body": full_disk.BODY})
         else:
             await self._application(scope, receive, send)
+
+    @contextmanager
+    def _budgeting(self, address: str) -> Iterator[None]:
+        """Charge the request's body to the visitor, if Django's handler stores that body."""
+
+        def create_body() -> BudgetedBody:
+            # Some versions of Django leave the body open after an error.
+            return cleanup.enter_context(closing(BudgetedBody(self._budget, address)))
+
+        with ExitStack() as cleanup:
+            cleanup.callback(body_factory.reset, body_factory.set(create_body))
+            yield
 
 
 def _header(scope: dict[str, Any], name: bytes) -> str:

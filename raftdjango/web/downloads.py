@@ -17,9 +17,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
-from raftdjango.fileio.temporary import RawTemporaryFile, SpooledBody, upload_directory
+from raftdjango.fileio.temporary import RawTemporaryFile, upload_directory
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -34,11 +34,6 @@ BUFFER_MAX_BYTES = 100_000_000
 BUFFER_MAX_S = 30.0
 CHUNK_BYTES = 64 * 1024
 MEMORY_BYTES = 256 * 1024
-
-
-def temporary_file() -> IO[bytes]:
-    """Return a file for the body of a request. A small body stays in memory."""
-    return SpooledBody(MEMORY_BYTES)
 
 
 def _needs_length(method: str, status: str, headers: Headers) -> bool:

@@ -1,12 +1,21 @@
-"""The response to a request whose body does not fit on the disk."""
+"""The space for request bodies, and the response to a request whose body does not fit."""
 
 from __future__ import annotations
 
 import logging
 
+from raftdjango.conf import raw_settings
+from raftdjango.fileio.body_budget import BodyBudget
+
 logger = logging.getLogger(__name__)
 
 BODY = b"The server has no room for this request. Try again later.\n"
+
+
+def create_budget() -> BodyBudget:
+    """Return a budget for the request bodies of one process."""
+    deploy = raw_settings().get("DEPLOY") or {}
+    return BodyBudget(deploy.get("MAX_UPLOAD_MB"))
 
 
 def log_rejection(path: str, error: OSError) -> None:

@@ -7,15 +7,16 @@ inside a transaction would hold the write lock for as long as the upload takes.
 
 from __future__ import annotations
 
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import IO, TYPE_CHECKING
 
 from raftdjango.admission.entering import admit
 from raftdjango.admission.gate import Overloaded
 from raftdjango.admission.rejections import rejection
+from raftdjango.fileio.body_budget import MEMORY_BYTES, BudgetedBody
 from raftdjango.fileio.temporary import DiskFull
 from raftdjango.web import full_disk
-from raftdjango.web.downloads import CHUNK_BYTES, MEMORY_BYTES, WSGIDownload, temporary_file
+from raftdjango.web.downloads import CHUNK_BYTES, WSGIDownload
 from raftdjango.web.visitors import Balancers, has_left, is_https, server_address
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ class ProxiedApplication:
         self._application = application
         self._gate = gate
         self._balancers = Balancers()
+        self._budget = full_disk.create_budget()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Receive the request, and call the application when the gate admits the request."""
@@ -51,7 +53,8 @@ class ProxiedApplication:
             cleanup.callback(download.close)
             try:
                 if "CONTENT_LENGTH" in environ or "HTTP_TRANSFER_ENCODING" in environ:
-                    _receive_body(environ, cleanup.enter_context(temporary_file()))
+                    file = BudgetedBody(self._budget, environ["REMOTE_ADDR"])
+                    _receive_body(environ, cleanup.enter_context(closing(file)))
                 response = self._call_application(environ, download.start_response)
             except IncompleteRequest:
                 start_response("400 Bad Request", [("Content-Type", "text/plain")])

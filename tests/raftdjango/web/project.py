@@ -3,16 +3,27 @@
 import os
 from pathlib import Path
 
+from django.conf import settings
 from django.core.asgi import get_asgi_application
+from django.core.handlers.asgi import ASGIHandler
 from django.core.wsgi import get_wsgi_application
 from django.http import FileResponse, HttpResponse, JsonResponse, StreamingHttpResponse
 from django.urls import path
 
+from raftdjango.fileio import body_budget
+from raftdjango.patches.uploads import relocate_body
 from raftdjango.web import downloads, uvicorn_worker
 from tests.support.waiting import TIMEOUT_S, await_until, wait_until
 
 if Path("break_import").exists():
     raise RuntimeError("The project is broken.")
+
+if Path("small_budget").exists():
+    body_budget.BUDGET_BYTES_MIN = 0
+    body_budget.UPLOADS_PER_BUDGET = 1
+    settings.RAFTDJANGO["DEPLOY"]["MAX_UPLOAD_MB"] = 16
+    # The app would apply this patch, but this project does not install the app.
+    ASGIHandler.read_body = relocate_body(ASGIHandler.read_body)
 
 uvicorn_worker.REQUEST_WAIT_S = TIMEOUT_S  # The machine may be busy.
 downloads.BUFFER_MAX_S = TIMEOUT_S

@@ -148,6 +148,26 @@ def test_slow_visitors_and_hung_views_do_not_block_a_worker(site, interface):
     site.finish_stream(stream)
 
 
+@both_servers
+def test_unfinished_uploads_use_only_their_visitors_share_of_the_disk(site, interface):
+    (site.directory / "small_budget").touch()
+    site.serve(interface)
+
+    def upload(megabytes, *, missing_bytes=0, visitor="192.0.2.1"):
+        size = int(megabytes * 1_000_000)
+        headers = f"X-Raftdjango-Remote: {visitor}\r\nContent-Length: {size + missing_bytes}"
+        return site.send(
+            f"POST /pid HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n".encode() + bytes(size)
+        )
+
+    unfinished = upload(7, missing_bytes=1)
+    assert site.response(upload(3)).status == 507
+    assert site.response(upload(0.2)).status == 200
+    assert site.response(upload(3, visitor="192.0.2.2")).status == 200
+    unfinished.close()
+    wait_until(lambda: site.response(upload(7)).status == 200, "the release of the space")
+
+
 def test_large_bodies_chunked_bodies_and_files_arrive_intact(site):
     (site.directory / "file").write_bytes(LARGE_BODY)
     site.serve("wsgi")

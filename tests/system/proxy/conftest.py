@@ -10,10 +10,15 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from raftdjango.hosting.proxy import routing
 from raftdjango.hosting.proxy.options import Forwarding, Proxy
 from raftdjango.ops.certificates import issue_disposable
-from tests.support.needs import find
+from tests.support.needs import CURRENT_CADDY, find
 from tests.support.waiting import TIMEOUT_S
 from tests.system.proxy.machines import Machine
 
+both_versions = pytest.mark.parametrize(
+    "create",
+    ["caddy", pytest.param(CURRENT_CADDY, marks=pytest.mark.needs(CURRENT_CADDY))],
+    indirect=True,
+)
 _numbers = count()
 
 
@@ -31,8 +36,9 @@ def directory():
 
 
 @pytest.fixture
-def create(directory, monkeypatch):
+def create(directory, monkeypatch, request):
     """A function that creates machines with the given options of `Proxy`, without starting Caddy."""
+    program = getattr(request, "param", "caddy")
     # On a busy machine, a healthy server could otherwise be considered unresponsive.
     monkeypatch.setattr(routing, "HEALTH_TIMEOUT", f"{TIMEOUT_S}s")
 
@@ -59,6 +65,8 @@ def create(directory, monkeypatch):
                 **options,
             )
             machine = Machine(find("caddy"), proxy, node, directory / node, authority)
+            if program == CURRENT_CADDY:
+                machine.caddy.use_current_version()
             machines.append(cleanup.enter_context(closing(machine)))
         return machines
 

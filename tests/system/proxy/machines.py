@@ -189,13 +189,22 @@ class Machine:
         self.stop_web_server()
         self._server.server_close()
 
-    def connect(self, *, port=None, source="127.0.0.1", authority=None, name=None):
+    def connect(
+        self,
+        *,
+        port=None,
+        source="127.0.0.1",
+        authority=None,
+        name=None,
+        protocols=("h2", "http/1.1"),
+    ):
+        """Open a connection. By default, it offers both protocols over TLS, as browsers do."""
         connection = http.client.HTTPConnection(name or self.host)
         address = (self.host, port or self.proxy.port)
         connection.sock = socket.create_connection(address, TIMEOUT_S, (source, 0))
         if authority:
             context = ssl.create_default_context(cafile=authority)
-            context.set_alpn_protocols(["h2", "http/1.1"])  # Offer both protocols, as browsers do.
+            context.set_alpn_protocols(protocols)
             connection.sock = context.wrap_socket(connection.sock, server_hostname=connection.host)
         return connection
 

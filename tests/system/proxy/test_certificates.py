@@ -6,6 +6,7 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 
+from tests.support.needs import CURRENT_CADDY
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.proxy.pebble import DOMAIN, Pebble
 
@@ -61,12 +62,16 @@ def test_challenges_reach_their_machine_although_a_peer_is_dead(create, pebble):
         n1.request(port=n1.proxy.port)
 
 
-@pytest.mark.parametrize("key", ["cdn", "balancer"])
+@pytest.mark.needs(CURRENT_CADDY)
+@pytest.mark.parametrize(
+    ("create", "key"), [(CURRENT_CADDY, "cdn"), ("caddy", "balancer")], indirect=["create"]
+)
 def test_a_cdn_connects_to_the_https_port(create, pebble, key):
     options = {key: ["127.0.0.8/30"], "acme_url": pebble.url, "authority": pebble.api_authority}
     n1, n2 = create(2, domains=[DOMAIN], **options)
     pebble.start(target=n1)
     https = {"port": n1.proxy.https_port, "authority": pebble.root, "name": DOMAIN}
+    https["protocols"] = ["http/1.1"]
     assert n1.caddy.config["apps"]["http"]["servers"]["https"]["idle_timeout"] == "16m"
 
     def has_certificate():

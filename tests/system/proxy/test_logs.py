@@ -1,12 +1,17 @@
 """The logs say who requested what, without revealing credentials."""
 
+import json
+import subprocess
+from types import SimpleNamespace
+
 import pytest
 
-from raftdjango.hosting.deploy.remote import access_log
+from raftdjango.hosting.deploy.remote import access_log, proxy
 from raftdjango.hosting.proxy import logs
 from tests.support.waiting import wait_until
+from tests.system.proxy.conftest import both_versions
 
-pytestmark = pytest.mark.needs("caddy")
+pytestmark = [pytest.mark.needs("caddy"), both_versions]
 
 CREDENTIALS = {"X-Api-Key": "hunter2", "Cookie": "id=hunter2", "Referer": "/?key=hunter2"}
 LOGGED_PATHS = {
@@ -65,3 +70,23 @@ def test_the_access_log_is_rotated_and_bounded(start, monkeypatch):
     assert len(wait_for_entries(n1, 20, f"--after-cursor={first['cursor']}")) == 20
     fill_one_file()
     wait_until(lambda: first not in access_log.read(n1.proxy, []), "the oldest file's deletion")
+
+
+def test_the_configuration_is_valid_before_the_log_directory_exists(create, monkeypatch):
+    def run(command, environment, **options):
+        subprocess.run([n1.caddy.program, *command[1:]], env=environment, check=True)
+
+    (n1,) = create(1, access_log=True)
+    n1.proxy.proxy_state.rmdir()
+    monkeypatch.setattr(proxy, "run", run)
+    monkeypatch.setattr(proxy.shutil, "chown", lambda *arguments: None)
+    monkeypatch.setattr(proxy.durable, "write_text", lambda path, text, **_: path.write_text(text))
+    site = SimpleNamespace(
+        name="shop",
+        proxy_file="config",
+        proxy_unit="proxy",
+        access_log_file=n1.proxy.access_log_file,
+    )
+    proxy.validate(site, {"config": json.dumps(n1.caddy.config)})
+    # The site's user would not be allowed to create this directory.
+    assert not n1.proxy.proxy_state.exists()

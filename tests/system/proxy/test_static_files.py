@@ -6,6 +6,8 @@ from urllib.parse import quote
 
 import pytest
 
+from tests.system.proxy.conftest import both_versions
+
 pytestmark = pytest.mark.needs("caddy")
 
 NAMES = ["site.css", "css/site.0123456789ab.css", "é 100%.css", "a?[b]*.css", "{env.HOME}.css"]
@@ -55,6 +57,7 @@ def test_a_file_stays_available_while_a_deploy_changes_the_links(start, director
     assert {response.result().body for response in responses} == {b"old"}
 
 
+@both_versions
 def test_only_whole_static_text_files_are_compressed(start, directory):
     content = b"body { color: red }\n" * 500
     for name in ("site.css", "photo.png", "packed.js"):

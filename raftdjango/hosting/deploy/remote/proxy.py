@@ -40,7 +40,9 @@ def validate(site: Site, files: Files) -> None:
         return
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "proxy.json")
-        durable.write_text(path, files[str(site.proxy_file)], mode=0o640, group_of=site.name)
+        # Caddy opens its log files, but systemd creates their directory only at the first start.
+        text = files[str(site.proxy_file)].replace(str(site.access_log_file), f"{directory}/log")
+        durable.write_text(path, text, mode=0o640, group_of=site.name)
         shutil.chown(directory, site.name)
         run(
             [program_in(services.unit_in(files, site.proxy_unit)), "validate", "--config", path],

@@ -47,7 +47,8 @@ def check_are_free(site: Site, ports: dict[str, int]) -> None:
 
 def _own_ports(site: Site) -> set[int]:
     ports: set[int] = set()
-    if services.is_active(site.proxy_unit):
+    # A deploy that was killed may have left only the standby running.
+    if services.is_active(site.proxy_unit) or site.standby_unit_file.exists():
         ports.update(probes.proxy_ports(site).values())
     if services.installed_unit(site.web_unit) and not probes.uses_proxy(site):
         ports.add(probes.installed_web_port(site))

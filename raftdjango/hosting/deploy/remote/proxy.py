@@ -102,8 +102,10 @@ def reload_if_outdated(site: Site) -> None:
     mark_outdated(site)
     if proxy_config.is_for_current_caddy(read_text(site.proxy_file)):
         with Standby(site) as standby:
-            _reload(site)
-            standby.hand_over(FIRST)
+            try:
+                _reload(site)
+            finally:
+                standby.hand_over(FIRST)
     else:
         _reload(site)  # Caddy 2.6 still serves the connections that it has accepted.
     _record(site, CONFIG_RECORD, digest)

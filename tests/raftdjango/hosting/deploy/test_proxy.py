@@ -143,6 +143,25 @@ def test_proxy_restarts_without_draining(fleet):
     assert fleet.hosts["n1"].starts.count(PROXY) == 2
 
 
+def test_standby_of_a_killed_deploy_is_removed(fleet):
+    host = fleet.hosts["n1"]
+    host.other_ports.update(host.caddy.ports.values())
+    host.caddy.stop()
+    host.caddy.has_standby = True
+    host.write(host.site.standby_unit_file, "")
+    fleet.deploy(1)
+    fleet.assert_deployed(1)
+
+
+def test_proxy_restarts_even_if_the_standby_cannot_start(fleet):
+    host = fleet.hosts["n1"]
+    host.failing_path = host.site.standby_file
+    fleet.proxy_unit += "\nNice=1"
+    fleet.deploy(2)
+    fleet.assert_deployed(2)
+    assert any(line.startswith("n1: The standby proxy did not") for line in fleet.dialog.messages)
+
+
 def test_all_proxies_trust_a_new_authority_before_the_first_switch(fleet):
     for host in fleet.hosts.values():
         host.caddy.ca_file.write_text("another authority")

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.needs import CURRENT_CADDY
 from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.system.proxy.conftest import both_versions
 from tests.system.proxy.pebble import DOMAIN, Pebble
 
 pytestmark = pytest.mark.needs("caddy", "pebble")
@@ -19,6 +20,7 @@ def pebble(directory):
         yield Pebble(directory, cleanup)
 
 
+@both_versions
 def test_challenges_reach_their_machine_although_a_peer_is_dead(create, pebble):
     n1, dead, n3, n4 = create(
         4,
@@ -28,12 +30,15 @@ def test_challenges_reach_their_machine_although_a_peer_is_dead(create, pebble):
         ssl_header=("Cf-Visitor", r'\{"scheme":"https"\}'),
     )
     pebble.start(target=n1)
-    https = {"port": n1.proxy.https_port, "authority": pebble.root, "name": DOMAIN}
+    https = {
+        "port": n1.proxy.https_port,
+        "authority": pebble.root,
+        "name": DOMAIN,
+        "protocols": ["http/1.1"],
+    }
 
     def certificate(machine):
         with suppress(ssl.SSLError), closing(machine.connect(**https)) as connection:
-            # Over HTTP/2, Chromium would save an interrupted download as if it were complete.
-            assert connection.sock.selected_alpn_protocol() == "http/1.1"
             return connection.sock.getpeercert(binary_form=True)
 
     def start(machine):

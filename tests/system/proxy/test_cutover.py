@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.system.proxy.conftest import both_versions
 
 pytestmark = pytest.mark.needs("caddy")
 
@@ -25,6 +26,7 @@ def health(machine):
 
 
 @pytest.mark.parametrize("size", [1, 2])
+@both_versions
 def test_held_requests_arrive_unchanged_and_once(start, size):
     machines = start(size, hold_s=int(TIMEOUT_S), max_upload_mb=1)
     first = machines[0]

@@ -8,6 +8,7 @@ import pytest
 from raftdjango.hosting.proxy import routing
 from raftdjango.hosting.proxy.handlers import reverse_proxy, route
 from tests.support.waiting import wait_until
+from tests.system.proxy.conftest import both_versions
 
 pytestmark = pytest.mark.needs("caddy")
 
@@ -16,6 +17,7 @@ def wait_for_route(machine, node):
     wait_until(lambda: {machine.echo()["node"] for _ in range(20)} == {node}, f"a route to {node}")
 
 
+@both_versions
 def test_visitors_go_to_a_peer_only_if_it_can_write(start):
     n1, n2, n3 = start()
     wait_for_route(n1, "n1")
@@ -33,6 +35,7 @@ def test_visitors_go_to_a_peer_only_if_it_can_write(start):
 
 
 @pytest.mark.parametrize("is_forwarded", [False, True])
+@both_versions
 def test_requests_streams_and_websockets_pass_unchanged(start, is_forwarded):
     n1, _ = start(2, max_upload_mb=1)
     if is_forwarded:
@@ -56,6 +59,7 @@ def test_requests_streams_and_websockets_pass_unchanged(start, is_forwarded):
 
 
 @pytest.mark.parametrize("switching", [0, 1, 3])
+@both_versions
 def test_a_request_that_fails_is_never_sent_again(start, switching):
     machines = start()
     for machine in machines[:switching]:

@@ -41,6 +41,9 @@ class DeployRequest:
                 "--new-certificates cannot be combined with --skip, because the other machines "
                 "would no longer trust the skipped machine. Repair or remove that machine first."
             )
+        self._check_release()
+
+    def _check_release(self) -> None:
         if self.release == "":
             raise UsageError("--release needs the id of a release, or the word 'previous'.")
         if self.release and (self.copied_variables or self.env_file or self.removed_variables):

@@ -38,7 +38,7 @@ class BodyBudget:
 
     def __init__(self, max_upload_mb: int | None) -> None:
         largest_body = max_upload_mb * 1_000_000 if max_upload_mb else math.inf
-        self._limit = max(BUDGET_BYTES_MIN, UPLOADS_PER_BUDGET * largest_body)
+        self.limit = max(BUDGET_BYTES_MIN, UPLOADS_PER_BUDGET * largest_body)
         self._used: Counter[str] = Counter()
         self._lock = PerProcess(threading.Lock)
 
@@ -46,7 +46,7 @@ class BodyBudget:
         """Reserve `size` more bytes for a visitor, and return whether that was possible."""
         visitor = _visitor_of(address)
         # This lets a single visitor use half of the space that was free at first.
-        limit = min(self._limit, 2 * free_bytes)
+        limit = min(self.limit, 2 * free_bytes)
         with self._lock.get():
             remaining = limit - self._used.total() - size
             if self._used[visitor] + size > remaining:
@@ -89,10 +89,12 @@ class BudgetedBody(SpooledBody):
     def _reserve(self, size: int) -> None:
         free_bytes = spare_bytes(self.directory)
         if not self._budget.reserve(self._address, size, free_bytes):
+            is_short = 2 * free_bytes < self._budget.limit
+            remedy = "free up space" if is_short else "raise DEPLOY['MAX_UPLOAD_MB']"
             raise DiskFull(
                 f"The requests from {self._address} have used their share of the space for request "
                 f"bodies. Apart from reserved space, {free_bytes / 2**20:.0f} MiB are free in "
-                f"{self.directory}. To allow more, free up space or raise DEPLOY['MAX_UPLOAD_MB'].",
+                f"{self.directory}. To allow more, {remedy}.",
                 self.directory,
             )
         self._reserved_bytes += size

@@ -59,8 +59,6 @@ RestartSec=1
 # Caddy waits for running requests when it stops, but a stream may never end.
 TimeoutStopSec=30
 LimitNOFILE=262144
-# If memory runs out, the proxy can still pass visitors to another machine.
-OOMScoreAdjust=-500
 
 # The runtime directory has Caddy's admin socket, and the state directory has the certificates.
 RuntimeDirectory={name}-proxy

@@ -18,7 +18,15 @@ from tests.support.waiting import TIMEOUT_S, await_until, wait_until
 if Path("break_import").exists():
     raise RuntimeError("The project is broken.")
 
+
+def write_and_report(body, data, write=body_budget.BudgetedBody.write):
+    count = write(body, data)
+    Path(f"stored-{body.tell()}").touch()
+    return count
+
+
 if Path("small_budget").exists():
+    body_budget.BudgetedBody.write = write_and_report
     body_budget.BUDGET_BYTES_MIN = 0
     body_budget.UPLOADS_PER_BUDGET = 1
     settings.RAFTDJANGO["DEPLOY"]["MAX_UPLOAD_MB"] = 16

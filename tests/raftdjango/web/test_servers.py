@@ -154,13 +154,14 @@ def test_unfinished_uploads_use_only_their_visitors_share_of_the_disk(site, inte
     site.serve(interface)
 
     def upload(megabytes, *, missing_bytes=0, visitor="192.0.2.1"):
-        size = int(megabytes * 1_000_000)
+        size = round(megabytes * 1_000_000)
         headers = f"X-Raftdjango-Remote: {visitor}\r\nContent-Length: {size + missing_bytes}"
         return site.send(
             f"POST /pid HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n".encode() + bytes(size)
         )
 
-    unfinished = upload(7, missing_bytes=1)
+    unfinished = upload(6.5536, missing_bytes=1)  # The server reads whole chunks of 64 KiB.
+    wait_until((site.directory / "stored-6553600").exists, "the first upload")
     assert site.response(upload(3)).status == 507
     assert site.response(upload(0.2)).status == 200
     assert site.response(upload(3, visitor="192.0.2.2")).status == 200

@@ -41,6 +41,7 @@ class Caddy:
         self.program = program
         self._config_file = directory / "caddy.json"
         self._environment = {"HOME": str(directory), "SSL_CERT_FILE": str(authority)}
+        self._environment["GODEBUG"] = "multipathtcp=0"
         self.process = None
 
     def start(self, *, own_session=False):

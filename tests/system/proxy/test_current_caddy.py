@@ -28,7 +28,9 @@ HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 def pair(create, monkeypatch):
     """Two machines that serve HTTPS with their node certificates. The first one forwards."""
     monkeypatch.setattr(routing, "_health_check", lambda *args: None)
-    machines = create(2, domains=["shop.test"], acme_url="https://127.0.0.1/unused")
+    machines = create(
+        2, domains=["shop.test"], balancer=["192.0.2.1"], acme_url="https://127.0.0.1/unused"
+    )
     for machine in machines:
         apps = machine.caddy.config["apps"]
         del apps["tls"]["certificates"]["automate"]
@@ -78,6 +80,15 @@ def test_streaming_needs_a_current_caddy_on_both_machines(pair, current):
     assert (seen["node"], seen["Host"], seen["body"]) == ("n2", "shop.test", "order")
     assert (seen.get(STREAMING_HEADER) == "yes") == (current == [0, 1])
     assert result.stderr == (b"2 200" if 0 in current else b"1.1 200")
+
+
+def test_downloads_stay_buffered_for_clients_that_may_hide_an_interruption(pair):
+    start(pair, current=pair)
+    for machine in pair:
+        through_balancer = machine.echo()
+        over_http_1_0 = json.loads(curl(machine, "/", "--http1.0", "--no-alpn").stdout)
+        assert not through_balancer.get(STREAMING_HEADER)
+        assert not over_http_1_0.get(STREAMING_HEADER)
 
 
 def test_idle_timeout_applies_to_http2(pair):

@@ -134,11 +134,11 @@ def test_no_request_fails_during_an_upgrade_a_reload_and_a_rollback(
         monkeypatch.setattr(standby, "_steer", partial(visitors.pause_during, standby._steer))
         systemd.install(CURRENT_CADDY)
         proxy.start(systemd.site)
-        assert machine.echo()[proxy_config.STREAMING_HEADER] == "yes"
+        assert "Via" in machine.echo()  # Only a current Caddy adds this header.
         proxy.mark_outdated(systemd.site)
         proxy.reload_if_outdated(systemd.site)
         systemd.install("caddy")
         proxy.start(systemd.site)
-        assert proxy_config.STREAMING_HEADER not in machine.echo()
+        assert "Via" not in machine.echo()
         visitors.wait_for_new_connections()
     assert not systemd.site.standby_file.exists()

@@ -30,9 +30,13 @@ if TYPE_CHECKING:
     from .site import Site
 
 OLDEST_CURRENT = (2, 11)
-PLAIN_TCP = "Environment=GODEBUG=multipathtcp=0\n"
-"""Recent builds listen with Multipath TCP by default. A handover (see `standby.py`) moves
-connections between sockets, which should therefore all have the same protocol."""
+DIRECTIVES = """\
+# A handover moves connections between sockets, so none of the sockets may use Multipath TCP.
+Environment=GODEBUG=multipathtcp=0
+# If memory runs out, the proxy can still pass visitors to another machine.
+OOMScoreAdjust=-500
+"""
+"""Other sites keep their unit as it is, because any change restarts the proxy."""
 
 
 def choose(site: Site, release: Release, source: Source) -> str | None:
@@ -76,8 +80,8 @@ def _use(site: Site, release: Release, program: Path) -> None:
     files = build["files"]
     unit = services.unit_in(files, site.proxy_unit)
     unit = unit.replace(f"={proxy.program_in(unit)} ", f"={program} ")
-    if PLAIN_TCP not in unit:
-        unit = unit.replace("[Service]\n", f"[Service]\n{PLAIN_TCP}", 1)
+    if DIRECTIVES not in unit:
+        unit = unit.replace("[Service]\n", f"[Service]\n{DIRECTIVES}", 1)
     build["files"] = files | {
         str(UNIT_DIRECTORY / site.proxy_unit): unit,
         str(site.proxy_file): proxy_config.for_current_caddy(files[str(site.proxy_file)]),

@@ -98,9 +98,13 @@ def reload_if_outdated(site: Site) -> None:
     digest = _config_digest(site)
     if digest == read_text(site.records / CONFIG_RECORD):
         return
+    needs_current_caddy = proxy_config.is_for_current_caddy(read_text(site.proxy_file))
+    if needs_current_caddy and not can_keep_running(site, services.installed_files(site)):
+        start(site)  # A killed deploy has installed another Caddy, but has not started it.
+        return
     progress("Reloading the proxy.")
     mark_outdated(site)
-    if proxy_config.is_for_current_caddy(read_text(site.proxy_file)):
+    if needs_current_caddy:
         with Standby(site) as standby:
             try:
                 _reload(site)

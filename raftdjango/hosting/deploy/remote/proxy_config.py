@@ -63,18 +63,33 @@ def for_current_caddy(text: str) -> str:
         return text
     config = json.loads(text)
     servers = config["apps"]["http"]["servers"]
-    allow_streaming = {"handler": "headers", "request": {"set": {STREAMING_HEADER: ["yes"]}}}
     for name, server in servers.items():
-        matchers = [{"header": {STREAMING_HEADER: ["requested"]}}] if name == "peers" else []
-        server["routes"].insert(0, {"match": matchers, "handle": [allow_streaming]})
+        server["routes"].insert(0, _streaming_route(name))
     for handler in _objects_in(servers):
         if handler.get("upstreams") == CHOSEN_PEER:
-            handler["headers"]["request"]["set"][STREAMING_HEADER] = ["requested"]
+            handler["headers"]["request"]["set"][STREAMING_HEADER] = ["{http.vars.streaming}"]
     if https := servers.get("https"):
         https["protocols"] = ["h1", "h2"]
         for policy in https["tls_connection_policies"]:
             policy["alpn"] = ["h2", "http/1.1"]
     return json.dumps(config, indent=2) + "\n"
+
+
+def _streaming_route(server: str) -> dict[str, Any]:
+    # HTTP/1.0 cannot report an interruption, and a load balancer may hide it from the visitor.
+    conditions = {
+        "https": {"protocol": "http/1.1+"},
+        "peers": {"header": {STREAMING_HEADER: ["requested"]}},
+    }
+    if server not in conditions:
+        return {"handle": [{"handler": "headers", "request": {"delete": [STREAMING_HEADER]}}]}
+    return {
+        "match": [conditions[server]],
+        "handle": [
+            {"handler": "headers", "request": {"set": {STREAMING_HEADER: ["yes"]}}},
+            {"handler": "vars", "streaming": "requested"},
+        ],
+    }
 
 
 def _apps(text: str | None) -> dict[str, Any]:

@@ -57,8 +57,7 @@ class Standby:
         self._addresses: list[tuple[str, int]] = []
 
     def __enter__(self) -> Self:
-        if self._site.standby_unit_file.exists():
-            self._remove()
+        self._remove_if_unneeded()
         if services.is_active(self._site.proxy_unit):
             try:
                 self._start()
@@ -69,7 +68,11 @@ class Standby:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        if self._addresses:
+        self._remove_if_unneeded()
+
+    def _remove_if_unneeded(self) -> None:
+        # If the proxy has failed to start, the standby serves until a rollback has started it.
+        if self._site.standby_unit_file.exists() and services.is_active(self._site.proxy_unit):
             self._remove()
 
     def steer(self, position: int) -> None:

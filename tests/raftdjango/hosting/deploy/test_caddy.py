@@ -5,6 +5,7 @@ import threading
 from functools import partial
 from http.server import HTTPServer, SimpleHTTPRequestHandler
 from subprocess import CompletedProcess
+from unittest import mock
 
 import pytest
 
@@ -101,6 +102,14 @@ def test_program_is_downloaded_once_and_kept_while_a_release_uses_it(fleet, publ
 def test_cutover_never_gives_the_old_program_the_new_configuration(fleet, publish):
     fleet.configure(caddy=publish("2.11.4"))
     fleet.deploy(2, schema=1)
+    assert versions(fleet) == ["2.11.4"] * 3
+
+
+def test_killed_deploy_never_gives_the_old_program_the_new_configuration(fleet, publish):
+    fleet.configure(caddy=publish("2.11.4"))
+    with mock.patch.object(proxy, "start", side_effect=MemoryError), pytest.raises(MemoryError):
+        fleet.deploy(2)
+    fleet.deploy(2)
     assert versions(fleet) == ["2.11.4"] * 3
 
 

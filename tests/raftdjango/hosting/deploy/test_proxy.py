@@ -143,6 +143,23 @@ def test_proxy_restarts_without_draining(fleet):
     assert fleet.hosts["n1"].starts.count(PROXY) == 2
 
 
+def test_standby_serves_until_a_proxy_that_failed_to_start_is_rolled_back(fleet):
+    caddy = fleet.hosts["n1"].caddy
+
+    def fail_once():
+        del caddy.load
+        raise OSError("The proxy has crashed.")
+
+    caddy.load = fail_once
+    fleet.proxy_unit += "\nNice=1"
+    listening = set()
+    fleet.on_step = lambda kind: listening.add(caddy.is_listening)
+    with pytest.raises(OperationAborted, match="back in service"):
+        fleet.deploy(2)
+    assert listening == {True}
+    assert not caddy.has_standby
+
+
 def test_standby_of_a_killed_deploy_is_removed(fleet):
     host = fleet.hosts["n1"]
     host.other_ports.update(host.caddy.ports.values())

@@ -3,6 +3,7 @@
 The broker URL is `raftdjango://`, or `raftdjango://ALIAS` to select the database.
 
 * `transport.py` implements kombu's transport interface.
+* `consumer_loop.py` delivers messages from a worker's event loop.
 * `queues.py` reads and writes queued messages, and `notices.py` does the same for broadcasts.
 * `sending.py` batches outgoing messages and retries failed writes.
 * `holder.py` runs the thread that prefetches a worker's messages and records their outcomes.

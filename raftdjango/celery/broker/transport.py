@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import os
 import socket
-import threading
 import time
 from collections import deque
 from contextlib import ExitStack, suppress
@@ -25,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 from celery import current_app
+from celery.signals import worker_shutting_down
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections, transaction
 from django.utils.functional import cached_property
@@ -44,6 +44,7 @@ from raftdjango.celery.broker import (
     queues,
 )
 from raftdjango.celery.broker.cancelling import parse_revocation
+from raftdjango.celery.broker.consumer_loop import ConsumerLoop
 from raftdjango.celery.broker.holder import Disposition, HeldMessage, Holder
 from raftdjango.celery.broker.redis_client import RedisClient
 from raftdjango.celery.broker.sending import batched, current_batch, write_with_retry
@@ -66,12 +67,7 @@ NOTICE_TABLES = (Notice._meta.db_table,)
 NO_ACK_POLL_INTERVAL_S = 0.02
 """Interval at which `drain_events()` polls the shared queues that have no holder."""
 SLOW_POLL_INTERVAL_S = 1.0
-"""Interval at which `drain_events()` reads notices without a wake-up, in case a read has failed."""
-EVENT_LOOP_POLL_INTERVAL_S = 0.05
-"""Interval at which a worker's event loop polls without a wake-up.
-
-The timer also makes the loop run the callbacks that pool threads have queued, such as rejections.
-"""
+"""Interval at which a consumer reads notices without a wake-up, in case a read has failed."""
 
 
 class Message(virtual.Message):
@@ -118,6 +114,11 @@ class Channel(virtual.Channel):
     def needs_polling(self) -> bool:
         """Whether the channel consumes a shared queue for which nothing wakes the consumer."""
         return bool(self._no_ack_queues)
+
+    @property
+    def holds_messages(self) -> bool:
+        """Whether the channel has prefetched messages that are not settled yet."""
+        return self._started_holder is not None and bool(self._started_holder.held)
 
     # -- Declaring -----------------------------------------------------------------------------
 
@@ -483,40 +484,23 @@ class Transport(virtual.Transport):
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Register callbacks that deliver messages from the worker's event loop."""
-
-        def deliver() -> None:
-            # Return to the event loop after each message. With --autoscale, any message may fork a
-            # pool process, and Celery kills that process unless the loop reads its startup message
-            # within four seconds.
-            self._wait_for_wakeup(0)
-            if has_notices.is_set():
-                has_notices.clear()
-                # Use a timer, because the loop logs a timer's errors instead of ending.
-                loop.call_later(0, poll)
-            for channel in list(self.channels):
-                if channel.deliver():
-                    wake()
-
-        def poll() -> None:
-            for channel in list(self.channels):
-                while channel.poll():
-                    pass
-
-        def on_notices() -> None:
-            has_notices.set()
-            wake()
-
-        def unregister() -> None:
-            self._unregister = lambda: None
-            listening.close()
-            timer.cancel()
-            loop.remove(reader)
-
         wake = self.create_waker()
+        consumer = ConsumerLoop(loop, self.channels, wake)
         reader, _ = self._wakeup_sockets()
-        has_notices = threading.Event()
-        listening = ExitStack()
-        listening.enter_context(on_table_change(self.using, NOTICE_TABLES, on_notices))
-        timer = loop.call_repeatedly(EVENT_LOOP_POLL_INTERVAL_S, poll)
-        loop.add_reader(reader, deliver)
-        self._unregister = unregister
+
+        def on_wakeup() -> None:
+            self._wait_for_wakeup(0)
+            consumer.deliver()
+
+        def on_shutdown(**kwargs: Any) -> None:
+            wake()  # Celery's signal handler only sets a flag, which a sleeping loop would not see.
+
+        cleanup = ExitStack()
+        self._unregister = cleanup.close
+        cleanup.enter_context(on_table_change(self.using, NOTICE_TABLES, consumer.on_notices))
+        timer = loop.call_repeatedly(SLOW_POLL_INTERVAL_S, consumer.poll)
+        cleanup.callback(timer.cancel)
+        loop.add_reader(reader, on_wakeup)
+        cleanup.callback(loop.remove, reader)
+        worker_shutting_down.connect(on_shutdown, weak=False)
+        cleanup.callback(worker_shutting_down.disconnect, on_shutdown)

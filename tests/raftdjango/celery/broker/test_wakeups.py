@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import errno
+import select
 import threading
 from contextlib import closing
 from datetime import timedelta
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
+from celery.signals import worker_shutting_down
 from django.db import connections
 from django.utils import timezone
 from kombu import Consumer, Exchange, Queue
 from kombu.asynchronous import Hub
 
+from raftdjango.celery.broker import consumer_loop, leases, queues, transport
 from raftdjango.celery.broker import holder as holder_module
-from raftdjango.celery.broker import leases, queues, transport
 from raftdjango.celery.broker.holder import Disposition, Holder
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from tests.raftdjango.celery.broker.fake_workers import put
@@ -30,7 +32,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 def no_polling(monkeypatch):
     monkeypatch.setattr(holder_module, "IDLE_SLEEP_S_MAX", NEVER_S)
     monkeypatch.setattr(transport, "SLOW_POLL_INTERVAL_S", NEVER_S)
-    monkeypatch.setattr(transport, "EVENT_LOOP_POLL_INTERVAL_S", NEVER_S)
+    monkeypatch.setattr(consumer_loop, "BUSY_POLL_INTERVAL_S", NEVER_S)
     with own_dispatcher():
         yield
 
@@ -131,3 +133,36 @@ def test_a_notice_wakes_a_waiting_consumer(app, has_event_loop):
                 connection.drain_events(timeout=NEVER_S)
     publisher.join()
     assert received == [0, 1, 2]
+
+
+@pytest.mark.parametrize("reason", ["holds_messages", "needs_polling"])
+def test_the_event_loop_polls_quickly_only_while_a_channel_is_busy(reason):
+    timers = []
+    loop = SimpleNamespace(call_later=lambda delay_s, callback: timers.append(callback))
+    channel = Mock(holds_messages=False, needs_polling=False, poll=lambda: False)
+    consumer = consumer_loop.ConsumerLoop(loop, [channel], wake=lambda: None)
+    setattr(channel, reason, True)
+    consumer.deliver()
+    consumer.deliver()
+    timers.pop()()
+    assert len(timers) == 1
+    setattr(channel, reason, False)
+    timers.pop()()
+    assert not timers
+
+
+def test_a_shutdown_wakes_the_event_loop(app, monkeypatch):
+    monkeypatch.setattr(worker_shutting_down, "receivers", [])
+    with (
+        patch.object(transport, "on_table_change"),
+        closing(Hub()) as hub,
+        app.connection() as connection,
+    ):
+        connection.register_with_event_loop(hub)
+        descriptors = select.poll()
+        for descriptor in hub.readers:
+            descriptors.register(descriptor, select.POLLIN)
+        assert not descriptors.poll(0)
+        worker_shutting_down.send(sender="worker")
+        assert descriptors.poll(0)
+    assert not worker_shutting_down.receivers

@@ -71,6 +71,9 @@ BATCH_NAMES = 100
 REQUESTS_PER_SEARCH = 20
 """This is well below `BATCH_NAMES`, so that names are deleted faster than they are added."""
 
+_NAME_FIELD: CharField[str, str] = CharField()
+"""Converts a name to its stored form. A project may name its lock with a number or a UUID."""
+
 _request_numbers: dict[str, count[int]] = {}
 
 
@@ -180,7 +183,13 @@ class HeldLock:
     def is_taken(self) -> bool:
         """Return whether the local database shows an unexpired slot in the lock's queue."""
         now_ms = self._now_ms()
-        return any(_has_valid_lease(slot, now_ms) for slot in self._slots())
+        # Every standby scheduler polls this method, and the ORM would cost far more than the query.
+        table = LockPlace._meta.db_table
+        sql = f"SELECT renewed_ms, lease_ms FROM {table} WHERE lock_id = %s"  # noqa: S608
+        with connections[self.using].cursor() as cursor:
+            cursor.execute(sql, [_NAME_FIELD.to_python(self.name)])
+            leases = cursor.fetchall()
+        return any(_is_lease_valid(renewed_ms, lease_ms, now_ms) for renewed_ms, lease_ms in leases)
 
     @unrecorded()
     @holding_lease()
@@ -191,7 +200,8 @@ class HeldLock:
 
     def _remove_if_expired(self, slot: LockPlace) -> bool:
         """Delete another process's slot if its lease has expired. Return True if it was deleted."""
-        if _has_valid_lease(slot, self._now_ms()) or self._is_in_grace_period(slot):
+        is_valid = _is_lease_valid(slot.renewed_ms, slot.lease_ms, self._now_ms())
+        if is_valid or self._is_in_grace_period(slot):
             return False
         requested_at = time.monotonic()
         with transaction.atomic(using=self.using):
@@ -409,8 +419,7 @@ class _LockNames:
 
     def _read(self, *names: str) -> list[int]:
         tokens = dict(self._rows.filter(name__in=names).values_list("name", "last_token"))
-        # A project may name its lock with a number or a UUID, which Django stores as text.
-        return [tokens.get(CharField().to_python(name), 0) for name in names]
+        return [tokens.get(_NAME_FIELD.to_python(name), 0) for name in names]
 
     def _store(self, name: str, token: int) -> None:
         NamedLock(name=name, last_token=token).save(using=self._using)
@@ -506,10 +515,10 @@ def lock_database_alias(using: str | None = None) -> str:
     return alias
 
 
-def _has_valid_lease(slot: LockPlace, now_ms: int) -> bool:
+def _is_lease_valid(renewed_ms: int, lease_ms: int, now_ms: int) -> bool:
     # Treat a renewal time far in the future as expired. Such a time comes from a backup of another
     # cluster, and this cluster's clock may never reach it.
-    return abs(now_ms - slot.renewed_ms) <= slot.lease_ms
+    return abs(now_ms - renewed_ms) <= lease_ms
 
 
 def _describe_this_process() -> str:

@@ -181,10 +181,13 @@ class Delivery:
     def _outbox_aliases(self) -> list[str]:
         """Return the aliases of the main outbox and of the shards whose outboxes aren't empty."""
         aliases = [self._using] if router.allow_migrate_model(self._using, Message) else []
-        aliases += [shard for shard in all_shards() if shard != self._using and _has_tasks(shard)]
-        return aliases
+        shards = [shard for shard in all_shards() if shard != self._using and _has_outbox(shard)]
+        return aliases + [shard for shard in shards if _has_tasks(shard)]
 
     def _next_messages(self, alias: str) -> list[Message]:
+        if not _has_tasks(alias):
+            self._postponed.pop(alias, None)
+            return []
         now = time.monotonic()
         retry_times = self._postponed[alias]
         pending = Message.objects.using(alias).filter(error="")
@@ -348,15 +351,18 @@ def _delete_messages(messages: list[Message]) -> None:
         Message.objects.using(alias).filter(pk__in=keys).delete()
 
 
-def _has_tasks(shard: str) -> bool:
-    """Return whether a shard's outbox contains any rows.
+def _has_outbox(shard: str) -> bool:
+    with local_database(shard) as database:
+        return has_table(database, Message._meta.db_table)
 
-    This bypasses the ORM for speed, because every shard is polled continuously.
+
+def _has_tasks(alias: str) -> bool:
+    """Return whether a database's outbox contains any rows.
+
+    This bypasses the ORM for speed, because every outbox is polled continuously.
     """
     table = Message._meta.db_table
-    with local_database(shard) as database:
-        if not has_table(database, table):
-            return False
+    with local_database(alias) as database:
         return bool(database.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchall())  # noqa: S608
 
 

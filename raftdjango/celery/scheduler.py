@@ -23,7 +23,7 @@ from uuid import NAMESPACE_URL, uuid5
 from celery import schedules
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import Error, close_old_connections, router, transaction
+from django.db import Error, close_old_connections, connections, router, transaction
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler
@@ -38,6 +38,7 @@ from raftdjango.celery.pauses import PauseTracker
 from raftdjango.celery.sender import Sender, set_transport_defaults
 from raftdjango.celery.subscribing import SubscriptionMaintainer
 from raftdjango.conf import get_settings, replicated_aliases
+from raftdjango.events.sources import local_database
 from raftdjango.exceptions import LockLost
 from raftdjango.locks import HeldLock
 from raftdjango.models import LockPlace
@@ -198,7 +199,14 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         Any difference between the timestamps counts as a change, because an edit can have an
         earlier timestamp if it was made on a machine whose clock is behind.
         """
-        return bool(self.Changes.last_change() != self._last_timestamp)
+        # This runs on every tick, and `Changes.last_change()` would cost far more than its query.
+        sql = f"SELECT last_update FROM {self.Changes._meta.db_table} WHERE ident = 1"  # noqa: S608
+        with local_database(self._using) as database:
+            rows = database.execute(sql).fetchall()
+        timestamp = rows[0][0] if rows else None
+        if timestamp is not None and timezone.is_naive(timestamp):
+            timestamp = timezone.make_aware(timestamp, connections[self._using].timezone)
+        return timestamp != self._last_timestamp
 
     def all_as_schedule(self) -> dict[str, DueEntry]:
         """Load all enabled tasks. Unlike the base class, don't filter crontabs by hour."""

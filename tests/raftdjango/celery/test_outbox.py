@@ -145,6 +145,20 @@ class SchedulerCase(TransactionTestCase):
 
 
 class TestScheduler(SchedulerCase):
+    def test_idle_schedulers_compile_no_queries(self) -> None:
+        self.enterContext(patch("raftdjango.celery.scheduler.RENEWAL_INTERVAL_S", 3600))
+        self.enterContext(patch("raftdjango.celery.scheduler.LEASE_S", 7200))
+        task = self.task()
+        active = self.scheduler()
+        standby = self.scheduler()
+        active.tick()
+        standby.tick()
+        with patch("django.db.models.sql.Query.get_compiler", side_effect=AssertionError):
+            active.tick()
+            standby.tick()
+        task.save()
+        assert active.schedule_changed()
+
     def test_signal_during_a_write_releases_the_lock_afterwards(self) -> None:
         scheduler = self.scheduler()
 

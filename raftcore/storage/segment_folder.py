@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -74,9 +75,12 @@ class SegmentFolder:
     def size_bytes(self) -> int:
         """The total size of the segment files."""
         size = 0
-        for path in self.path.glob(f"*{_SUFFIX}"):
-            with suppress(FileNotFoundError):  # A compaction has just removed the file.
-                size += path.stat().st_size
+        # A driver may poll this property, and `Path.glob()` would take several times as long.
+        with suppress(OSError), os.scandir(self.path) as files:
+            for file in files:
+                if file.name.endswith(_SUFFIX):
+                    with suppress(FileNotFoundError):  # A compaction has just removed the file.
+                        size += file.stat().st_size
         return size
 
     def begin(

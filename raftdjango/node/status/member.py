@@ -41,8 +41,10 @@ class RaftStatus(Component):
         raft = self.raft
         store = state.opened.store
         problems = state.problems
+        status = state.core.status(monotonic_ms())
         # A core that was stopped by a full disk still reports its old role and leader.
-        status = replace(state.core.status(monotonic_ms()), role=state.role, leader=state.leader)
+        if (status.role, status.leader) != (state.role, state.leader):
+            status = replace(status, role=state.role, leader=state.leader)
         report, age_ms = current_leader_info(state.peers, status) or (None, None)
         return {
             "role": status.role.name.lower(),

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import ssl
+import time
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
@@ -29,6 +30,8 @@ logger = logging.getLogger("raftdjango.node")
 TLS_HANDSHAKE_BYTE = b"\x16"
 """The first byte that a TLS client sends. No HTTP request begins with it."""
 EXPIRY_WARNING_PERIOD = timedelta(days=14)
+VERIFICATION_INTERVAL_S = 60.0
+"""How often a valid certificate is verified again, for example because its CA may have expired."""
 
 _UNTRUSTED_REMEDY = (
     "Set RAFTDJANGO['CA_FILE'] on this machine to the certificate of the issuing authority."
@@ -120,6 +123,8 @@ class ServerCertificate:
     def __init__(self, settings: Settings) -> None:
         """Load the files, or raise `StartupError`."""
         self._settings = settings
+        self._validity = Validity()
+        self._validity_key: object = None
         self._files = str(settings.cert_file), str(settings.key_file or settings.cert_file)
         self._versions = [_file_version(path) for path in self._files]
         try:
@@ -163,6 +168,18 @@ class ServerCertificate:
             )
 
     def validity(self) -> Validity:
+        """Return whether peers can verify the certificate.
+
+        A success is cached, because a handshake takes milliseconds and the status needs it often.
+        """
+        period = time.monotonic() // VERIFICATION_INTERVAL_S
+        key = (self._context, _file_version(str(self._settings.ca_file)), period)
+        if key != self._validity_key or not self._validity.seconds_left():
+            self._validity = self._verify()
+            self._validity_key = key
+        return self._validity
+
+    def _verify(self) -> Validity:
         """Verify the current certificate as a peer would, using an in-memory TLS handshake."""
         to_server = ssl.MemoryBIO()
         to_client = ssl.MemoryBIO()

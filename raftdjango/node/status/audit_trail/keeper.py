@@ -10,6 +10,7 @@ are deduplicated by key, and every member retains the same version of each event
 
 from __future__ import annotations
 
+import fnmatch
 import os
 import zlib
 from contextlib import suppress
@@ -77,7 +78,10 @@ class AuditTrailKeeper:
         """Collect the events submitted by other processes, and save the audit trail if needed."""
         # Errors such as a full disk can be ignored because the other members also store the events.
         with suppress(OSError):
-            submitted_paths = list(self._directory.glob(layout.AUDIT_NOTE.format("*")))
+            # This runs every second, and `Path.glob()` would take several times as long.
+            all_names = os.listdir(self._directory)  # noqa: PTH208
+            names = fnmatch.filter(all_names, layout.AUDIT_NOTE.format("*"))
+            submitted_paths = [self._directory / name for name in names]
             if submitted_paths:
                 self.add(event for path in submitted_paths for event in read_events(path))
             if not self._is_saved:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -269,6 +270,19 @@ def settings_of_node(files: dict[str, str]) -> Any:
 
 
 class TestStart:
+    def test_a_valid_certificate_is_not_verified_for_every_status(
+        self, settings_of_node: Any, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        clock = SimpleNamespace(monotonic=lambda: 0.0)
+        monkeypatch.setattr(tls, "time", clock)
+        certificate = tls.ServerCertificate(settings_of_node)
+        first = certificate.validity()
+        assert certificate.validity() is first
+        clock.monotonic = lambda: tls.VERIFICATION_INTERVAL_S
+        assert certificate.validity() is not first
+        Path(settings_of_node.ca_file).unlink()
+        assert "CA_FILE" in certificate.validity().fault
+
     def test_the_key_may_be_in_the_certificates_file(self, settings_of_node: Any) -> None:
         with Path(settings_of_node.cert_file).open("a") as file:
             file.write(Path(settings_of_node.key_file).read_text())

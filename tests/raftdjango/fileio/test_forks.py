@@ -248,7 +248,7 @@ EXPLAINED = {
     "Only the process that started the consumer, scheduler or lease uses the object.": {
         "celery/broker/gate.py": 1,
         "celery/broker/holder.py": 2,
-        "celery/broker/transport.py": 1,
+        "celery/broker/consumer_loop.py": 1,
         "celery/sender.py": 3,
         "celery/unit_status.py": 1,
         "locks.py": 2,

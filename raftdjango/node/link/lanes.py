@@ -46,7 +46,7 @@ from raftdjango.node.link.client import (
 )
 from raftdjango.node.link.roster import PeerRejected
 from raftdjango.node.link.signing import PROCESS_ID_BYTES, InvalidSignature, frame_keys
-from raftdjango.node.link.stream import KEEPALIVE_FRACTION, PeerStream
+from raftdjango.node.link.stream import PeerStream
 from raftdjango.node.tasks import backoff_delays, offload, wait_for
 from raftdjango.wire.peer_pb2 import LockMessage, MemberInfo, MemberReport
 
@@ -244,7 +244,7 @@ class Lane:
         self._owner = owner
         self._connection_limit = connection_limit
         self._backoff_s_max = settings.heartbeat_ms / 1000
-        self._keepalive_s = KEEPALIVE_FRACTION * settings.election_timeout_ms / 1000
+        self._keepalive_s = settings.election_timeout_ms / 4000
         self._post_timeout_s = settings.election_timeout_ms / 1000
         self._jitter = random.Random()  # noqa: S311 - Retry jitter is not security-sensitive.
         self._loop: asyncio.AbstractEventLoop | None = None

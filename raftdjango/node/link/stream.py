@@ -5,8 +5,8 @@ connection has its own keys, and the counters in each direction are consecutive,
 modified, dropped or replayed without detection. An invalid frame closes the stream, and the nodes
 then open a new stream. Frames are not acknowledged.
 
-A stream sends an empty keepalive frame a few times per second. If nothing arrives, the peer must
-therefore be down or unreachable.
+An idle stream sends an empty keepalive frame a few times per second. If nothing arrives, the peer
+must therefore be down or unreachable.
 """
 
 from __future__ import annotations
@@ -44,12 +44,8 @@ FRAME_BYTES_MAX = 512 * 1024
 """Maximum size of the batch in one frame."""
 SILENT = "silent"
 """The error code for a stream that was closed because the peer stopped sending data."""
-KEEPALIVE_FRACTION = 0.4
-"""The interval between a member's keepalive frames, as a fraction of the election timeout.
-
-Keepalives are most of an idle node's traffic. The interval cannot be much longer, because releases
-before 0.7 close a stream that has been silent for one election timeout.
-"""
+SILENT_TICKS_MAX = 4
+"""A stream is closed after this many keepalive intervals without any data from the peer."""
 
 
 class StreamOwner(Protocol):
@@ -75,9 +71,6 @@ class SignedStream(asyncio.Protocol):
     Use it only on the event loop.
     """
 
-    silent_ticks_max = 4
-    """The stream is closed after this many keepalive intervals without any data from the peer."""
-
     def __init__(self, keys: tuple[bytes, bytes], *, keepalive_s: float) -> None:
         """Initialize the stream. `keys` is the pair of MAC keys (outgoing, incoming)."""
         self.is_writable = False
@@ -88,6 +81,7 @@ class SignedStream(asyncio.Protocol):
         self._buffer = bytearray()
         self._keepalive_s = keepalive_s
         self._silent_ticks = 0
+        self._has_written = False
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._writer: asyncio.StreamWriter | None = None
@@ -128,6 +122,7 @@ class SignedStream(asyncio.Protocol):
         if self._transport is None or self._transport.is_closing():
             return
         self._sent_counter += 1
+        self._has_written = True
         mac = _mac(self._out_key, self._sent_counter, batch)
         self._transport.write(HEADER.pack(len(batch), self._sent_counter, mac) + batch)
 
@@ -147,11 +142,11 @@ class SignedStream(asyncio.Protocol):
     def _on_tick(self) -> None:
         self._schedule_tick()
         self._silent_ticks += 1
-        if self._silent_ticks > self.silent_ticks_max:
+        if self._silent_ticks > SILENT_TICKS_MAX:
             self.end(SILENT, "The connection timed out because no data was received.")
-        elif self.is_writable:
-            # Skipping this frame after other writes could leave a gap of almost two intervals.
+        elif self.is_writable and not self._has_written:
             self.write(b"")
+        self._has_written = False
 
     # -- Receiving -----------------------------------------------------------------------------
 
@@ -197,8 +192,6 @@ class SignedStream(asyncio.Protocol):
 
 class PeerStream(SignedStream):
     """One end of a stream between two members. Each frame contains a `Batch`."""
-
-    silent_ticks_max = 3
 
     def __init__(
         self,

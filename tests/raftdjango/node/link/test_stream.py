@@ -365,18 +365,3 @@ def test_a_stream_on_a_closed_tls_connection_ends_quietly(run, tmp_path, caplog)
         await await_until(lambda: ends == [""], "the end of the stream")
 
     run(main())
-
-
-def test_keepalives_are_rare_but_frequent_enough_for_earlier_releases() -> None:
-    async def scenario(node: Node, peer: Peer) -> None:
-        lanes = node.transport._link_by_name["n1"].lanes.values()
-        await await_until(lambda: any(lane.incoming for lane in lanes), "the stream")
-        (incoming,) = [lane.incoming for lane in lanes if lane.incoming]
-        # Releases before 0.7 close a stream after one election timeout of silence.
-        assert 100 / 3 < incoming._keepalive_s < 100 / 2
-        incoming.write(b"")
-        sent_count = incoming._sent_counter
-        incoming._on_tick()
-        assert incoming._sent_counter == sent_count + 1
-
-    on_stream(scenario, election_timeout_ms=100_000)

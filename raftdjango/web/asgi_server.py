@@ -20,11 +20,10 @@ import uvicorn
 from django.utils.module_loading import import_string
 
 from raftdjango.admission.slots import SWITCH_INTERVAL_S
-from raftdjango.fileio.allocator import use_one_arena
+from raftdjango.fileio.allocator import freeze_heap, use_one_arena
 from raftdjango.fileio.sizing import AUTO, local_size
 from raftdjango.web.asgi import ProxiedApplication
 from raftdjango.web.asgi_gate import GatedApplication
-from raftdjango.web.preloading import preload_views
 from raftdjango.web.uvicorn_worker import Worker
 
 if TYPE_CHECKING:
@@ -144,7 +143,7 @@ def main() -> int:
     )
     config.load()
     if options.workers == AUTO:
-        preload_views()
+        freeze_heap()
         workers = local_size().web_workers
     else:
         workers = int(options.workers)

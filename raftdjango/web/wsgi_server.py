@@ -7,16 +7,17 @@ import sys
 import gunicorn
 from gunicorn.app.wsgiapp import WSGIApplication
 
+from raftdjango.fileio.allocator import freeze_heap
 from raftdjango.fileio.sizing import local_size
-from raftdjango.web.preloading import preload_views
 
 
 class Application(WSGIApplication):  # type: ignore[misc]
-    """Lets gunicorn's workers share the project's views."""
+    """Lets gunicorn's workers keep sharing the memory of the loaded project."""
 
     def load(self) -> object:
         application = super().load()
-        preload_views()
+        # The views are not imported here, because a fork would lose any thread that they start.
+        freeze_heap()
         return application
 
 

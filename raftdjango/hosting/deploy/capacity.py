@@ -6,6 +6,7 @@ so a shortage never stops the deploy. All amounts are in MiB.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from django.apps import apps
@@ -50,10 +51,13 @@ def find_shortages(config: Config, resources: Resources) -> Iterator[str]:
     size = MachineSize(resources["memory_bytes"], resources["cores"])
     memory = size.memory_bytes // MIB
     if memory < (needed := _needed_memory(config, size)):
+        advice = "Use a larger machine."
+        smallest = replace(config, workers=1, celery_concurrency=1)
+        if not config.web and memory >= _needed_memory(smallest, size):
+            advice += " Alternatively, lower DEPLOY['WORKERS'] and DEPLOY['CELERY_CONCURRENCY']."
         yield (
             f"This machine has {memory:,} MiB of memory, but the site needs about {needed:,} MiB "
-            "during a deploy. Linux may kill some of its processes. Use a larger machine, or run "
-            "fewer processes with DEPLOY['WORKERS'] and DEPLOY['CELERY_CONCURRENCY']."
+            f"during a deploy. Linux may kill some of its processes. {advice}"
         )
     for disk in resources["disks"]:
         needed = RESERVED_SPACE + DATABASE_COPIES * disk["largest_database_bytes"] // MIB

@@ -123,6 +123,8 @@ class _Deployment:
         self._console.say(f"Deploying {release['description']} as release {release['id']}.")
         on_each(machines, lambda item: staging.provision(item, states[item.node], user_id, config))
         changes = self._stage(machines, release_by_node)
+        if self._request.new_certificates:
+            tls.check_can_replace(machines, release["id"])
         rollout = Rollout(
             config=config,
             console=self._console,

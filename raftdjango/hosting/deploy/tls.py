@@ -66,6 +66,11 @@ def install_certificates(machines: Sequence[Machine], paths: Mapping[str, Paths]
     on_each(in_need, install)
 
 
+def check_can_replace(machines: Sequence[Machine], release_id: str) -> None:
+    """Raise `OperationAborted` unless a deploy has issued every machine's certificate."""
+    on_each(machines, lambda machine: _replaceable_paths(machine, release_id))
+
+
 def replace_certificates(machines: Sequence[Machine], release_id: str) -> None:
     """Give all machines new certificates, and revoke those that earlier deploys have issued.
 

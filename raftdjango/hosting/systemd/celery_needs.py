@@ -11,7 +11,6 @@ import os
 import re
 import sys
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -91,35 +90,11 @@ class CeleryApp:
 
     def beat_command(self, concurrency: int | str | None) -> list[str]:
         """Return the scheduler's command line for the given `DEPLOY["CELERY_CONCURRENCY"]`."""
-        command = self._program(concurrency)
-        # Celery ignores the results of Django's checks, but the checks import all views.
-        if concurrency and not self._may_need_views():
-            command.append("--skip-checks")
-        return [*command, "beat", "--loglevel", "INFO"]
+        # --skip-checks would save memory, but the modules that the checks import may declare tasks.
+        return [*self._program(concurrency), "beat", "--loglevel", "INFO"]
 
     def _program(self, concurrency: int | str | None) -> list[str]:
         return [sys.executable, "-m", SERVICE_MODULE if concurrency else "celery", "-A", self._name]
-
-    def _may_need_views(self) -> bool:
-        """Return whether importing the URLconf may register something that the scheduler uses."""
-        urlconf = getattr(settings, "ROOT_URLCONF", "")
-        if urlconf in sys.modules:
-            return True
-        before = self._count_registrations()
-        try:
-            import_module(urlconf)
-        except Exception:  # A view may need the database, which does not exist yet.
-            return True
-        return self._count_registrations() != before
-
-    def _count_registrations(self) -> list[int]:
-        from celery import signals
-
-        registries = [self._app.tasks, self._app.conf.beat_schedule]
-        registries += [getattr(signals, name).receivers for name in signals.__all__]
-        changes = sys.modules.get("raftdjango.celery.changes")
-        registries.append(changes.declared_listeners if changes else [])
-        return [len(registry) for registry in registries]
 
     def has_raftdjango_scheduler(self) -> bool:
         """Return whether `celery beat` can run on every machine."""

@@ -36,7 +36,7 @@ Environment=GODEBUG=multipathtcp=0
 # If memory runs out, the proxy can still pass visitors to another machine.
 OOMScoreAdjust=-500
 """
-"""Other sites keep their unit as it is, because any change restarts the proxy."""
+"""These are added only for a current Caddy, because any change to the unit restarts the proxy."""
 
 
 def choose(site: Site, release: Release, source: Source) -> str | None:

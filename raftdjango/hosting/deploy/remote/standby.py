@@ -65,6 +65,9 @@ class Standby:
                 # The deploy continues, because it may be the repair for a broken proxy.
                 progress(f"The standby proxy did not start, so some requests may fail. {error}")
                 self._remove()
+        else:
+            remaining_config = read_text(self._site.standby_file)
+            self._addresses = list(proxy_config.addresses(remaining_config).values())
         return self
 
     def __exit__(self, *exception: object) -> None:

@@ -453,24 +453,13 @@ def test_missing_worker_is_reported_for_any_broker(
     assert "no worker would run" not in write()
 
 
-@pytest.mark.parametrize(
-    ("concurrency", "views", "skips_checks"),
-    [
-        ("auto", "", True),
-        (3, "@app.task(shared=False)\ndef send(): pass", False),
-        (3, "raise OSError", False),
-    ],
-)
-def test_scheduler_of_a_sized_site_imports_the_views_only_if_they_may_matter(
-    write, out, settings, monkeypatch, concurrency, views, skips_checks
-):
+@pytest.mark.parametrize("concurrency", ["auto", 3])
+def test_celery_commands_of_a_sized_site(write, out, settings, monkeypatch, concurrency):
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"CELERY_CONCURRENCY": concurrency}}
     name = f"app_{uuid4().hex}"
-    settings.ROOT_URLCONF = f"{name}_urls"
-    (out.parent / f"{name}_urls.py").write_text(f"from {name} import app\n{views}")
     ours = "type('Scheduler', (), {'__module__': 'raftdjango.celery.scheduler'})"
     write("--celery", celery_app(out.parent, name, ours, monkeypatch))
-    assert ("--skip-checks beat" in (out / "mysite-beat.service").read_text()) == skips_checks
+    assert f"service -A {name} beat" in (out / "mysite-beat.service").read_text()
     worker = (out / "mysite-celery.service").read_text()
     assert f"-m raftdjango.celery.service -A {name} worker" in worker
     assert ("--concurrency 3" in worker) == (concurrency == 3)

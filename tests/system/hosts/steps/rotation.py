@@ -49,6 +49,8 @@ def test_deploy_renews_the_certificates_without_a_restart(site: ManualSite) -> N
 def test_secret_is_rotated_without_a_failed_request(site: ManualSite) -> None:
     section = "guides/security#Rotate the secret"
     old_secret = environment(site.hosts[0])["RAFTDJANGO_SECRET"]
+    old_certificates = {host: host.run("cat /etc/mysite/tls/node.crt") for host in site.hosts}
+    old_authorities = site.hosts[0].run("cat /etc/mysite/tls/ca.crt")
     site.checkout.append("mysite/production.py", printed(section, "SECRET_FALLBACKS"))
     site.checkout.commit("Accept a second secret")
 
@@ -61,3 +63,7 @@ def test_secret_is_rotated_without_a_failed_request(site: ManualSite) -> None:
         variables = environment(host)
         assert old_secret not in variables.values()
         assert variables["RAFTDJANGO_SECRET"] in saved_secrets
+        assert host.run("cat /etc/mysite/tls/node.crt") != old_certificates[host]
+        authorities = host.run("cat /etc/mysite/tls/ca.crt")
+        assert authorities.count("BEGIN CERTIFICATE") == 1
+        assert authorities not in old_authorities

@@ -42,13 +42,14 @@ def try_to_order(host: Host) -> str | None:
     return form["key"]
 
 
-def test_services_see_a_small_server(site: ShopSite) -> None:
+def test_services_are_sized_for_a_small_server(site: ShopSite) -> None:
     host = site.hosts[0]
     assert host.run("findmnt --noheadings --output=FSTYPE /tmp") == "tmpfs"
     assert shutil.disk_usage(host.path("/tmp")).total == SIZE_MB * MB // 2
-    for service in ("web", "celery"):
+    for service, count in {"web": 2, "celery": 1}.items():
         pid = host.run(f"systemctl show --property=MainPID --value mysite-{service}")
-        assert f"MemTotal: {SIZE_MB * 1024} kB" in host.run(f"cat /proc/{pid}/root/proc/meminfo")
+        assert len(host.run(f"pgrep --parent {pid}").split()) == count, service
+    assert "MiB of memory" not in (site.lab.logs / "deploy-01.log").read_text()
 
 
 def test_current_caddy_offers_http2_and_compresses_static_files(site: ShopSite) -> None:
@@ -58,6 +59,15 @@ def test_current_caddy_offers_http2_and_compresses_static_files(site: ShopSite) 
         response = site.request(host, "/static/admin/css/base.css")
         assert response.status_code == 200
         assert "Content-Encoding" in response.headers
+
+
+def test_access_log_shows_the_requests(site: ShopSite) -> None:
+    site.clients.wait_for_writes(3)
+
+    result = site.checkout.raftsite("logs", "--service=access")
+
+    assert result.status == 0, result.output
+    assert "/orders/" in result.output
 
 
 def test_every_buyer_in_a_rush_gets_an_answer(site: ShopSite, record_property) -> None:

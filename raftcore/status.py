@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass, field, replace
 
 from raftcore import quorum
 from raftcore.protocol import heartbeats
@@ -169,21 +168,23 @@ def _lease_ms(node: Node, leader_state: LeaderState) -> int | None:
 def _member(node: Node, member: NodeId) -> MemberStatus:
     membership, now_ms = node.membership, node.now_ms
     outgoing = membership.voters_outgoing
-    build_status = partial(
-        MemberStatus,
+    status = MemberStatus(
         id=member,
         voter=quorum.is_voter(membership, member),
+        match_index=0,
+        last_contact_ms=None,
         witness=member in membership.witnesses,
         joining=membership.joint and member in membership.voters - outgoing,
         leaving=member in outgoing - membership.voters,
     )
     if member == node.node_id:
-        return build_status(match_index=node.log.stable_index, last_contact_ms=0)
+        return replace(status, match_index=node.log.stable_index, last_contact_ms=0)
     progress = node.leader_state.progress.get(member) if node.leader_state is not None else None
     if progress is None:
         heard_ms = node.heard_leader_ms if member == node.leader else None
-        return build_status(match_index=0, last_contact_ms=_since(heard_ms, now_ms))
-    return build_status(
+        return replace(status, last_contact_ms=_since(heard_ms, now_ms))
+    return replace(
+        status,
         match_index=progress.match_index,
         last_contact_ms=_since(progress.heard_ms, now_ms),
         state=progress.state.name.lower(),

@@ -59,13 +59,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-ACTIVE_AFTER_ELECTION_S = 2.0
-"""How long after an election a group with no pending requests becomes idle."""
-ACTIVE_AFTER_ENTRY_S = 0.1
-"""How long after an entry a group with no pending requests becomes idle.
-
-This is short, because Celery's scheduler renews its lease every two seconds even on an idle site.
-"""
+IDLE_AFTER_S = 2.0
+"""A group with no pending requests is idle after this long without an entry or an election."""
 IDLE_SWEEP_INTERVAL_S = 0.2
 """Interval between timeout checks while the group is idle."""
 CATCH_UP_TIMEOUT_S = 3600.0
@@ -138,7 +133,7 @@ class RaftReplication(Component):
         )
         self.leadership = LeadershipTransfer(state, self.loop, self.locks)
         database.write_lock = self.locks
-        self._active_until = state.now() + ACTIVE_AFTER_ELECTION_S
+        self._last_active_at = state.now()
         self._sweep_timer: asyncio.Handle | None = None
         self._is_catching_up = False
         self.is_log_in_use = True
@@ -189,7 +184,7 @@ class RaftReplication(Component):
         The caller must already have updated the group's state for the batch.
         """
         state = self._state
-        self._active_until = max(self._active_until, state.now() + ACTIVE_AFTER_ENTRY_S)
+        self._last_active_at = state.now()
         if batch.hand_over_to not in {"", state.node_id}:
             self.leadership.begin_handover(batch.hand_over_to)
         self._writes.on_applied(batch)
@@ -227,7 +222,7 @@ class RaftReplication(Component):
         self._log_role_change(change)
         self._writes.on_leader()
         self.reads.on_leader()
-        self._active_until = state.now() + ACTIVE_AFTER_ELECTION_S
+        self._last_active_at = state.now()
         if self._sweep_timer is not None and not state.tasks.is_closed:
             # Switch to the short interval so that writes waiting for a leader are retried promptly.
             self._sweep_timer.cancel()
@@ -367,7 +362,7 @@ class RaftReplication(Component):
     def _schedule_sweep(self) -> None:
         event_loop = self._event_loop
         is_busy = len(self.proposals) > 0 or len(self.reads) > 0 or not self.locks.is_idle
-        if is_busy or self._state.now() < self._active_until:
+        if is_busy or self._state.now() - self._last_active_at < IDLE_AFTER_S:
             self._sweep_timer = event_loop.call_later(SWEEP_INTERVAL_S, self._sweep)
         else:
             self._sweep_timer = event_loop.call_at(

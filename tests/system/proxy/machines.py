@@ -22,6 +22,9 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 
 TCP_LISTEN = "0A"
 
+CHUNK = bytes(range(256)) * 4096
+"""One chunk of the export that the project in `tests/raftdjango/web` streams."""
+
 
 class Caddy:
     """One node's proxy, which listens only on the node's address."""

@@ -15,7 +15,7 @@ from raftdjango.web.command import server_command
 from tests.support.harness.web import WebServer
 from tests.support.needs import CURRENT_CADDY, find
 from tests.support.waiting import TIMEOUT_S
-from tests.system.proxy.test_downloads import CHUNK
+from tests.system.proxy.machines import CHUNK
 
 pytestmark = pytest.mark.needs("caddy", CURRENT_CADDY, "curl")
 

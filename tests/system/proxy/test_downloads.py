@@ -14,11 +14,9 @@ from tests.support.harness.web import WebServer
 from tests.support.needs import find
 from tests.support.waiting import TIMEOUT_S
 from tests.system.proxy.conftest import new_address
-from tests.system.proxy.machines import Caddy
+from tests.system.proxy.machines import CHUNK, Caddy
 
 pytestmark = pytest.mark.needs("caddy")
-
-CHUNK = bytes(range(256)) * 4096
 
 
 @pytest.fixture

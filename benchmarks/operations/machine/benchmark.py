@@ -3,7 +3,7 @@
     sudo --preserve-env=PATH .venv/bin/python -m benchmarks machine
 
 Each release sets up the same project with `init`, and deploys it twice to three empty hosts of
-`make test-hosts`. The hosts report 900 MB of memory, but may use more, so that no peak is cut off.
+`make test-hosts`. The hosts report 900 MiB of memory, but may use more, so no peak is cut off.
 
 To measure your own project, pass --project. The project must use Celery and Python 3.14, list its
 packages in pyproject.toml, answer at /, and not use raftdjango yet. The hosts cannot reach the
@@ -98,8 +98,8 @@ def measure(lab: Lab, release: str, options: argparse.Namespace) -> list[Figures
     time.sleep(SETTLE_S)
     results = measure_idle(lab.hosts, options.seconds)
     for figures, first_mb, later_mb in zip(results, first_peaks, later_peaks, strict=True):
-        figures["Peak memory during the first deploy (MB)"] = first_mb
-        figures["Peak memory during a later deploy (MB)"] = later_mb
+        figures["Peak memory during the first deploy (MiB)"] = first_mb
+        figures["Peak memory during a later deploy (MiB)"] = later_mb
     return results
 
 

@@ -31,8 +31,8 @@ def measure_idle(hosts: list[Host], seconds: float) -> list[Figures]:
     after = {host: _totals(host) for host in hosts}
     return [
         {
-            "Idle memory (MB)": mean(samples[host]),
-            "Peak memory while idle (MB)": max(samples[host]),
+            "Idle memory (MiB)": mean(samples[host]),
+            "Peak memory while idle (MiB)": max(samples[host]),
             **_memory_of_services(host),
             **{name: (total - before[host][name]) / hours for name, total in after[host].items()},
         }
@@ -46,7 +46,7 @@ def _totals(host: Host) -> Figures:
     for name in SERVICES:
         group = host.cgroup / f"boot/system.slice/mysite-{name}.service"
         totals[f"Idle CPU time of `{name}` (s per hour)"] = _cpu_s(group)
-    totals["Idle disk writes (MB per hour)"] = host.written_bytes() / MB
+    totals["Idle disk writes (MiB per hour)"] = host.written_bytes() / MB
     return totals
 
 
@@ -61,8 +61,8 @@ def _memory_of_services(host: Host) -> Figures:
         name = path.parent.stem.removeprefix("mysite-")
         with suppress(FileNotFoundError):
             sizes_kb[name] += sum(map(_proportional_size_kb, path.read_text().split()))
-    figures = {f"Idle memory of `{name}` (MB)": sizes_kb.pop(name) / 1024 for name in SERVICES}
-    return figures | {"Idle memory of other processes (MB)": sizes_kb.total() / 1024}
+    figures = {f"Idle memory of `{name}` (MiB)": sizes_kb.pop(name) / 1024 for name in SERVICES}
+    return figures | {"Idle memory of other processes (MiB)": sizes_kb.total() / 1024}
 
 
 def _proportional_size_kb(pid: str) -> int:

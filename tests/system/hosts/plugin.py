@@ -39,7 +39,7 @@ class SitePlugin:
             return
         hosts = self._site.hosts
         peak_mb = max(host.memory.take_peak_mb() for host in hosts)
-        record_property("peak memory", f"{peak_mb:.0f} MB")
+        record_property("peak memory", f"{peak_mb:.0f} MiB")
         for host in hosts:
             assert not host.memory.oom_kills(), f"{host} ran out of memory, and killed a process."
 

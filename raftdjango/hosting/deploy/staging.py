@@ -127,7 +127,7 @@ def choose_caddy(
     if not config.has_proxy or config.caddy == "system":
         return
     if config.caddy is None:
-        console.say('For a current Caddy with HTTP/2, set DEPLOY["CADDY"] to "pinned".')
+        console.say('To install a current Caddy, set DEPLOY["CADDY"] to "pinned".')
         return
     source: Source = {} if isinstance(config.caddy, str) else config.caddy
     warnings = on_each(

@@ -21,7 +21,8 @@ from raftdjango.checks.middleware import find_middleware
 from raftdjango.checks.validators import NAME_PATTERN, Validator, is_loopback, url_problem
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.fileio.sizing import AUTO
-from raftdjango.hosting.deploy.declared import check_jobs_and_processes, is_job
+from raftdjango.hosting.deploy.declared import check_build, check_jobs_and_processes, is_job
+from raftdjango.hosting.deploy.remote import build_commands
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import (
     HTTP_PORT,
@@ -96,6 +97,7 @@ VALIDATORS = {
     ),
     "REQUIREMENTS": Validator(_is_text, "a string with a path relative to manage.py"),
     "INCLUDE": Validator(_is_list_of(_is_text), "a list of strings with paths"),
+    "BUILD": Validator(_is_list_of(_is_text), 'a list such as ["manage.py compilemessages"]'),
     "PACKAGES": Validator(
         _is_list_of(_matches(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+]")), "a list of Debian package names"
     ),
@@ -166,6 +168,7 @@ class Config:
     ssh: dict[str, str] = field(default_factory=dict)
     requirements: str = ""
     include: list[str] = field(default_factory=list)
+    build: list[str] = field(default_factory=list)
     packages: list[str] = field(default_factory=list)
     web: str = ""
     celery: str = ""
@@ -196,7 +199,8 @@ class Config:
     def all_packages(self) -> list[str]:
         """The Debian packages that every machine needs."""
         proxy_packages = PROXY_PACKAGES if self.has_proxy else ()
-        return list(dict.fromkeys([*BASE_PACKAGES, *proxy_packages, *self.packages]))
+        tools = ["gettext"] if build_commands.includes(self.build, "compilemessages") else []
+        return list(dict.fromkeys([*BASE_PACKAGES, *proxy_packages, *tools, *self.packages]))
 
     @property
     def has_proxy(self) -> bool:
@@ -335,6 +339,7 @@ def read_deploy_setting() -> dict[str, Any]:
         if not VALIDATORS[key].is_valid(value):
             raise OperationAborted(f"DEPLOY[{key!r}] must be {VALIDATORS[key].hint}.")
     check_jobs_and_processes(values)
+    check_build(values.get("BUILD", []))
     return values
 
 

@@ -1,4 +1,4 @@
-"""Validate `DEPLOY["JOBS"]` and `DEPLOY["PROCESSES"]`, as far as any computer can."""
+"""Validate the jobs, processes and build commands in `DEPLOY`, as far as any computer can."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 import shlex
 from typing import Any
 
+from raftdjango.hosting.deploy.remote import build_commands
 from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.errors import OperationAborted
 
@@ -37,6 +38,18 @@ def check_jobs_and_processes(values: dict[str, Any]) -> None:
             ) from None
 
 
+def check_build(commands: list[str]) -> None:
+    """Raise `OperationAborted` if a command in `DEPLOY["BUILD"]` is invalid."""
+    for position, command in enumerate(commands):
+        setting = f"DEPLOY['BUILD'][{position}]"
+        _check_command("BUILD", setting, command)
+        if build_commands.includes([command], "migrate"):
+            raise OperationAborted(
+                f"{setting} would run 'migrate' on every machine, while the previous code is still "
+                "serving. Remove the command, because the deploy applies the migrations itself."
+            )
+
+
 def _check_entry(key: str, name: object, command: str) -> None:
     setting = f"DEPLOY[{key!r}][{name!r}]"
     if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
@@ -44,6 +57,10 @@ def _check_entry(key: str, name: object, command: str) -> None:
             f"{setting} has an invalid name. Use up to 50 lowercase letters, digits, hyphens and "
             "underscores, and don't begin with 'raftdjango-'."
         )
+    _check_command(key, setting, command)
+
+
+def _check_command(key: str, setting: str, command: str) -> None:
     try:
         words = shlex.split(command)
     except ValueError:

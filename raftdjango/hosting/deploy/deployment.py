@@ -282,6 +282,7 @@ class _Deployment:
             "env_file": environment.format_env_file(variables),
             "systemd_options": self._config.systemd_options,
             "has_static_files": self._has_static_files,
+            "build": list(self._config.build),
         }
 
     def _roll_out(self, rollout: Rollout, shared: Environment) -> None:

@@ -30,6 +30,7 @@ caddy_package.py  keeps the package of Caddy from starting a service of its own
 caddy_download.py  downloads and verifies the pinned Caddy
 caddy_choice.py   chooses the Caddy that runs a release's proxy
 releases.py       builds a release beside the running one, and runs its management commands
+build_commands.py  runs `collectstatic` and the project's other build commands
 toolchain.py      installs uv and the project's version of Python
 virtualenvs.py    installs a release's packages with uv
 pip_settings.py   translates pip's configuration for uv

@@ -21,7 +21,16 @@ from importlib.resources import files as package_files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
 
-from . import durable, package_links, probes, proxy, services, toolchain, unit_validation
+from . import (
+    build_commands,
+    durable,
+    package_links,
+    probes,
+    proxy,
+    services,
+    toolchain,
+    unit_validation,
+)
 from .directories import create_directory
 from .provisioning import make_read_only
 from .site import UNIT_DIRECTORY
@@ -72,6 +81,8 @@ class Release(TypedDict):
     """The same variables in the format of systemd's environment files."""
     systemd_options: list[str]
     has_static_files: bool
+    build: NotRequired[list[str]]
+    """The build commands. This key is missing from the records of release 0.6."""
 
 
 class Installation(TypedDict):
@@ -314,13 +325,12 @@ def _create_directories(site: Site, directories: list[Path]) -> None:
 
 
 def finish(site: Site, release: Release, result: Build) -> str:
-    """Check the release, collect its static files and record it. Return the checks' warnings."""
-    if release["has_static_files"]:
-        progress("Collecting static files.")
-        _run_python(site, release, ["manage.py", "collectstatic", "--no-input", "--skip-checks"])
-        if static_root := result["paths"]["static_root"]:
-            # It may be on a network file system, where root has no privileges.
-            durable.sync_file_systems(static_root, user=site.name)
+    """Run the build commands, and check and record the release. Return the checks' warnings."""
+    build_commands.run_all(site, release)
+    static_root = result["paths"]["static_root"] if release["has_static_files"] else None
+    if static_root and not Path(static_root).resolve().is_relative_to(site.releases.resolve()):
+        # It may be on a network file system, where root has no privileges.
+        durable.sync_file_systems(static_root, user=site.name)
     progress("Running check --deploy.")
     # This omits the warnings about pending migrations, which the deploy handles itself.
     variables = {**release["environment"], "RAFTDJANGO_DEPLOYING": "1"}

@@ -1,0 +1,90 @@
+"""Run `DEPLOY["BUILD"]` and `collectstatic` in a new release, as the site's user.
+
+Unless the list names `collectstatic`, that command runs last. A command that needed the collected
+files then fails with an error, whereas the opposite order would silently leave files uncollected.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING
+
+from .system import PATH, StepFailed, progress, quote_output, try_run
+
+if TYPE_CHECKING:
+    from .releases import Release
+    from .site import Site
+
+TIMEOUT_S = 3600
+"""A command that watches for changes would otherwise hold the machine's deploy lock forever."""
+TIMED_OUT_STATUS = 124
+NOT_EXECUTABLE_STATUSES = (126, 127)
+COLLECTSTATIC = "manage.py collectstatic"
+ADDED_OPTIONS = {
+    "collectstatic": ["--no-input", "--skip-checks"],
+    # The packages come with compiled translations, which may be read-only links by now.
+    "compilemessages": ["--ignore=.venv"],
+}
+
+
+def _management_arguments(command: str) -> list[str]:
+    """Return the arguments for manage.py, or an empty list if the command runs another program."""
+    match shlex.split(command):
+        case ["manage.py" | "./manage.py", name, *rest] | ["python", "manage.py", name, *rest]:
+            return [name, *ADDED_OPTIONS.get(name, []), *rest]
+    return []
+
+
+def includes(commands: list[str], name: str) -> bool:
+    """Return whether one of the command lines runs the given management command."""
+    return any(_management_arguments(command)[:1] == [name] for command in commands)
+
+
+def run_all(site: Site, release: Release) -> None:
+    """Run the release's build commands in order. Raise `StepFailed` if one of them fails."""
+    commands = list(release.get("build", []))
+    if release["has_static_files"] and not includes(commands, "collectstatic"):
+        commands.append(COLLECTSTATIC)
+    for position, command in enumerate(commands):
+        progress(f"Running {command}.")
+        _run(site, release, command, later_commands=commands[position + 1 :])
+
+
+def _run(site: Site, release: Release, command: str, later_commands: list[str]) -> None:
+    root = site.releases / release["id"]
+    words = shlex.split(command)
+    if arguments := _management_arguments(command):
+        words = ["python", "manage.py", *arguments]
+    variables = release["environment"]
+    result = try_run(
+        ["/usr/bin/timeout", "--kill-after=10", str(TIMEOUT_S), *words],
+        user=site.name,
+        cwd=root / release["project_directory"],
+        environment={
+            **variables,
+            "PATH": f"{root}/.venv/bin:{variables.get('PATH', PATH)}",
+            "RAFTDJANGO_DEPLOYING": "1",
+        },
+    )
+    if result.returncode:
+        output = quote_output(f"{result.stdout}\n{result.stderr}")
+        raise StepFailed(
+            f"The build command '{command}' exited with status {result.returncode}:\n{output}\n"
+            f"The site was not changed. {_advice(result.returncode, later_commands)}"
+        )
+
+
+def _advice(status: int, later_commands: list[str]) -> str:
+    if status == TIMED_OUT_STATUS:
+        return f"A build command must finish within {TIMEOUT_S} seconds."
+    if status in NOT_EXECUTABLE_STATUSES:
+        return (
+            "Add the program to the project's requirements or to DEPLOY['PACKAGES']. A script of "
+            "the project must be executable, and needs a path such as './build.sh'."
+        )
+    if includes(later_commands, "collectstatic"):
+        return (
+            "Fix the cause, and deploy again. If the command needs the collected static files, "
+            f"list '{COLLECTSTATIC}' before it in DEPLOY['BUILD']."
+        )
+    return "Fix the cause, and deploy again."

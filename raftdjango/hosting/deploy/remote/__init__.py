@@ -37,6 +37,7 @@ pip_settings.py   translates pip's configuration for uv
 package_links.py  reuses the unchanged packages of an earlier release
 bytecode.py       a script for a release's own Python, which compiles the files that have changed
 services.py       the systemd units, and the files that define them
+raftnode.py       decides whether the running raftnode can stay in service for a release
 workers.py        stops and starts Celery and the other processes beside the web server
 backups.py        checks that the directories of backups and the archive accept a file
 probes.py         HTTP requests to the machine's own raftnode, web server and proxy

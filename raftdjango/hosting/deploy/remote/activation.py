@@ -17,7 +17,7 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
-from . import acme, durable, probes, proxy, releases, services, static, visitors, workers
+from . import acme, durable, probes, proxy, raftnode, releases, services, static, visitors, workers
 from .services import StartedUnit
 from .site import UNIT_DIRECTORY
 from .system import StepFailed, progress, read_text, try_run
@@ -39,7 +39,7 @@ def active_release(site: Site) -> str | None:
     build = releases.find_build(site, release_id)
     if build is None or not _is_installed(site, build["files"]):
         return None
-    if not services.runs_in(site.raftnode_unit, site.releases / release_id):
+    if not raftnode.fits(site, release_id):
         return None
     units = services.permanent_units(site, build["files"])
     if all(services.is_active(unit) and services.is_enabled(unit) for unit in units):
@@ -61,14 +61,14 @@ def start_raftnode(site: Site, release_id: str) -> None:
     _save_for_rollback(site)
     services.install_files(site, {name: files[name] for name in names})
     services.stop([site.raftnode_unit])
-    raftnode = StartedUnit(site.raftnode_unit)
-    raftnode.wait(site, "The raftnode", lambda: probes.connection_error(site.node_url))
+    unit = StartedUnit(site.raftnode_unit)
+    unit.wait(site, "The raftnode", lambda: probes.connection_error(site.node_url))
 
 
 def wait_for_raftnode(site: Site) -> None:
     """Wait until the raftnode has joined the cluster and caught up."""
-    raftnode = StartedUnit(site.raftnode_unit)
-    raftnode.wait(site, "The raftnode", lambda: probes.raftnode_problem(site))
+    unit = StartedUnit(site.raftnode_unit)
+    unit.wait(site, "The raftnode", lambda: probes.raftnode_problem(site))
 
 
 def wait_for_new_raftnode(site: Site) -> None:
@@ -83,8 +83,7 @@ def wait_for_new_raftnode(site: Site) -> None:
 
 def must_restart_raftnode(site: Site, release_id: str) -> bool:
     """Return whether activating the release would stop a raftnode that is running."""
-    unit = site.raftnode_unit
-    return services.is_active(unit) and not services.runs_in(unit, site.releases / release_id)
+    return raftnode.restart_reason(site, release_id) is not None
 
 
 def switch_raftnode(site: Site, release_id: str, *, drain: bool) -> None:
@@ -129,7 +128,7 @@ def activate(
     else:
         _finish_background_work(site)
     previous_files = _save_for_rollback(site)
-    keep_raftnode = services.runs_in(site.raftnode_unit, site.releases / release_id)
+    keep_raftnode = raftnode.fits(site, release_id)
     if applications_only:
         files = _with_installed_raftnode(site, files)
         keep_raftnode = True
@@ -172,7 +171,7 @@ def _with_installed_raftnode(site: Site, files: Files) -> Files:
 def start_after_cutover(site: Site, release_id: str) -> None:
     """Install a release, and start its web server. A failure is not rolled back."""
     files = acme.without_new_domains(site, releases.files_of(site, release_id))
-    if not services.runs_in(site.raftnode_unit, site.releases / release_id):
+    if not raftnode.fits(site, release_id):
         files = _with_installed_raftnode(site, files)
     has_proxy = str(site.proxy_file) in files
     keep_proxy = has_proxy and services.is_active(site.proxy_unit)
@@ -204,7 +203,7 @@ def complete_after_cutover(site: Site, release_id: str) -> None:
     if config and config != read_text(site.proxy_file) and proxy.can_keep_running(site, files):
         time.sleep(visitors.NOTICE_S)  # A held request needs a moment to notice its release.
         proxy.configure(site, config)
-    if services.runs_in(site.raftnode_unit, site.releases / release_id):
+    if raftnode.fits(site, release_id):
         releases.prune(site)
 
 

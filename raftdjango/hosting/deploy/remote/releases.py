@@ -97,6 +97,15 @@ class Installation(TypedDict):
     reuse_key: str
 
 
+class Fingerprint(TypedDict):
+    """Everything in a release that its raftnode uses."""
+
+    digests: dict[str, str]
+    """A digest of each input, by a name that can be shown to the user."""
+    restart_reason: str | None
+    """A sentence that says why the digests cannot be relied on, or None if they can."""
+
+
 class Build(Installation):
     """The result of building a release on one machine."""
 
@@ -105,6 +114,8 @@ class Build(Installation):
     """The paths that the settings name on this machine, from `raftctl systemd --json`."""
     release: NotRequired[Release]
     """The input of the build. This key is missing from the records of release 0.5."""
+    fingerprint: NotRequired[Fingerprint]
+    """This key is missing from the records of releases 0.5 and 0.6."""
 
 
 def find_build(site: Site, release_id: str) -> Build | None:
@@ -428,8 +439,11 @@ def by_importance(site: Site) -> list[str]:
 
 def prune(site: Site) -> None:
     """Delete old releases, but not the last ones in service, whose pages may still be open."""
+    # A raftnode can outlive many releases, and it imports some modules only when it needs them.
+    raftnode_release = services.running_release(site, site.raftnode_unit)
     for release_id in by_importance(site)[RELEASES_KEPT:]:
-        _delete(site, release_id)
+        if release_id != raftnode_release:
+            _delete(site, release_id)
     builds = _builds(site).values()
     toolchain.prune(site, {name for record in builds for name in record.get("tools", [])})
 

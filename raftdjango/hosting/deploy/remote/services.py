@@ -154,13 +154,13 @@ def uptime_s(unit: str) -> float:
     return time.monotonic() - int(get_property(unit, "ActiveEnterTimestampMonotonic")) / 1e6
 
 
-def runs_in(unit: str, directory: Path) -> bool:
-    """Return whether the unit is running, and its process was started in the given directory."""
+def running_release(site: Site, unit: str) -> str | None:
+    """Return the release in whose directory the unit's process was started, if there is one."""
     process_directory = Path("/proc", get_property(unit, "MainPID"), "cwd")
     try:
-        return process_directory.readlink().is_relative_to(directory.resolve())
-    except OSError:
-        return False
+        return process_directory.readlink().relative_to(site.releases.resolve()).parts[0]
+    except (OSError, ValueError):
+        return None
 
 
 class StartedUnit:

@@ -6,10 +6,11 @@ import subprocess
 import zipfile
 from dataclasses import asdict
 from pathlib import Path
+from unittest import mock
 
 from raftdjango.hosting.deploy import dependencies, source
 from raftdjango.hosting.deploy.config import Config
-from raftdjango.hosting.deploy.remote import durable, provisioning, releases, system
+from raftdjango.hosting.deploy.remote import durable, provisioning, releases, services, system
 from raftdjango.ops.packages.uv_projects import find_uv
 from tests.raftdjango.hosting.deploy.fleet import RootedSite
 
@@ -96,8 +97,12 @@ class Builder:
         provisioning.make_read_only(site, site.releases / release["id"])
         durable.write_text(site.records / f"{release['id']}.json", json.dumps(installation))
         releases.set_current(site, release["id"])
-        releases.prune(site)
+        self.prune()
         return site.releases / release["id"]
+
+    def prune(self):
+        with mock.patch.object(services, "running_release", return_value=None):
+            releases.prune(self.site)
 
 
 def run_as_site(*command):

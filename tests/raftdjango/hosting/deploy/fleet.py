@@ -41,6 +41,7 @@ from raftdjango.hosting.deploy.remote import (
     ports,
     probes,
     proxy,
+    raftnode,
     releases,
     services,
     standby,
@@ -91,6 +92,7 @@ REAL_CALLS = {
     installed.find_other_sites,
     ports.check_are_free,
     proxy.reload_if_outdated,
+    raftnode.restart_reason,
     releases.current_packages,
     releases.by_importance,
     releases.find_build,
@@ -274,6 +276,11 @@ class Host:
         return {**installation, "files": files, "paths": paths, "release": release}
 
     def finish(self, release, build):
+        if code := self.fleet.projects[release["id"]]["raftnode_code"]:
+            databases = str(build["layout"]["databases"])
+            nodes = str(build["layout"]["nodes"])
+            digests = {"users.py": code, "DATABASES": databases, "NODES": nodes}
+            build["fingerprint"] = {"digests": digests, "restart_reason": None}
         self.write(self.site.records / f"{release['id']}.json", json.dumps(build))
         return ""
 
@@ -501,6 +508,8 @@ class Fleet:
         self.imported = set()
         self.layout = {}
         """The parts of the next release's layout that differ from the defaults."""
+        self.raftnode_code = None
+        """The code that the next release's raftnode uses. With None, each release restarts it."""
         self.problems = []
         self.now = 0
         self.on_step = lambda kind: None
@@ -544,6 +553,7 @@ class Fleet:
         self.project = {
             "layout": layout | self.layout,
             "version": version,
+            "raftnode_code": self.raftnode_code,
             "schema": schema,
             "crashes": crashes,
             "page": page,
@@ -559,7 +569,11 @@ class Fleet:
         assert self.members == self.config.nodes
         assert {(alias, version) for alias in self.config.migrate} <= self.migrated
         for host in self.hosts.values():
-            assert host.versions() == dict.fromkeys(units, version)
+            versions = host.versions()
+            if self.raftnode_code and host.running[RAFTNODE]["raftnode_code"] == self.raftnode_code:
+                unit = (host.unit_directory / RAFTNODE).read_text()
+                versions[RAFTNODE] = self.projects[unit.split()[0]]["version"]
+            assert versions == dict.fromkeys(units, version)
             assert host.enabled - {PROXY} == set(units)
             assert (
                 (PROXY in host.enabled) == host.site.proxy_file.exists() == bool(host.caddy.loaded)
@@ -691,8 +705,8 @@ class Fleet:
         def write_text(path, text, **options):
             self.current.write(path, text)
 
-        def runs_in(unit, directory):
-            return self.current.running.get(unit, {}).get("release") == directory.name
+        def running_release(site, unit):
+            return self.current.running.get(unit, {}).get("release")
 
         def get_page(site, path):
             project = self.current.running.get(WEB)
@@ -745,7 +759,7 @@ class Fleet:
             services: {
                 "run": run,
                 "try_run": run,
-                "runs_in": runs_in,
+                "running_release": running_release,
                 "uptime_s": lambda unit: self.now - self.current.started_at[unit],
                 "progress": self._progress,
                 "time": clock,

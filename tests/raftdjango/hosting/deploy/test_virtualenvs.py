@@ -256,5 +256,5 @@ def test_python_is_downloaded_and_pruned(builder, root, monkeypatch):
     assert value_of(builder.build(), "sys", "base_prefix") == "/usr"
     assert value_of(release, "sys", "version").startswith(python_mirror.VERSION)
     monkeypatch.setattr(releases, "RELEASES_KEPT", 1)
-    releases.prune(builder.site)
+    builder.prune()
     assert not list(builder.site.toolchain.glob("python-*"))

@@ -1,13 +1,18 @@
-"""Import what the web server and the workers will import, before a cutover depends on it."""
+"""Import a release's code before a cutover holds requests."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 
 from django.conf import settings
-from django.db import DatabaseError
+from django.core.management import get_commands, load_command_class
+from django.db import DatabaseError, connections
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
+
+from raftdjango.fileio.allocator import freeze_heap
+from raftdjango.migration_analysis.history import load_files
+from raftdjango.ops.errors import OperationAborted
 
 
 def load_project(celery_app: str) -> None:
@@ -22,3 +27,20 @@ def load_project(celery_app: str) -> None:
             from celery.app.utils import find_app
 
             find_app(celery_app).loader.import_default_modules()
+
+
+def load_migrations() -> None:
+    """Import what `migrate` needs. Raise `OperationAborted` if this process has used a database.
+
+    The old code is still writing, so any data that the project has read would be stale later.
+    """
+    load_command_class(get_commands()["migrate"], "migrate")
+    load_files()
+    for connection in connections.all(initialized_only=True):
+        # Django sets `health_check_done` when it connects, and `close()` does not reset it.
+        if connection.connection is not None or connection.health_check_done:
+            raise OperationAborted(
+                "The project uses a database while it loads, so it cannot be loaded in advance."
+            )
+    # This shortens the garbage collections during the migrations and at the exit.
+    freeze_heap()

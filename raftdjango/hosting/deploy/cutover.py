@@ -1,6 +1,7 @@
 """Switch all machines at once, because the running code would fail on the new schema.
 
 1. Stop the workers and jobs on every machine. The site keeps serving, and tasks wait in the queue.
+   Then load the process that will migrate.
 2. Have every proxy hold new requests, and stop the web servers.
 3. On one machine, record a restore point for each database, and migrate.
 4. Start the code that fits on every machine, and release the requests.
@@ -95,6 +96,7 @@ class Cutover:
     migrating_machine: Machine
     release_by_node: Mapping[str, Release]
     changes: Mapping[str, DataChanges]
+    hold_s: int
     finish_s: int
     _errors: list[str] = field(default_factory=list)
     _fit_by_node: dict[str, Fit | None] = field(default_factory=dict)
@@ -104,6 +106,10 @@ class Cutover:
         self.console.say("Stopping the workers.")
         with self._collecting_errors():
             on_each(self.machines, lambda machine: machine.call(cutover.begin, self.job))
+            with errors_of(self.migrating_machine.node):
+                self.migrating_machine.call(cutover_command.preload, self.job)
+            # This comes last, because a changed value reloads the proxy, which closes WebSockets.
+            on_each(self.machines, lambda item: item.call(cutover.set_hold_time, self.hold_s))
 
         held_at = time.monotonic()
         with ExitStack() as stack:

@@ -290,6 +290,7 @@ class Rollout:
             migrating_machine=self._migrating_machine,
             release_by_node=self.release_by_node,
             changes=self.changes,
+            hold_s=self.config.hold_s,
             finish_s=self.config.finish_s,
         ).run()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftdjango.hosting.deploy.remote.proxy_config import HOLD_PATH
 from raftdjango.hosting.proxy.handlers import (
     DISCONNECT,
     JSON,
@@ -26,7 +27,6 @@ from raftdjango.middleware.maintenance_page import MAINTENANCE_HEADERS, MAINTENA
 if TYPE_CHECKING:
     from raftdjango.hosting.proxy.options import Proxy
 
-HOLD_PATH = "/raft/proxy/hold"
 RETRY_INTERVAL = "250ms"
 
 

@@ -15,6 +15,7 @@ from django.core.management.base import BaseCommand, CommandError
 from raftdjango.conf import backed_up_aliases
 from raftdjango.exceptions import ReplicationError
 from raftdjango.hosting.cutover import loading, migrating, records
+from raftdjango.hosting.deploy.remote.preloading import READY_LINE
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -40,11 +41,20 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the action. Its argument arrives as JSON on standard input."""
         parser.add_argument("action", choices=ACTIONS)
+        parser.add_argument(
+            "--preload", action="store_true", help="Load the migrations before reading the input."
+        )
 
-    def handle(self, *, action: str, **options: Any) -> None:
+    def handle(self, *, action: str, preload: bool, **options: Any) -> None:
         """Perform the action, and print its result as JSON."""
         try:
-            result = ACTIONS[action](json.load(sys.stdin))
+            if preload:
+                loading.load_migrations()
+                self.stdout.write(READY_LINE)
+                self.stdout.flush()
+            if not (request := sys.stdin.read()):
+                raise CommandError("Nothing was done, because the deploy sent no input.")
+            result = ACTIONS[action](json.loads(request))
         except (OperationAborted, ReplicationError) as error:
             raise CommandError(str(error)) from error
         self.stdout.write(f"\n{json.dumps({'result': result})}")

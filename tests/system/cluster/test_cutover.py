@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 from raftdjango.hosting.deploy.remote.cutover_command import HAS_APPLIED_SCRIPT
+from raftdjango.hosting.deploy.remote.preloading import PreloadedProcess
 from tests.support.harness import STEADY, Cluster, WorkerError
 from tests.support.waiting import wait_until
 
@@ -64,7 +65,13 @@ def new_job(*, is_backward=False, **fields):
 
 def has_applied(database, index):
     argument = json.dumps({database.as_uri(): index})
-    return subprocess.call([sys.executable, "-I", "-S", "-c", HAS_APPLIED_SCRIPT, argument]) == 0
+    command = [sys.executable, "-I", "-S", "-c", HAS_APPLIED_SCRIPT, argument, "0.05"]
+    return subprocess.call(command) == 0
+
+
+def preload(cluster, **variables):
+    command = [sys.executable, "-m", "django", "raftcutover", "migrate", "--preload"]
+    return PreloadedProcess(command, env=cluster.environment("n1") | variables, text=True)
 
 
 def assert_retired(cluster, release):
@@ -111,6 +118,28 @@ def test_a_cutover_and_its_reversal_each_retire_the_other_release(cluster):
     assert cluster.worker("n2").call("raftcutover", "conclude", job) == result
     assert_retired(cluster, job["release"])
     assert_in_service(cluster, old)
+
+
+def test_a_preloaded_process_migrates_the_rows_that_were_written_while_it_waited(cluster):
+    process = preload(cluster)
+    worker = cluster.worker("n2")
+    worker.call("add_price", "default")
+    assert process.is_ready()
+
+    result = process.run(json.dumps(new_job()))
+
+    assert '"fit": "new"' in result.stdout, result.stderr
+    assert worker.call("prices") == [[500, 500], [500]]
+
+
+def test_a_preloaded_process_exits_if_the_deploy_disappears(shared):
+    assert "Nothing was done" in preload(shared).run("").stderr
+
+
+def test_a_process_that_has_read_data_is_not_kept_for_later(shared):
+    process = preload(shared, QUERY_ON_IMPORT="yes")
+    assert not process.is_ready()
+    assert "uses a database while it loads" in process.run("").stderr
 
 
 def test_concluding_waits_until_the_machine_has_applied_the_migrations(cluster):

@@ -50,6 +50,7 @@ visitors.py       keeps visitors away from a web server that restarts
 activation.py     switches the machine to a release, and back if the release does not start
 cutover.py        stops the machine's code for a cutover, and starts the code that fits afterwards
 cutover_command.py  runs the steps of a cutover that need the project's code
+preloading.py     starts the migrating process before a cutover holds requests
 watchdog.py       the service that ends a cutover without the deploy
 bundle.py         packs this package, for the connection and for the watchdog
 """

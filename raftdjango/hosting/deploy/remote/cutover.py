@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import shlex
-import time
+import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypedDict
 
@@ -18,6 +18,8 @@ from . import (
     cutover_command,
     durable,
     probes,
+    proxy,
+    proxy_config,
     releases,
     services,
     visitors,
@@ -26,7 +28,7 @@ from . import (
 )
 from .cutover_command import Fit
 from .services import StartedUnit
-from .system import StepFailed, progress, read_text, run, try_run
+from .system import StepFailed, progress, read_text, try_run
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -38,7 +40,6 @@ if TYPE_CHECKING:
     from .releases import Release
     from .site import Site
 
-STOP_POLL_INTERVAL_S = 0.1
 PARTIAL_STEP_RECORD = "partial-migration"
 UPGRADED_NODES_RECORD = "upgraded-nodes"
 RECOVERY_ADVICE = (
@@ -93,6 +94,16 @@ def begin(site: Site, job: CutoverJob) -> None:
     workers.stop(site)
 
 
+def set_hold_time(site: Site, hold_s: int) -> None:
+    """Make the running proxy hold requests for up to `hold_s` seconds.
+
+    The rest of the new configuration must wait, because the cutover may fail.
+    """
+    config = read_text(site.proxy_file)
+    if config and (changed := proxy_config.with_hold_time(config, hold_s)) != config:
+        proxy.configure(site, changed)
+
+
 def hold(site: Site, release: Release, uploads: dict[str, str], finish_s: int) -> None:
     """Hold new requests, and stop the web server. Running requests get `finish_s` seconds."""
     record = _load(site)
@@ -105,18 +116,20 @@ def hold(site: Site, release: Release, uploads: dict[str, str], finish_s: int) -
 
 
 def _stop_web_server(site: Site, finish_s: int) -> None:
-    deadline = time.monotonic() + finish_s
-    run(["systemctl", "stop", "--no-block", site.web_unit])
-    while services.get_property(site.web_unit, "ActiveState") not in {"inactive", "failed"}:
-        if time.monotonic() > deadline:
-            progress(
-                f"Closing the requests and streams that have not ended within {finish_s} seconds. "
-                "To allow more time, raise DEPLOY['FINISH_S']."
-            )
-            try_run(["systemctl", "kill", "--signal=SIGKILL", site.web_unit])
-            break
-        time.sleep(STOP_POLL_INTERVAL_S)
-    services.stop([site.web_unit])
+    def kill() -> None:
+        progress(
+            f"Closing the requests and streams that have not ended within {finish_s} seconds. "
+            "To allow more time, raise DEPLOY['FINISH_S']."
+        )
+        try_run(["systemctl", "kill", "--signal=SIGKILL", site.web_unit])
+
+    timer = threading.Timer(finish_s, kill)
+    timer.start()
+    try:
+        services.stop([site.web_unit])
+    finally:
+        timer.cancel()
+        timer.join()  # A late signal must not reach the next web server.
 
 
 def recover(site: Site) -> None:
@@ -153,11 +166,12 @@ def resume(site: Site, result: CutoverResult | None) -> Fit | None:
     Without a result, ask the databases. If no code works, leave the machine in maintenance and
     raise `StepFailed`. Return None if the cutover never began here.
     """
+    cutover_command.discard_preloaded()
     record = _load(site)
     if record is None:
         return None
     result = result or record["result"] or _find_result(site, record)
-    if result["fit"] != Fit.PREVIOUS:
+    if result["fit"] != Fit.PREVIOUS and result.get("partial_step") != get_partial_step(site):
         partial_step = json.dumps(result.get("partial_step"))
         durable.write_text(site.records / PARTIAL_STEP_RECORD, partial_step, mode=0o600)
     record["result"] = result

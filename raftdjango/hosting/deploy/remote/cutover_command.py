@@ -10,20 +10,30 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from . import releases, services
-from .system import StepFailed, progress, quote_output, try_run
+from .preloading import PreloadedProcess
+from .system import StepFailed, process_options, progress, quote_output, try_run
 
 if TYPE_CHECKING:
+    from subprocess import CompletedProcess
+
     from raftdjango.migration_analysis.reports import Reversal, Step
 
     from .site import Site
 
+APPLY_WAIT_S = 3
 HAS_APPLIED_SCRIPT = """
-import json, sqlite3, sys
+import json, sqlite3, sys, time
+deadline = time.monotonic() + float(sys.argv[2])
 for uri, index in json.loads(sys.argv[1]).items():
     database = sqlite3.connect(f"{uri}?mode=ro", uri=True)
-    if database.execute("SELECT applied_index FROM raftdjango_state").fetchone()[0] < index:
-        sys.exit(1)
+    while database.execute("SELECT applied_index FROM raftdjango_state").fetchall()[0][0] < index:
+        if time.monotonic() >= deadline:
+            sys.exit(1)
+        time.sleep(0.01)
 """
+
+_preloaded: dict[tuple[str, str], PreloadedProcess] = {}
+"""The process that `preload()` has started, by its release and action."""
 
 
 class CutoverJob(TypedDict):
@@ -78,6 +88,24 @@ def check_code_loads(site: Site, release_id: str) -> None:
     call(site, release_id, "load", celery_app[1] if celery_app else "", failure)
 
 
+def preload(site: Site, job: CutoverJob) -> None:
+    """Load the first process that `migrate()` needs, so that visitors don't wait for its start.
+
+    There is memory for one such process, because `check_code_loads()` has run beside the workers.
+    If it exits early, as it does in release 0.6, `migrate()` starts an ordinary process instead.
+    """
+    reversal = job["reversal"]
+    key = (reversal["release"], "reverse") if reversal else (job["release"], "migrate")
+    command, options = _invocation(site, *key)
+    _preloaded[key] = PreloadedProcess([*command, "--preload"], **process_options(**options))
+
+
+def discard_preloaded() -> None:
+    """End the preloaded process if it has not been used."""
+    while _preloaded:
+        _preloaded.popitem()[1].discard()
+
+
 def migrate(site: Site, job: CutoverJob) -> CutoverResult:
     """Record the restore points, and perform the job's steps."""
     progress("Migrating.")
@@ -95,13 +123,13 @@ def conclude(site: Site, job: CutoverJob) -> CutoverResult:
 
 
 def has_applied(site: Site, release_id: str, indexes: dict[str, int]) -> bool:
-    """Return whether the databases have reached the indexes, without waiting for Django to load."""
+    """Return whether the databases reach the indexes soon. This is faster than loading Django."""
     build = releases.find_build(site, release_id)
     assert build is not None
     paths = build["layout"]["databases"]
     argument = json.dumps({Path(paths[alias]).as_uri(): indexes[alias] for alias in indexes})
     python = site.releases / release_id / ".venv/bin/python"
-    command = [str(python), "-I", "-S", "-c", HAS_APPLIED_SCRIPT, argument]
+    command = [str(python), "-I", "-S", "-c", HAS_APPLIED_SCRIPT, argument, str(APPLY_WAIT_S)]
     return try_run(command, user=site.name).returncode == 0
 
 
@@ -118,19 +146,7 @@ def reinstate(site: Site, release_id: str) -> None:
 
 def call(site: Site, release_id: str, action: str, argument: object, failure: str) -> Any:
     """Return the result of an action, or raise `StepFailed` with `failure` and the output."""
-    build = releases.find_build(site, release_id)
-    assert build is not None
-    directory = site.releases / release_id
-    with tempfile.TemporaryFile() as request:
-        request.write(json.dumps(argument).encode())
-        request.seek(0)
-        process = try_run(
-            [directory / ".venv/bin/python", "manage.py", "raftcutover", action],
-            user=site.name,
-            cwd=directory / build["release"]["project_directory"],
-            environment=build["release"]["environment"],
-            stdin=request,
-        )
+    process = _run(site, release_id, action, json.dumps(argument))
     for line in map(str.strip, process.stdout.splitlines()):
         if line.startswith(("Applying", "Unapplying")):
             progress(line)
@@ -138,3 +154,27 @@ def call(site: Site, release_id: str, action: str, argument: object, failure: st
         output = process.stderr or f"The process exited with status {process.returncode}."
         raise StepFailed(f"{failure}:\n{quote_output(output)}")
     return releases.parse_json(process.stdout)["result"]
+
+
+def _run(site: Site, release_id: str, action: str, text: str) -> CompletedProcess[str]:
+    key = (release_id, action)
+    if key in _preloaded and _preloaded[key].is_ready():
+        return _preloaded.pop(key).run(text)
+    discard_preloaded()
+    command, options = _invocation(site, release_id, action)
+    with tempfile.TemporaryFile() as request:
+        request.write(text.encode())
+        request.seek(0)
+        return try_run(command, stdin=request, **options)
+
+
+def _invocation(site: Site, release_id: str, action: str) -> tuple[list[str], dict[str, Any]]:
+    build = releases.find_build(site, release_id)
+    assert build is not None
+    directory = site.releases / release_id
+    options = {
+        "user": site.name,
+        "cwd": directory / build["release"]["project_directory"],
+        "environment": build["release"]["environment"],
+    }
+    return [str(directory / ".venv/bin/python"), "manage.py", "raftcutover", action], options

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
 STREAMING_HEADER = "X-Raftdjango-Streaming"
 """Is "yes" if all proxies that a request has passed through report an interrupted response."""
+HOLD_PATH = "/raft/proxy/hold"
 CHOSEN_PEER = [{"dial": "{http.vars.peer}"}]
 
 
@@ -44,6 +45,17 @@ def restrict(text: str, kept_domains: Sequence[str], *, serve_https: bool) -> st
     if not serve_https:
         del config["apps"]["http"]["servers"]["https"]
     return json.dumps(config, indent=2) + "\n"
+
+
+def with_hold_time(text: str, hold_s: int) -> str:
+    """Return a configuration that holds a request for up to `hold_s` seconds during a cutover."""
+    apps = _apps(text)
+    for handler in _objects_in(apps):
+        if handler.get("rewrite", {}).get("uri") == f"{HOLD_PATH}?":
+            handler["load_balancing"]["try_duration"] = f"{hold_s}s"
+    if apps == _apps(text):
+        return text
+    return json.dumps(json.loads(text) | {"apps": apps}, indent=2) + "\n"
 
 
 def is_for_current_caddy(text: str | None) -> bool:

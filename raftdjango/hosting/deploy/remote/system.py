@@ -64,21 +64,25 @@ def try_run(
     stdin: Any = subprocess.DEVNULL,
 ) -> subprocess.CompletedProcess[str]:
     """Run a program as the given user in a clean environment, and return its result."""
+    options = process_options(user=user, cwd=cwd, environment=environment)
+    return subprocess.run(command, stdin=stdin, capture_output=True, check=False, **options)  # noqa: S603
+
+
+def process_options(
+    *, user: str, cwd: str | Path, environment: Mapping[str, str] | None
+) -> dict[str, Any]:
+    """Return the arguments of `Popen` that select a user and a clean environment."""
     account = pwd.getpwnam(user)
     defaults = {"PATH": PATH, "HOME": account.pw_dir, "USER": user, "LANG": "C.UTF-8"}
-    return subprocess.run(  # noqa: S603
-        command,
-        user=account.pw_uid,
-        group=account.pw_gid,
-        extra_groups=os.getgrouplist(user, account.pw_gid),
-        cwd=cwd,
-        env={**defaults, **(environment or {})},
-        stdin=stdin,
-        capture_output=True,
-        encoding="utf-8",
-        errors="replace",
-        check=False,
-    )
+    return {
+        "user": account.pw_uid,
+        "group": account.pw_gid,
+        "extra_groups": os.getgrouplist(user, account.pw_gid),
+        "cwd": cwd,
+        "env": {**defaults, **(environment or {})},
+        "encoding": "utf-8",
+        "errors": "replace",
+    }
 
 
 def quote_output(output: str) -> str:

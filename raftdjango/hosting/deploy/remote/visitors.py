@@ -25,6 +25,8 @@ NOTICE_S = 2
 """The time in which all proxies notice a change of health. They check it every second."""
 IN_FLIGHT_S = 0.3
 """The time in which a request that a proxy has already routed reaches the web server."""
+HOLD_IN_FLIGHT_S = 0.05
+"""The same while all visitors wait. A slower request stays in the socket for the next server."""
 
 
 def must_drain(site: Site, release_id: str | None) -> bool:
@@ -60,7 +62,7 @@ def hold(site: Site) -> None:
         durable.write_text(site.maintenance_file, "")
     # Without this file, the unit would drain the machine when it is stopped.
     durable.write_text(site.drain_file, "")
-    time.sleep(IN_FLIGHT_S)
+    time.sleep(HOLD_IN_FLIGHT_S)
 
 
 def admit(site: Site) -> None:

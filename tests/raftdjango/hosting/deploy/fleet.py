@@ -84,6 +84,7 @@ REAL_CALLS = {
     cutover.is_unfinished,
     cutover.recover,
     cutover.resume,
+    cutover.set_hold_time,
     cutover_command.catch_up,
     cutover_command.check_code_loads,
     cutover_command.migrate,
@@ -297,6 +298,11 @@ class Host:
             assert arguments[:2] == ["raftctl", "replace"]
             fleet.members.pop(arguments[2])
         return ""
+
+    def preload(self, job):
+        assert CELERY not in self.running
+        assert not self.site.holding_file.exists()
+        self.fleet.schema.preloaded = (self.node, job["id"])
 
     def has_applied(self, release_id, indexes):
         return self.fleet.schema.applied_on.get(self.node) == indexes["default"]
@@ -781,7 +787,7 @@ class Fleet:
             },
             rollout: {"time": clock},
             bundle: {"pack": lambda script: b""},
-            cutover: {"run": run, "try_run": run, "progress": self._progress, "time": clock},
+            cutover: {"try_run": run, "progress": self._progress},
             cutover_command: {"call": self.schema.call, "progress": self._progress},
             migration_plan: {"make_plan": self.schema.make_plan},
             watchdog: {"run": run, "UNIT_DIRECTORY": None},

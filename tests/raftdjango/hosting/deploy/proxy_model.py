@@ -4,6 +4,7 @@ import json
 from types import SimpleNamespace
 
 from raftdjango.hosting.deploy.remote import probes, proxy, proxy_config
+from raftdjango.hosting.proxy.cutover import hold_route
 
 PROXY = "shop-proxy.service"
 STANDBY = "shop-proxy.standby.service"
@@ -35,11 +36,19 @@ class Caddy:
         servers = {
             name: {"listen": [f":{port}"], "routes": []} for name, port in config.ports.items()
         }
+        options = SimpleNamespace(
+            loopback_address="127.0.0.1",
+            domains=[],
+            port=0,
+            hold_s=config.hold_s,
+            holding_file=self.host.site.holding_file,
+        )
         apps = {
+            "hold": hold_route(options),
             "http": {"servers": servers, "root_ca_pem_files": [str(self.ca_file)]},
             "tls": {"certificates": {"automate": config.domains}},
         }
-        return json.dumps({"apps": apps, "nodes": config.nodes, "try_files": ["shop.holding"]})
+        return json.dumps({"apps": apps, "nodes": config.nodes})
 
     def load(self):
         self.loaded = self.host.site.proxy_file.read_text()

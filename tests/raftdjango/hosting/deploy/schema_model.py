@@ -31,6 +31,7 @@ class Schema:
         self.failing_migration = None
         self.is_atomic = True
         self.retired = {}
+        self.preloaded = None
         self.applied_on = {}
         """The migrations that each node has waited for. A slow node may not have applied any others."""
         self._results = {}
@@ -63,6 +64,7 @@ class Schema:
         self.retired.pop(release_id, None)
 
     def _reverse(self, job):
+        assert self.preloaded == (self.fleet.current.node, job["id"])
         assert self._results.setdefault(job["id"]) is None
         self.retired = dict.fromkeys(job["retired"], job["id"]) | self.retired
         for step in job["steps"]:

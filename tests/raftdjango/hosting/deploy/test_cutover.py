@@ -1,7 +1,9 @@
 """Whatever happens during a cutover, no code runs against an incompatible schema."""
 
 import itertools
+import queue
 import random
+import re
 from contextlib import suppress
 from dataclasses import replace
 from unittest import mock
@@ -10,11 +12,12 @@ import pytest
 
 from raftdjango.hosting.cutover.migrating import choose_fit
 from raftdjango.hosting.deploy import migration_plan
-from raftdjango.hosting.deploy.remote import activation, workers
+from raftdjango.hosting.deploy.remote import activation, cutover, workers
 from raftdjango.hosting.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted, UsageError
 from tests.raftdjango.hosting.deploy.fleet import CELERY, RAFTNODE, WEB, Interrupted, PowerLost
 from tests.raftdjango.hosting.deploy.schema_model import migration_step
+from tests.support.waiting import TIMEOUT_S
 
 pytestmark = pytest.mark.extended
 
@@ -73,6 +76,34 @@ def test_a_migration_and_its_rollback_fail_no_request(fleet):
 
     fleet.deploy(2, release="previous", reverse_migrations=True)
     fleet.assert_deployed(1)
+
+
+@pytest.mark.parametrize("hold_s", [5, 90])
+def test_a_changed_hold_time_applies_to_the_same_deploy(fleet, hold_s):
+    limits = set()
+
+    def record_limits(kind):
+        for host in fleet.hosts.values():
+            if host.site.holding_file.exists():
+                limits.update(re.findall(r'"try_duration": "(\d+)s"', host.caddy.loaded))
+
+    fleet.configure(hold_s=hold_s)
+    fleet.on_step = record_limits
+    fleet.deploy(2, schema=1)
+    assert limits == {str(hold_s)}
+    fleet.assert_deployed(2)
+
+
+def test_requests_that_outlast_their_time_are_closed(fleet, monkeypatch):
+    commands = queue.Queue()
+
+    def stop(units):
+        assert commands.get(timeout=TIMEOUT_S) == ["systemctl", "kill", "--signal=SIGKILL", WEB]
+
+    monkeypatch.setattr(cutover, "try_run", commands.put)
+    monkeypatch.setattr(cutover.services, "stop", stop)
+    cutover._stop_web_server(fleet.current.site, 0)
+    assert "FINISH_S" in fleet.dialog.messages[-1]
 
 
 def test_the_operator_can_override_the_plan(fleet):

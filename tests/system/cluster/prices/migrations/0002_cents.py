@@ -1,6 +1,10 @@
 import os
 
-from django.db import migrations
+from django.db import connection, migrations
+
+if os.environ.get("QUERY_ON_IMPORT"):
+    connection.introspection.table_names()
+    connection.close()
 
 
 def fail_on_request(apps, schema_editor):

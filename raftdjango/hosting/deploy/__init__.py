@@ -25,7 +25,11 @@ migration_plan.py decides which migrations to apply or reverse
 extra_migrations.py  finds the applied migrations that the code is missing
 release_analysis.py  runs `raftdjango.migration_analysis` in a machine's releases
 plan_text.py      lists the migrations of a plan
-rollout.py        starts the raftnodes, migrates, and switches one machine at a time
+rollout.py        migrates, prepares the proxies, and checks the result
+rollout_context.py  the inputs and queries that the steps of a rollout share
+joining.py        starts the missing raftnodes, and admits new machines
+restarts.py       decides when the site can spare a machine
+switching.py      switches one machine at a time
 background.py     checks that backups can be stored, and that Celery works
 strategy.py       decides between a rolling deploy and a cutover
 cutover.py        migrates while requests wait, and switches all machines at once

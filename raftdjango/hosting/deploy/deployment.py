@@ -29,12 +29,15 @@ from raftdjango.hosting.deploy import (
     domains,
     dry_run,
     environment,
+    joining,
     live_data,
     preflight,
     proxy_ports,
+    restarts,
     retained,
     source,
     staging,
+    switching,
     tls,
 )
 from raftdjango.hosting.deploy.config import (
@@ -287,7 +290,7 @@ class _Deployment:
 
     def _roll_out(self, rollout: Rollout, shared: Environment) -> None:
         name = self._config.name
-        rollout.start_raftnodes()
+        joining.start_raftnodes(rollout)
         if shared.generated:
             self._console.say(
                 f"Generated {', '.join(shared.generated)}. These secrets exist only in "
@@ -298,12 +301,12 @@ class _Deployment:
             self._console.say("The raftnodes are ready for a restore. The site was not started.")
             return
         rollout.plan_migrations()
-        rollout.check_can_switch()
+        restarts.check_can_switch(rollout)
         rollout.prepare_proxies()
         rollout.add_databases()
         rollout.import_uploads()
         rollout.migrate()
-        rollout.switch_machines()
+        switching.switch_machines(rollout)
         rollout.complete_proxies()
         rollout.verify()
         self._console.say(

@@ -9,9 +9,12 @@ import errno
 import os
 import pwd
 from contextlib import suppress
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 from .system import run
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 def write_text(path: Path, text: str, *, mode: int = 0o644, group_of: str = "root") -> None:

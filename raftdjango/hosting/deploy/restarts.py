@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy import cluster
@@ -19,14 +20,36 @@ from raftdjango.hosting.deploy.remote import (
     visitors,
 )
 from raftdjango.hosting.deploy.rollout_context import RolloutContext, wait_until
+from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftdjango.hosting.deploy.machine import Machine
 
 _DOWNTIME_ADVICE = (
     "This machine was not restarted. Repair or replace the other machines first or, to accept a "
     "short outage, deploy with --allow-downtime."
 )
+_TWO_SERVERS_ADVICE = (
+    "This machine was not restarted. Add a third machine or, to accept a short outage, deploy with "
+    "--allow-downtime."
+)
+_SINGLE_SERVER_ADVICE = (
+    "The site has only one server, and its requests can wait for a restart only if both the "
+    "running and the new release use the proxy. This machine was not restarted. To accept a short "
+    "outage, deploy with --allow-downtime."
+)
+
+
+def can_queue_requests(context: RolloutContext, machine: Machine) -> bool:
+    """Return whether the machine has served the site alone, and its requests can wait for it.
+
+    This includes the deploy that adds more machines, because the proxy does not know them yet.
+    """
+    servers = [node for node, state in context.states.items() if state["has_web_server"]]
+    is_alone = servers == [machine.node] and not context.request.skipped_nodes
+    return is_alone and context.config.has_proxy and context.states[machine.node]["has_proxy"]
 
 
 def check_can_switch(context: RolloutContext) -> None:
@@ -34,22 +57,18 @@ def check_can_switch(context: RolloutContext) -> None:
     pending = context.pending_machines()
     for machine in sorted(pending, key=lambda item: not context.changes[item.node].added):
         with errors_of(machine.node):
-            if machine.call(activation.must_restart_raftnode, context.release_id):
-                _check_keeps_majority(context, machine)
+            if len(context.config.nodes) == 1:
+                _check_can_restart(context, machine)
+            elif machine.call(activation.must_restart_raftnode, context.release_id):
+                _wait(context, partial(_majority_problem, context, machine))
                 return
-
-
-def _check_keeps_majority(context: RolloutContext, machine: Machine) -> None:
-    def find_problem() -> str | None:
-        return cluster.restart_problem(context.statuses(machine), machine.node)
-
-    if not context.request.allow_downtime:
-        wait_until(find_problem, _DOWNTIME_ADVICE)
 
 
 def prepare(context: RolloutContext, machine: Machine, release_id: str | None) -> bool:
     """Wait until the site can spare a machine, and return whether it must be drained."""
     _check_can_restart(context, machine)
+    if can_queue_requests(context, machine):
+        return False
     drain = machine.call(visitors.must_drain, release_id)
     while drain and (delay_s := _readmission_delay_s(context, machine)) > 0:
         machine.say(
@@ -74,16 +93,37 @@ def _readmission_delay_s(context: RolloutContext, machine: Machine) -> int:
 
 
 def _check_can_restart(context: RolloutContext, machine: Machine) -> None:
+    if context.request.allow_downtime:
+        return
+    if len(context.config.nodes) == 1 and _visitor_problem(context, machine):
+        raise OperationAborted(_SINGLE_SERVER_ADVICE)
+    _wait(
+        context, lambda: _visitor_problem(context, machine) or _majority_problem(context, machine)
+    )
+
+
+def _wait(context: RolloutContext, find_problem: Callable[[], str | None]) -> None:
     if not context.request.allow_downtime:
-        wait_until(lambda: _restart_problem(context, machine), _DOWNTIME_ADVICE)
+        wait_until(
+            find_problem,
+            _TWO_SERVERS_ADVICE if len(context.config.nodes) == 2 else _DOWNTIME_ADVICE,
+        )
 
 
-def _restart_problem(context: RolloutContext, machine: Machine) -> str | None:
+def _visitor_problem(context: RolloutContext, machine: Machine) -> str | None:
+    if can_queue_requests(context, machine) or not machine.call(probes.is_serving):
+        return None
     others = [other for other in context.machines if other is not machine]
-    if machine.call(probes.is_serving):
-        is_serving = on_each(others, lambda other: other.call(probes.is_serving))
-        if not any(is_serving.values()):
-            return "No other machine would serve visitors while this one restarts."
-    if machine.call(activation.must_restart_raftnode, context.release_id):
-        return cluster.restart_problem(context.statuses(machine), machine.node)
-    return None
+    if any(on_each(others, lambda other: other.call(probes.is_serving)).values()):
+        return None
+    return "No other machine would serve visitors while this one restarts."
+
+
+def _majority_problem(context: RolloutContext, machine: Machine) -> str | None:
+    if not machine.call(activation.must_restart_raftnode, context.release_id):
+        return None
+    nodes = context.config.nodes
+    statuses = context.statuses(machine)
+    if len(nodes) == 1 and not cluster.unlisted_members(statuses, nodes):
+        return None  # The application processes stop first, so nothing needs the raftnode.
+    return cluster.restart_problem(statuses, machine.node)

@@ -28,7 +28,12 @@ def switch_raftnodes(context: RolloutContext, machines: Sequence[Machine]) -> No
         with errors_of(machine.node):
             if machine.call(activation.must_restart_raftnode, context.release_id):
                 drain = restarts.prepare(context, machine, None)
-                machine.call(activation.switch_raftnode, context.release_id, drain=drain)
+                machine.call(
+                    activation.switch_raftnode,
+                    context.release_id,
+                    drain=drain,
+                    is_alone=restarts.can_queue_requests(context, machine),
+                )
 
 
 def switch_machines(context: RolloutContext) -> None:

@@ -17,7 +17,19 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
-from . import acme, durable, probes, proxy, raftnode, releases, services, static, visitors, workers
+from . import (
+    acme,
+    durable,
+    pausing,
+    probes,
+    proxy,
+    raftnode,
+    releases,
+    services,
+    static,
+    visitors,
+    workers,
+)
 from .services import StartedUnit
 from .site import UNIT_DIRECTORY
 from .system import StepFailed, progress, read_text, try_run
@@ -86,30 +98,45 @@ def must_restart_raftnode(site: Site, release_id: str) -> bool:
     return raftnode.restart_reason(site, release_id) is not None
 
 
-def switch_raftnode(site: Site, release_id: str, *, drain: bool) -> None:
-    """Restart only the raftnode with a release. If that fails, roll back and raise `StepFailed`."""
+def switch_raftnode(site: Site, release_id: str, *, drain: bool, is_alone: bool) -> None:
+    """Switch only the raftnode to a release. If that fails, roll back and raise `StepFailed`.
+
+    `is_alone` means that no other machine takes the visitors. The application processes then stop
+    during the restart, so that requests and tasks wait instead of failing.
+    """
     files = services.raftnode_files(site, releases.files_of(site, release_id))
-    previous_files = services.installed_files(site)
     with Diversion(site, drain=drain) as diversion:
         try:
-            _restart_raftnode(site, files, diversion)
-        except (StepFailed, OSError) as error:
-            outcome = "The raftnode is running the previous release again."
-            try:
-                _restart_raftnode(site, previous_files, diversion)
-            except (StepFailed, OSError) as second_error:
-                outcome = f"The previous raftnode does not work either. {second_error}"
-                diversion.end()
-            raise StepFailed(f"{error}\n{outcome}") from None
+            if is_alone and probes.is_serving(site):
+                with pausing.applications_stopped(site, diversion):
+                    _replace_raftnode(site, files)
+            else:
+                diversion.begin()
+                _replace_raftnode(site, files)
+        except (StepFailed, OSError):
+            diversion.end()
+            raise
+        _return_to_service(site, [StartedUnit(site.raftnode_unit)], diversion)
 
 
-def _restart_raftnode(site: Site, files: Files, diversion: Diversion) -> None:
-    diversion.begin()
+def _replace_raftnode(site: Site, files: Files) -> None:
+    previous_files = services.installed_files(site)
+    try:
+        _restart_raftnode(site, files)
+    except (StepFailed, OSError) as error:
+        outcome = "The raftnode is running the previous release again."
+        try:
+            _restart_raftnode(site, previous_files)
+        except (StepFailed, OSError) as second_error:
+            outcome = f"The previous raftnode does not work either. {second_error}"
+        raise StepFailed(f"{error}\n{outcome}") from None
+
+
+def _restart_raftnode(site: Site, files: Files) -> None:
     progress("Restarting the raftnode.")
     _install(site, files)
     services.stop([site.raftnode_unit])
     wait_for_raftnode(site)
-    _return_to_service(site, [StartedUnit(site.raftnode_unit)], diversion)
 
 
 def activate(

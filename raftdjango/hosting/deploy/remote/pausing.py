@@ -1,12 +1,17 @@
-"""Pause the workers while `raftsite import` replaces the data, and restart the site afterward.
+"""Stop application processes for a while, and make sure that they start again.
 
-A task that continued would apply what it has read from the previous data to the imported rows.
-Nothing here starts a process that the operator or a cutover has stopped.
+A helper process starts the paused units as soon as this process exits, for example because the
+connection was lost. The units stay enabled, so they also start after a reboot. Nothing here starts
+a process that the operator or a cutover has stopped.
+
+`raftsite import` pauses the workers because a task that continued would apply what it has read from
+the previous data to the imported rows.
 """
 
 from __future__ import annotations
 
 import subprocess
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from . import probes, services, workers
@@ -14,7 +19,10 @@ from .services import StartedUnit
 from .system import progress, run
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from .site import Site
+    from .visitors import Diversion
 
 RESUME_SCRIPT = 'trap "" HUP TERM; read -r line; systemctl start "$@"'
 
@@ -26,20 +34,39 @@ def pause_workers(site: Site) -> list[str]:
     units = _units_to_restart(site, workers.permanent_units(site))
     if units:
         progress("Stopping the workers and jobs.")
-        resumer = subprocess.Popen(  # noqa: S603
-            ["/bin/sh", "-c", RESUME_SCRIPT, "sh", *units],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            start_new_session=True,
-        )
-        _resumers.append(resumer)
+        _resume_later(units)
     workers.stop(site)
     return units
 
 
+def _resume_later(units: list[str]) -> None:
+    resumer = subprocess.Popen(  # noqa: S603
+        ["/bin/sh", "-c", RESUME_SCRIPT, "sh", *units],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    )
+    _resumers.append(resumer)
+
+
+@contextmanager
+def applications_stopped(site: Site, diversion: Diversion) -> Iterator[None]:
+    """Stop the workers and the web server during the block. Requests wait in the socket."""
+    try:
+        pause_workers(site)
+        diversion.begin()
+        _resume_later([site.web_unit])
+        services.stop([site.web_unit])
+        yield
+        # The workers start afterward, so that they don't slow down the web server's start.
+        StartedUnit(site.web_unit).wait(site, "The web server", lambda: _web_problem(site))
+    finally:
+        resume_workers(site)
+
+
 def resume_workers(site: Site) -> None:
-    """Start the units that `pause_workers()` has stopped."""
+    """Start the units that have been paused."""
     while _resumers:
         _resumers.pop().communicate()
 

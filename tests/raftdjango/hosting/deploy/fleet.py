@@ -39,6 +39,7 @@ from raftdjango.hosting.deploy.remote import (
     durable,
     installed,
     network,
+    pausing,
     ports,
     probes,
     proxy,
@@ -181,6 +182,7 @@ class Host:
         """The names of the files in `MEDIA`."""
         self.caddy = Caddy(self)
         self.started_at = {}
+        self.resumers = []
         self.masked = set()
         self.missing_packages = {"caddy"}
         self.blocked_ports = set()
@@ -200,7 +202,8 @@ class Host:
         pass
 
     def close(self):
-        pass
+        while self.resumers:
+            self.resumers.pop().communicate()
 
     @property
     def is_connected(self):
@@ -437,7 +440,16 @@ class Host:
             if project["crashes"] != unit:
                 self.running[unit] = project
 
+    def resume_later(self, units):
+        def resume():
+            for unit in units:
+                if self.is_up and (self.unit_directory / unit).exists():
+                    self._start_unit(unit)
+
+        self.resumers.append(SimpleNamespace(communicate=resume))
+
     def power_off(self):
+        self.resumers.clear()
         self.is_up = False
         self.running.clear()
         self.caddy.stop()
@@ -664,6 +676,7 @@ class Fleet:
 
     def enter(self, host):
         self.current = host
+        pausing._resumers = host.resumers
         for module in (
             activation,
             caddy_choice,
@@ -759,6 +772,11 @@ class Fleet:
                 "UNIT_DIRECTORY": None,
             },
             network: {"resolve": self.network.resolve, "contact": self.network.contact},
+            pausing: {
+                "progress": self._progress,
+                "_resume_later": lambda units: self.current.resume_later(units),
+                "_resumers": None,
+            },
             ports: {"_bind": self.network.bind},
             proxy: {"run": run, "validate": lambda site, files: None, "progress": self._progress},
             visitors: {"progress": self._progress, "time": clock},

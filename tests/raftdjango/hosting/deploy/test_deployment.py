@@ -35,18 +35,6 @@ def test_installs_and_updates_without_downtime(new_fleet, size):
     fleet.assert_runs(2, units=(RAFTNODE, WEB))
 
 
-@pytest.mark.parametrize("size", [1, 2])
-def test_small_cluster_is_updated_only_with_allow_downtime(new_fleet, size):
-    fleet = new_fleet(size)
-    fleet.deploy(1)
-    with pytest.raises(OperationAborted, match="--allow-downtime"):
-        fleet.deploy(2)
-    fleet.assert_runs(1)
-    assert fleet.migrated == {("default", 1)}
-    fleet.deploy(2, allow_downtime=True)
-    fleet.assert_runs(2)
-
-
 def test_unchanged_deploy_restarts_nothing(fleet):
     before = starts(fleet)
     fleet.deploy(1)

@@ -52,12 +52,7 @@ def check_health_url(**kwargs: Any) -> list[CheckMessage]:
 @register(Tags.compatibility, deploy=True)
 def check_static_files(**kwargs: Any) -> list[CheckMessage]:
     """Warn if the settings do not show that anything serves static files (W059)."""
-    if not apps.is_installed("django.contrib.staticfiles") or _has_remote_static_files():
-        return []
-    if settings.STATIC_ROOT and _has_proxy():
-        return []
-    has_files = settings.STATIC_ROOT or getattr(settings, "WHITENOISE_USE_FINDERS", False)
-    if has_files and any(map(_serves_static_files, settings.MIDDLEWARE or ())):
+    if (settings.STATIC_ROOT and _has_proxy()) or not needs_static_file_server():
         return []
     return [
         warning(
@@ -72,10 +67,19 @@ def check_static_files(**kwargs: Any) -> list[CheckMessage]:
     ]
 
 
+def needs_static_file_server() -> bool:
+    """Return whether the project has static files that neither middleware nor a bucket serves."""
+    if not apps.is_installed("django.contrib.staticfiles") or _has_remote_static_files():
+        return False
+    has_files = settings.STATIC_ROOT or getattr(settings, "WHITENOISE_USE_FINDERS", False)
+    return not (has_files and any(map(_serves_static_files, settings.MIDDLEWARE or ())))
+
+
 def _has_proxy() -> bool:
-    # `raftctl deploy` installs the proxy for every site that has no web command of its own.
     deploy = LenientSettings().valid.get("DEPLOY") or {}
-    return "WEB" not in deploy and not deploy.keys().isdisjoint({"NAME", "DOMAINS", "BALANCER"})
+    if "WEB" in deploy or deploy.get("LEGACY"):
+        return False
+    return not deploy.keys().isdisjoint({"NAME", "DOMAINS", "BALANCER"})
 
 
 def _has_remote_static_files() -> bool:

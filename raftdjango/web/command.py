@@ -9,6 +9,7 @@ from django.conf import settings
 
 from raftdjango.fileio.sizing import AUTO
 
+ASGI_MODULE = "raftdjango.web.asgi_server"
 WORKER_CLASS = "raftdjango.web.gunicorn_worker.Worker"
 
 
@@ -55,4 +56,4 @@ def _uvicorn_command(
     options += ["--timeout", str(timeout_s), "--graceful-timeout", str(timeout_s)]
     if port is not None:
         options += ["--port", str(port)]
-    return [sys.executable, "-m", "raftdjango.web.asgi_server", application, *options]
+    return [sys.executable, "-m", ASGI_MODULE, application, *options]

@@ -8,6 +8,7 @@ deployment.py     the steps of a deploy, in order; start reading here
 request.py        the command's options
 config.py         reads and validates `RAFTDJANGO["DEPLOY"]`
 declared.py       validates the jobs and processes in that setting
+legacy.py         decides whether the site is still hosted as in release 0.5
 source.py         packs the files of the Git checkout
 dependencies.py   decides which Python and which packages the machines install
 tested_versions.py  finds the developer's versions of unpinned packages

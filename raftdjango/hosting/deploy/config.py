@@ -21,12 +21,14 @@ from raftdjango.checks.middleware import find_middleware
 from raftdjango.checks.validators import NAME_PATTERN, Validator, is_loopback, url_problem
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.fileio.sizing import AUTO
+from raftdjango.hosting.deploy import legacy
 from raftdjango.hosting.deploy.declared import check_build, check_jobs_and_processes, is_job
 from raftdjango.hosting.deploy.remote import build_commands
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import (
     HTTP_PORT,
     HTTPS_PORT,
+    LEGACY_OPTION,
     STATIC_LINKS,
     STOP_TIMEOUT_S,
     Site,
@@ -101,6 +103,7 @@ VALIDATORS = {
     "PACKAGES": Validator(
         _is_list_of(_matches(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+]")), "a list of Debian package names"
     ),
+    "LEGACY": Validator(lambda value: isinstance(value, bool), "True or False"),
     "WEB": Validator(_is_text, "a command line"),
     "CELERY": Validator(_is_text, "the value for 'celery -A'"),
     "JOBS": Validator(
@@ -170,6 +173,10 @@ class Config:
     include: list[str] = field(default_factory=list)
     build: list[str] = field(default_factory=list)
     packages: list[str] = field(default_factory=list)
+    legacy: bool | None = False
+    """Whether the site is hosted as in release 0.5, or None until the machines have been asked."""
+    suits_legacy: bool = False
+    """Whether release 0.5 could have deployed these settings."""
     web: str = ""
     celery: str = ""
     jobs: dict[str, dict[str, str]] = field(default_factory=dict)
@@ -187,6 +194,7 @@ class Config:
     celery_concurrency: int | str | None = None
     max_upload_mb: int | None = None
     readmit_s: int = 180
+    has_readmit_s: bool = False
     access_log: bool = False
     drain_s: int = 10
     hold_s: int = 20
@@ -205,7 +213,7 @@ class Config:
     @property
     def has_proxy(self) -> bool:
         """Whether a deploy puts the proxy in front of the web server."""
-        return not self.web
+        return not self.web and self.legacy is False
 
     @property
     def has_balancer(self) -> bool:
@@ -238,6 +246,8 @@ class Config:
         if self.has_proxy:
             links = self.site(next(iter(self.nodes))).static_links
             arguments += ["--proxy", *(f"--static-dir={links / name}" for name in STATIC_LINKS)]
+        if self.legacy:
+            arguments.append(LEGACY_OPTION)
         return arguments
 
     def host(self, node: str) -> str:
@@ -289,19 +299,23 @@ def read_config() -> Config:
         nodes=_read_nodes(raft_settings),
         listen=raft_settings.listen,
         shared_directories={key: path for key, path in locations.items() if path.startswith("/")},
-        **{key.lower(): value for key, value in values.items()},
+        legacy=legacy.read_choice(values),
+        suits_legacy=legacy.suits_settings(values),
+        has_readmit_s="READMIT_S" in values,
+        **{key.lower(): value for key, value in values.items() if key != "LEGACY"},
     )
     if unknown_nodes := [str(node) for node in config.ssh if node not in config.nodes]:
         raise OperationAborted(
             f"DEPLOY['SSH'] has an entry for {', '.join(unknown_nodes)}, which is not in NODES. "
             "Correct or remove the entry."
         )
-    _check_proxy_settings(config)
+    check_proxy_settings(config)
     _check_health_url()
     return config
 
 
-def _check_proxy_settings(config: Config) -> None:
+def check_proxy_settings(config: Config) -> None:
+    """Raise `OperationAborted` if the web server, the proxy and the ports conflict."""
     if config.web and (config.domains or config.balancer is not None):
         raise OperationAborted(
             "DEPLOY['WEB'] runs your own web server without the proxy, so it cannot be combined "
@@ -338,6 +352,11 @@ def read_deploy_setting() -> dict[str, Any]:
             raise OperationAborted(f"RAFTDJANGO['DEPLOY'] has an unknown key: {key!r}. {hint}")
         if not VALIDATORS[key].is_valid(value):
             raise OperationAborted(f"DEPLOY[{key!r}] must be {VALIDATORS[key].hint}.")
+    if values.get("LEGACY") and (keys := sorted(legacy.PROXY_KEYS.intersection(values))):
+        raise OperationAborted(
+            f"With DEPLOY['LEGACY'], the site has no proxy, so {', '.join(keys)} would have no "
+            "effect. Remove LEGACY to use the proxy."
+        )
     check_jobs_and_processes(values)
     check_build(values.get("BUILD", []))
     return values

@@ -14,6 +14,7 @@ import json
 import os
 import tempfile
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -30,6 +31,7 @@ from raftdjango.hosting.deploy import (
     dry_run,
     environment,
     joining,
+    legacy,
     live_data,
     preflight,
     proxy_ports,
@@ -43,6 +45,7 @@ from raftdjango.hosting.deploy import (
 from raftdjango.hosting.deploy.config import (
     check_are_migrated,
     check_data_paths,
+    check_proxy_settings,
     has_static_files,
     read_config,
 )
@@ -91,19 +94,19 @@ class _Deployment:
         self._copied[SERVICE_VARIABLE] = f"{self._config.name}-raftnode"
         self._has_static_files = has_static_files()
         self._missing_certificates: dict[str, list[str]] = {}
+        self._dependency_warnings: list[str] = []
+        self._has_lock_file = False
         self._checkout = source.find_checkout()
         check_data_paths(self._config.name, self._checkout.root)
         self._archive = Path(cleanup.enter_context(tempfile.TemporaryDirectory()), "code.tar.gz")
 
     def run(self) -> dict[str, object]:
-        config = self._config
         code_digest = None if self._request.release else self._pack()
 
         self._console.say(f"Checking {', '.join(self._nodes)}.")
         machines = self._connect()
-        states = preflight.lock_and_survey(config, machines)
-        if cutover.end_interrupted(machines, self._console, is_required=False):
-            states = preflight.survey_machines(config, machines)
+        states = self._survey(machines)
+        config = self._config
         new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
         on_each(new_machines, live_data.check_site_name)
         self._check_network(machines, states)
@@ -111,6 +114,7 @@ class _Deployment:
         user_id = preflight.choose_user_id(config.name, states.values())
         shared = self._merge_environment(machines, states)
         if code_digest:
+            self._settle_dependencies(states)
             release_id = self._release_id(code_digest, shared, states)
             release_by_node = {
                 node: self._release(release_id, node, shared) for node in self._nodes
@@ -151,8 +155,40 @@ class _Deployment:
         """Write the archive of the checkout, and return a digest of its contents."""
         config = self._config
         paths = source.list_files(self._checkout, include=config.include)
-        self._dependencies = dependencies.read(self._checkout, config, paths, self._console.warn)
+        self._dependencies = dependencies.read(
+            self._checkout, config, paths, self._dependency_warnings.append
+        )
+        self._has_lock_file = bool(self._dependencies.get("sync_options"))
         return source.write_archive(self._checkout, paths, self._archive)
+
+    def _survey(self, machines: Sequence[Machine]) -> dict[str, MachineState]:
+        """Return the state of each machine, after deciding whether the site is a legacy site."""
+        config = self._config
+        states = preflight.lock_and_survey(config, machines)
+        if cutover.end_interrupted(machines, self._console, is_required=False):
+            states = preflight.survey_machines(config, machines)
+        if config.legacy is None:
+            default = config.suits_legacy and not self._has_lock_file
+            config = replace(config, legacy=legacy.is_legacy_site(states.values(), default=default))
+            if config.legacy:
+                self._console.say(legacy.NOTICE)
+            elif config.has_proxy:
+                # The proxy needs another port and another package.
+                check_proxy_settings(config)
+                states = preflight.survey_machines(config, machines)
+        if config.legacy:
+            config = legacy.adapt_config(config)
+            self._request = legacy.adapt_request(self._request)
+        self._config = config
+        return states
+
+    def _settle_dependencies(self, states: Mapping[str, MachineState]) -> None:
+        if self._config.legacy and not self._has_lock_file:
+            version = min((state["python"] for state in states.values()), default="")
+            self._dependencies = legacy.adapt_dependencies(self._dependencies, version)
+        else:
+            for warning in self._dependency_warnings:
+                self._console.warn(warning)
 
     def _retained_releases(
         self, machines: Sequence[Machine], shared: Environment

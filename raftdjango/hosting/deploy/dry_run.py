@@ -67,6 +67,7 @@ class DryRun:
                 self.config,
                 self.release["id"] if self.request.release else None,
                 keep_migrations=self.request.keep_migrations,
+                warn_only=self.request.warn_only,
             )
         is_cutover = strategy.needs_cutover(plan, self.request, self.states)
         strategy.show(plan, self.console, is_cutover=is_cutover)

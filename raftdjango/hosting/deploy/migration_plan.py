@@ -59,11 +59,22 @@ class MigrationPlan:
 
 
 def make_plan(
-    machine: Machine, config: Config, release_id: str | None, *, keep_migrations: bool = False
+    machine: Machine,
+    config: Config,
+    release_id: str | None,
+    *,
+    keep_migrations: bool = False,
+    warn_only: bool = False,
 ) -> MigrationPlan:
-    """Return the plan for a complete release, or for this computer's code if the id is None."""
+    """Return the plan for a complete release, or for this computer's code if the id is None.
+
+    With `warn_only`, extra migrations stay applied unless they have removed a column that the code
+    needs. Unlike `keep_migrations`, this is not stored, so they can still be reversed later.
+    """
     try:
-        return _Planner(machine, config, release_id, keep_migrations=keep_migrations).run()
+        return _Planner(
+            machine, config, release_id, keep_migrations=keep_migrations, warn_only=warn_only
+        ).run()
     except MigrationProblem as problem:
         raise OperationAborted(f"{problem} Nothing was migrated.") from None
 
@@ -82,9 +93,16 @@ class _Planner:
     """Makes one plan."""
 
     def __init__(
-        self, machine: Machine, config: Config, release_id: str | None, *, keep_migrations: bool
+        self,
+        machine: Machine,
+        config: Config,
+        release_id: str | None,
+        *,
+        keep_migrations: bool,
+        warn_only: bool,
     ) -> None:
         self._keep_migrations = keep_migrations
+        self._warn_only = warn_only
         self._releases = Releases(machine, release_id)
         self._target = self._releases.analyze_target(config.migrate)
         self._kept_earlier = machine.call(analysis.read_record, analysis.KEPT)
@@ -134,17 +152,29 @@ class _Planner:
             for step in report["steps"]:
                 self._kept[step["alias"]] |= to_set(step["records"])
         elif report["steps"]:
-            plan.reversal_problem = report["problem"]
-            if plan.steps:
-                plan.reversal_problem = "No single release has all the migrations to reverse."
-            plan.reversal = {"release": release_id, "commands": report["commands"]}
-            plan.steps += report["steps"]
-            plan.warnings += report["warnings"]
-            self._gaps = [
-                gap
-                for gap in self._gaps
-                if [gap["table"], gap["column"]] not in report["restored"].get(gap["alias"], [])
-            ]
+            self._add_reversal(release_id, report)
+
+    def _add_reversal(self, release_id: str, report: ExtraReport) -> None:
+        plan = self._plan
+        gaps = [
+            gap
+            for gap in self._gaps
+            if [gap["table"], gap["column"]] not in report["restored"].get(gap["alias"], [])
+        ]
+        if self._warn_only and gaps == self._gaps:
+            names = format_keys((step["app"], step["name"]) for step in report["steps"])
+            plan.warnings.append(
+                "These migrations stay applied, although the code does not have them and may not "
+                f"work with them: {names}."
+            )
+            return
+        plan.reversal_problem = report["problem"]
+        if plan.steps:
+            plan.reversal_problem = "No single release has all the migrations to reverse."
+        plan.reversal = {"release": release_id, "commands": report["commands"]}
+        plan.steps += report["steps"]
+        plan.warnings += report["warnings"]
+        self._gaps = gaps
 
     def _note_unknown(self, alias: str, unknown: set[Key]) -> None:
         latest = extra_migrations.latest_of(unknown, self._target, alias) - self._kept[alias]
@@ -169,6 +199,11 @@ class _Planner:
             elif not step["hazard"]:
                 step["hazard"] = self._rebuild_hazard(step)
         self._plan.steps += steps
+        if self._warn_only and any(step["hazard"] for step in steps):
+            self._plan.warnings.append(
+                "The previous code keeps running during these migrations, so some requests may "
+                "fail until all machines have switched."
+            )
 
     def _rebuild_hazard(self, step: Step) -> str | None:
         """Return the hazard of the first migrations that follow an app's kept migrations."""

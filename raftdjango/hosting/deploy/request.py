@@ -27,6 +27,8 @@ class DeployRequest:
     rolling: bool = False
     reverse_migrations: bool = False
     keep_migrations: bool = False
+    warn_only: bool = False
+    """Whether migrations that might break the code only cause a warning. See `legacy.py`."""
     new_certificates: bool = False
     release: str | None = None
     """The retained release to deploy instead of the checkout."""

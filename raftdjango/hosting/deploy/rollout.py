@@ -125,7 +125,11 @@ class Rollout(RolloutContext):
         cutover.end_interrupted(self.machines, self.console, is_required=True)
         with errors_of(machine.node):
             plan = migration_plan.make_plan(
-                machine, self.config, self.release_id, keep_migrations=self.request.keep_migrations
+                machine,
+                self.config,
+                self.release_id,
+                keep_migrations=self.request.keep_migrations,
+                warn_only=self.request.warn_only,
             )
         self._plan = plan
         self._migrating_machine = machine

@@ -108,6 +108,7 @@ def stage(
     builds = _find_builds(machines, release_by_node)
     pending = [machine for machine in machines if machine.node not in builds]
     builds.update(on_each(pending, build))
+    _show_warnings(builds, console)
     # The system checks require the certificates, but only a built release can tell their paths.
     install_certificates(machines, {node: build["paths"]["tls"] for node, build in builds.items()})
     if pending:
@@ -115,6 +116,12 @@ def stage(
     for warnings in dict.fromkeys(on_each(pending, finish).values()):
         if "WARNINGS" in warnings:
             console.warn(warnings)
+
+
+def _show_warnings(builds: Mapping[str, Build], console: Console) -> None:
+    warnings = [warning for build in builds.values() for warning in build.get("warnings", [])]
+    for warning in dict.fromkeys(warnings):
+        console.warn(warning)
 
 
 def choose_caddy(

@@ -120,7 +120,9 @@ def _check_can_hold(config: Config, request: DeployRequest, machines: Sequence[M
     nodes = [node for node in can_hold if not (can_hold[node] and config.has_proxy)]
     if not nodes or request.allow_downtime:
         return
-    if config.has_proxy:
+    if config.legacy:
+        advice = "To get the proxy, see 'From 0.5' in docs/guides/upgrades.md."
+    elif config.has_proxy:
         advice = "Deploy once without these migrations, which installs the proxy."
     else:
         advice = "To get the proxy, deploy once without DEPLOY['WEB'] and without these migrations."

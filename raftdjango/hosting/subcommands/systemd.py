@@ -91,6 +91,12 @@ class Systemd(Operation):
             help="Celery application to run. Defaults to the application that the project loads.",
         ),
         Argument(
+            "--legacy",
+            action="store_true",
+            help="As in release 0.5, look for the Celery application only in celery.py, and "
+            "assume that any missing worker or scheduler runs elsewhere.",
+        ),
+        Argument(
             "--env",
             action="append",
             default=[],
@@ -115,6 +121,7 @@ class Systemd(Operation):
             port=options.port,
             drain_s=options.drain,
             proxy=options.proxy,
+            legacy=options.legacy,
             static_directories=options.static_directories,
         )
         paths = write_files(project, directory)
@@ -122,6 +129,7 @@ class Systemd(Operation):
             {
                 "files": [str(path) for path in paths],
                 "notes": project.notes,
+                "warnings": project.warnings,
                 "problems": project.problems,
                 "is_worker_missing": is_worker_missing(project),
                 "paths": required_paths(project),
@@ -155,6 +163,7 @@ def _format_installation(project: Project, directory: Path, paths: list[Path]) -
         [
             f"Created these files in {directory}: {', '.join(path.name for path in paths)}.",
             *project.notes,
+            *project.warnings,
             *project.problems,
             f"Run the following commands as root on each machine, replacing {node} with that "
             "machine's node id:",

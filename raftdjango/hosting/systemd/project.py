@@ -23,10 +23,13 @@ from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_l
 from raftdjango.fileio.permissions import current_user_name
 from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.hosting.deploy.config import SECRET_VARIABLE, Config, read_deploy_setting
+from raftdjango.hosting.deploy.legacy import ORIGINAL_KEYS
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.proxy.options import Proxy, is_proxy_configured, read_proxy
+from raftdjango.hosting.systemd import legacy_units
 from raftdjango.hosting.systemd.celery_app import find_celery_app
 from raftdjango.hosting.systemd.celery_needs import (
+    DUPLICATE_SCHEDULER,
     MISSING_WORKER,
     CeleryApp,
     sends_tasks,
@@ -34,7 +37,7 @@ from raftdjango.hosting.systemd.celery_needs import (
 from raftdjango.hosting.systemd.commands import find_program, resolve_command
 from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.web.command import server_command
+from raftdjango.web.command import ASGI_MODULE, server_command
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
@@ -78,6 +81,8 @@ class Project:
     """The command line of the alert service, or an empty list if `ADMINS` is not set."""
     notes: list[str] = field(default_factory=list)
     """Messages for the operator about the generated configuration."""
+    warnings: list[str] = field(default_factory=list)
+    """Messages that a deploy shows without stopping."""
     problems: list[str] = field(default_factory=list)
     """Messages about tasks that no unit would send or run. They stop a deploy."""
     port: int = DEFAULT_PORT
@@ -104,6 +109,7 @@ def inspect_project(
     port: int | None = None,
     drain_s: int | None = None,
     proxy: bool = False,
+    legacy: bool = False,
     static_directories: Sequence[Path] = (),
 ) -> Project:
     """Inspect the current Django project. The arguments are the options of `raftctl systemd`."""
@@ -114,9 +120,9 @@ def inspect_project(
         )
     # Read the settings leniently, because this machine may not have a node id or a secret yet.
     raft_settings = LenientSettings()
-    defaults = read_deploy_setting()
-    web, port, drain_s = _web_options(web, port, drain_s, defaults)
     directory, manage_arguments = _find_entry_point()
+    defaults, installed = _read_defaults(name, directory)
+    web, port, drain_s = _web_options(web, port, drain_s, defaults)
     project = Project(
         name=_validate_name(name or defaults.get("NAME", directory.name), "--name"),
         user=_validate_name(user or _default_user(), "--user"),
@@ -132,11 +138,28 @@ def inspect_project(
     if proxy or static_directories or is_proxy_configured():
         _add_proxy(project, raft_settings, static_directories)
     _add_web_server(project, web, defaults.get("WORKERS", Config.workers))
+    _keep_own_asgi_server(project, installed)
     _add_jobs_and_processes(project, defaults, [sys.executable, *manage_arguments])
-    _add_celery(project, celery or defaults.get("CELERY", ""), defaults)
+    is_legacy = any((legacy, installed, defaults.get("LEGACY")))
+    app = celery or defaults.get("CELERY") or _find_app(project, installed, is_legacy=is_legacy)
+    _add_celery(project, app, defaults)
+    if is_legacy:
+        _assume_celery_runs_elsewhere(project)
     _add_writable_directories(project, raft_settings)
     _add_backups_and_alerts(project, raft_settings, [sys.executable, *manage_arguments, "raftctl"])
     return project
+
+
+def _read_defaults(
+    name: str, directory: Path
+) -> tuple[dict[str, Any], legacy_units.InstalledUnits | None]:
+    """Return the values in `DEPLOY` that apply, and the units that 0.5 may have generated."""
+    deploy = read_deploy_setting()
+    installed = legacy_units.find(name, directory, deploy)
+    # Only release 0.5 ignored NAME, and it ignored the other keys too.
+    if installed and not name and installed.name != deploy.get("NAME", installed.name):
+        deploy = {key: value for key, value in deploy.items() if key not in ORIGINAL_KEYS}
+    return deploy, installed
 
 
 def required_paths(project: Project) -> dict[str, object]:
@@ -407,6 +430,17 @@ def _add_web_server(project: Project, web_command: str, workers: int | str) -> N
         )
 
 
+def _keep_own_asgi_server(project: Project, installed: legacy_units.InstalledUnits | None) -> None:
+    if project.proxy or not installed or ASGI_MODULE in installed.read("web"):
+        return
+    if ASGI_MODULE in project.commands.get("web", ()):
+        del project.commands["web"]
+        project.notes.append(
+            "No unit was generated for a web server, because the installed site does not use "
+            "raftdjango's ASGI server. To use that server, set DEPLOY['LEGACY'] to False."
+        )
+
+
 def _parse_command(command: str) -> list[str]:
     try:
         program, *arguments = shlex.split(command)
@@ -433,10 +467,24 @@ def _add_jobs_and_processes(project: Project, deploy: dict[str, Any], manage: li
         project.jobs[name] = (Schedule.parse(schedule), [*raftonce, "--", *command])
 
 
+def _find_app(
+    project: Project, installed: legacy_units.InstalledUnits | None, *, is_legacy: bool
+) -> str:
+    package = project.environment[ENVIRONMENT_VARIABLE].partition(".")[0]
+    app = find_celery_app(package, project.directory)
+    if not is_legacy or app == package:
+        return app
+    # Release 0.5 found only PACKAGE/celery.py, so the operator runs any other app.
+    return app if installed and app in installed.read("celery").split() else ""
+
+
+def _assume_celery_runs_elsewhere(project: Project) -> None:
+    project.warnings += [text for text in project.problems if text != DUPLICATE_SCHEDULER]
+    project.problems = [text for text in project.problems if text == DUPLICATE_SCHEDULER]
+
+
 def _add_celery(project: Project, app: str, deploy: dict[str, Any]) -> None:
     external = deploy.get("EXTERNAL", ())
-    package = project.environment[ENVIRONMENT_VARIABLE].partition(".")[0]
-    app = app or find_celery_app(package, project.directory)
     if not app:
         if sends_tasks() and "worker" not in external:
             project.problems.append(MISSING_WORKER)

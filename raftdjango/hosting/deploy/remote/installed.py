@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
 from . import releases
-from .site import UNIT_DIRECTORY
+from .site import LEGACY_OPTION, UNIT_DIRECTORY
 from .system import read_text, run, try_run
 
 if TYPE_CHECKING:
@@ -56,6 +56,16 @@ def web_release(site: Site) -> str | None:
     """Return the release of the installed web server, or None if no deploy has installed one."""
     code = find_code(site, site.web_unit)
     return _release_at(site, Path(code["directory"])) if code else None
+
+
+def is_legacy(site: Site) -> bool | None:
+    """Return whether the installed release is hosted as in 0.5, or None if there is no release."""
+    code = find_code(site, site.web_unit) or find_code(site, site.raftnode_unit)
+    release_id = _release_at(site, Path(code["directory"])) if code else None
+    build = releases.find_build(site, release_id) if release_id else None
+    if build is None:
+        return None
+    return "release" not in build or LEGACY_OPTION in build["release"]["systemd_options"]
 
 
 def _release_at(site: Site, directory: Path) -> str | None:

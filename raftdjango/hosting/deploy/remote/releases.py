@@ -112,6 +112,8 @@ class Build(Installation):
     files: Files
     paths: dict[str, Any]
     """The paths that the settings name on this machine, from `raftctl systemd --json`."""
+    warnings: NotRequired[list[str]]
+    """The warnings of `raftctl systemd`. This key is missing before release 0.7."""
     release: NotRequired[Release]
     """The input of the build. This key is missing from the records of release 0.5."""
     fingerprint: NotRequired[Fingerprint]
@@ -231,11 +233,18 @@ def build(site: Site, release: Release, installation: Installation) -> Build:
     """Create the directories of an installed release, and generate its units."""
     # Every management command opens the log files, including the command that generates the units.
     _create_directories(site, log_directories(installation["layout"]))
-    files, paths = _generate_files(site, release)
+    files, report = _generate_files(site, release)
+    paths = report["paths"]
     _create_directories(site, [Path(path) for path in paths["writable"]])
     if release["has_static_files"] and paths["static_root"]:
         create_directory(site, Path(paths["static_root"]))
-    return {**installation, "files": files, "paths": paths, "release": release}
+    return {
+        **installation,
+        "files": files,
+        "paths": paths,
+        "warnings": report["warnings"],
+        "release": release,
+    }
 
 
 def log_directories(layout: Layout) -> list[Path]:
@@ -291,7 +300,7 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
         directory=shlex.quote(str(_project_directory(site, release))),
         python=shlex.quote(str(_python(site, release))),
     )
-    return files, report["paths"]
+    return files, report
 
 
 def read_units(site: Site, release_id: str, directory: Path) -> dict[str, str]:

@@ -268,6 +268,8 @@ class Host:
         files[str(self.site.env_file)] = release["env_file"]
         files[str(self.site.manage_script)] = release["id"]
         tls = dict.fromkeys(["ca_file", "cert_file", "key_file"], "")
+        if "--legacy" in release["systemd_options"]:
+            project["port"] = self.fleet.config.port
         if project["port"]:
             files[str(self.unit_directory / WEB)] += f"\n--bind 0.0.0.0:{project['port']}"
         else:

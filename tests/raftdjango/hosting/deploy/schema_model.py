@@ -36,10 +36,10 @@ class Schema:
         """The migrations that each node has waited for. A slow node may not have applied any others."""
         self._results = {}
 
-    def make_plan(self, machine, config, release_id, *, keep_migrations):
+    def make_plan(self, machine, config, release_id, *, keep_migrations, warn_only):
         projects = self.fleet.projects
         wanted = projects.get(release_id, self.fleet.project)["schema"]
-        if wanted >= self.applied or keep_migrations:
+        if wanted >= self.applied or keep_migrations or warn_only:
             numbers = range(self.applied + 1, wanted + 1)
             return MigrationPlan(
                 [migration_step(number, is_atomic=self.is_atomic) for number in numbers]

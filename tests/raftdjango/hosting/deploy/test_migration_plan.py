@@ -118,6 +118,17 @@ def test_kept_migrations_are_remembered_until_the_code_has_them_again(site):
     assert summary(site.plan(old)) == ["-0003"]
 
 
+def test_legacy_site_stops_only_if_a_needed_column_is_missing(site):
+    site.deploy(V3)
+    old = site.build(V2)
+    plan = site.plan(old, warn_only=True)
+    assert "shop.0003" in plan.warnings.pop()
+    assert plan == MigrationPlan()
+    removal = migration("shop.0004", "RemoveField('order', 'note')", after=["shop.0003"])
+    site.deploy(V3 | removal)
+    assert summary(site.plan(old, warn_only=True)) == ["-0004", "-0003"]
+
+
 def test_removed_required_field_can_only_be_restored_in_an_empty_table(site):
     site.deploy(V1 | migration("shop.0002", "RemoveField('order', 'total')", after=["shop.0001"]))
     old = site.build(V1)

@@ -1,0 +1,116 @@
+"""Decide whether a site is a legacy site, which is still hosted as in release 0.5.
+
+Release 0.6 introduced the proxy, uv and cutovers without requiring a new setting. The same settings
+can therefore describe either kind of site, and an upgrade must change neither. The first of these
+that gives an answer decides:
+
+1. The settings, if they have `LEGACY` or a key that configures the proxy.
+2. The releases on the machines. A new machine follows the others.
+3. If all machines are empty, whether the settings could have been written for release 0.5.
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from django.conf import settings
+
+from raftdjango.checks.web_server import needs_static_file_server
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from raftdjango.hosting.deploy.config import Config
+    from raftdjango.hosting.deploy.remote.survey import MachineState
+    from raftdjango.hosting.deploy.remote.toolchain import Dependencies
+    from raftdjango.hosting.deploy.request import DeployRequest
+
+PROXY_KEYS = frozenset(
+    {
+        "ACCESS_LOG",
+        "ACME_URL",
+        "BALANCER",
+        "CADDY",
+        "CDN",
+        "DOMAINS",
+        "HOLD_S",
+        "MAX_UPLOAD_MB",
+        "PROXY_PORT",
+    }
+)
+ORIGINAL_KEYS = frozenset(
+    {
+        "CELERY",
+        "CHECK_PATH",
+        "DRAIN_S",
+        "INCLUDE",
+        "MIGRATE",
+        "NAME",
+        "PACKAGES",
+        "PORT",
+        "REQUIREMENTS",
+        "SSH",
+        "SSH_USER",
+        "TIMEOUT_S",
+        "WEB",
+    }
+)
+"""The keys of `DEPLOY` in release 0.5."""
+NOTICE = (
+    "The site is hosted as in raftdjango 0.5. To get the proxy and cutovers, see 'From 0.5' in "
+    "docs/guides/upgrades.md. To hide this message, set DEPLOY['LEGACY'] to True."
+)
+
+
+def read_choice(values: dict[str, Any]) -> bool | None:
+    """Return whether `DEPLOY` asks for a legacy site, or None if it leaves the question open."""
+    choice: bool | None = values.get("LEGACY", None if PROXY_KEYS.isdisjoint(values) else False)
+    return choice
+
+
+def has_newer_settings(values: dict[str, Any]) -> bool:
+    """Return whether the settings use a key of `DEPLOY` or a function that 0.5 did not have."""
+    module = sys.modules.get(str(settings.SETTINGS_MODULE))
+    return not values.keys() <= ORIGINAL_KEYS or hasattr(module, "configure_production")
+
+
+def suits_settings(values: dict[str, Any]) -> bool:
+    """Return whether release 0.5 could have deployed a working site with these settings."""
+    if has_newer_settings(values):
+        return False
+    is_asgi = getattr(settings, "ASGI_APPLICATION", None)
+    return "WEB" in values or not (is_asgi or needs_static_file_server())
+
+
+def is_legacy_site(states: Collection[MachineState], *, default: bool) -> bool:
+    """Return whether the machines run a legacy site, or `default` if they have no release."""
+    known = [state for state in states if state["is_legacy"] is not None]
+    # A failed deploy may have started a raftnode, but only the web servers have had visitors.
+    deciding = [state for state in known if state["has_web_server"]] or known
+    # If only some machines have been converted, the deploy completes the conversion.
+    return all(state["is_legacy"] for state in deciding) if deciding else default
+
+
+def adapt_config(config: Config) -> Config:
+    """Return the settings of a legacy site. Release 0.5 did not wait for a load balancer."""
+    return replace(config, legacy=True, readmit_s=config.readmit_s if config.has_readmit_s else 0)
+
+
+def adapt_request(request: DeployRequest) -> DeployRequest:
+    """Let migrations only cause warnings, except with options that release 0.5 did not have."""
+    if request.reverse_migrations or request.release:
+        return request
+    return replace(request, rolling=True, warn_only=True)
+
+
+def adapt_dependencies(dependencies: Dependencies, python_version: str) -> Dependencies:
+    """Return dependencies that a machine installs with its own Python and pip."""
+    return {
+        **dependencies,
+        "python": python_version,
+        "uv": "",
+        "needs_pip": True,
+        "tested_versions": {},
+    }

@@ -100,7 +100,8 @@ def check_deployment(**kwargs: Any) -> list[CheckMessage]:
                 f"Set SECRET to a different long random string. {GENERATION_HINT}",
             )
         )
-    if node_count == 1:
+    # A site with DEPLOY has chosen its machines, and every deploy ends with this reminder.
+    if node_count == 1 and "DEPLOY" not in settings.raw:
         messages.append(
             warning(
                 "W045",

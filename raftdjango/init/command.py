@@ -83,7 +83,7 @@ def _add_production_options(parser: ArgumentParser) -> None:
     add = parser.add_argument_group("production options").add_argument
     add("--name", help="The name of the site's services and directories on the machines.")
     add("--domain", help="The site's domain.")
-    add("--machines", nargs="+", metavar="[ID=]ADDRESS", help="The machines of the cluster.")
+    add("--machines", nargs="+", metavar="[ID=]ADDRESS", help="The machines, usually one or three.")
     add(
         "--balancer",
         nargs="+",

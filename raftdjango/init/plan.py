@@ -80,6 +80,7 @@ def _plan_production(
     production = choose_production(survey, options, dialog)
     if production is None:
         return None, set()
+    dialog.notes += production.notes()
     settings = editor.add_production(production, options.production_settings)
     servers = {"uvicorn", "websockets"} if settings.uses_asgi else {"gunicorn"}
     return settings.module, servers | production.packages

@@ -12,6 +12,7 @@ from raftdjango.settings.site_defaults import LATEST_DEFAULTS
 
 if TYPE_CHECKING:
     from argparse import Namespace
+    from collections.abc import Iterator
 
     from raftdjango.init.dialog import Dialog
     from raftdjango.init.survey import Survey
@@ -51,6 +52,24 @@ class Production:
         extra = STORAGE_EXTRAS.get(str(self.backups).partition("://")[0])
         return {f"django-storages[{extra}]"} if extra else set()
 
+    def notes(self) -> Iterator[str]:
+        """Yield what the user should know about these arguments before the first deploy."""
+        if len(self.machines) == 1:
+            yield (
+                "With one machine, the site is down whenever that machine is down. To grow, add "
+                "two addresses to 'machines' in the production settings, and deploy."
+            )
+            if "://" not in str(self.backups):
+                yield (
+                    "If the machine is lost, only backups that are stored elsewhere can bring "
+                    "the data back. To use a bucket, pass --backups s3://BUCKET."
+                )
+        if str(self.backups).startswith("s3://"):
+            yield (
+                "The machines need the bucket's credentials. Export them, and add these options "
+                "to the first deploy: --env AWS_ACCESS_KEY_ID --env AWS_SECRET_ACCESS_KEY"
+            )
+
     def lines(self) -> list[str]:
         """Return the source code of the call."""
         site = {"name": self.name, "domain": self.domain}
@@ -85,7 +104,11 @@ def choose_production(survey: Survey, options: Namespace, dialog: Dialog) -> Pro
 
     name = answer("name", "What should the site's services be called?", _default_name(survey))
     domain = answer("domain", "What is the site's domain, such as www.example.com?")
-    machines = answer("machines", "What are the machines' addresses? Separate them with spaces.")
+    machines = answer(
+        "machines",
+        "What are the machines' addresses? Separate them with spaces. You can start with one "
+        "machine and add two later, or start with three, which survive the loss of any one.",
+    )
     balancer = answer(
         "balancer",
         "If a load balancer terminates TLS, which addresses or networks does it connect from? "
@@ -97,8 +120,8 @@ def choose_production(survey: Survey, options: Namespace, dialog: Dialog) -> Pro
     )
     backups = answer(
         "backups",
-        "Where should backups go? Enter a directory that all machines mount, a bucket such as "
-        "s3://mysite-backups, or 'none'.",
+        "Where should backups go? Enter a bucket such as s3://mysite-backups, a directory on a "
+        "network file system that all machines mount, or 'none'.",
     )
     alerts = answer("alerts", "Which email addresses should get alerts? You can answer 'none'.")
     mail = answer(

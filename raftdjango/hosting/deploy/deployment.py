@@ -210,7 +210,7 @@ class _Deployment:
         config = self._config
         proxy_ports.check_keeps_balancer(config, states)
         proxy_ports.check_keeps_https(config, states)
-        preflight.check_network(config, machines)
+        preflight.check_network(config, machines, states)
         proxy_ports.check(config, machines, self._console)
         if config.domains and not self._request.raftnodes_only:
             self._missing_certificates = domains.check(config, machines, self._console, self._nodes)
@@ -349,6 +349,12 @@ class _Deployment:
             f"Release {rollout.release_id} is running on {', '.join(self._nodes)}. "
             f"{self._describe_address()}"
         )
+        if len(self._config.nodes) == 1:
+            self._console.say(
+                "The site does not yet survive the loss of its only machine, which also cannot "
+                "alert you while it is down. For high availability, add two machines to your "
+                "production settings and deploy."
+            )
 
     def _describe_address(self) -> str:
         config = self._config

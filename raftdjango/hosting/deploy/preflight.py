@@ -113,12 +113,32 @@ def survey_machines(config: Config, machines: Sequence[Machine]) -> dict[str, Ma
     return on_each(machines, lambda machine: machine.call(survey.get_state, config.all_packages))
 
 
-def check_network(config: Config, machines: Sequence[Machine]) -> None:
+def check_network(
+    config: Config, machines: Sequence[Machine], states: Mapping[str, MachineState]
+) -> None:
     """Check that the raftnodes' ports are free, and that each machine can reach all of them."""
     is_listening = on_each(machines, lambda machine: machine.call(survey.open_ports))
     urls = {node: config.nodes[node] for node in is_listening if is_listening[node]}
     on_each(machines, lambda machine: machine.call(survey.check_connections, urls))
     on_each(machines, lambda machine: machine.call(survey.close_ports))
+    _check_can_be_joined(states, is_listening)
+
+
+def _check_can_be_joined(
+    states: Mapping[str, MachineState], is_listening: Mapping[str, bool]
+) -> None:
+    """Keep new machines from looking for the site at an address that it does not use yet.
+
+    They start before the running raftnodes get the new settings, and could form a second cluster.
+    """
+    new = [node for node in states if not states[node]["has_raftnode"]]
+    running = [node for node in states if states[node]["is_raftnode_running"]]
+    if new and running and not any(map(is_listening.get, running)):
+        raise OperationAborted(
+            f"{', '.join(new)} could not join the site, because no running raftnode listens at "
+            f"its address in NODES. Nothing was changed. To give {', '.join(running)} a new "
+            "address, deploy that change first, and add machines in the next deploy."
+        )
 
 
 def read_environment(machine: Machine, state: MachineState) -> dict[str, str]:
@@ -129,7 +149,8 @@ def read_environment(machine: Machine, state: MachineState) -> dict[str, str]:
         if installed_node != machine.node:
             raise OperationAborted(
                 f"This machine was installed as {installed_node}, and a node cannot be renamed. "
-                "Correct NODES or DEPLOY['SSH']."
+                f"Keep the id {installed_node} for its address in 'machines' or NODES, and in "
+                "DEPLOY['SSH']. Give any new machines new ids."
             )
     return variables
 

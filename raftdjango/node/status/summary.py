@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
+from raftdjango.conf import DEFAULT_URL
 from raftdjango.node.problems import Problem, ProblemKind, Severity, describe_not_ready
 from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.status import Health, MemberState, healthy_status
@@ -146,9 +147,11 @@ class _Cluster:
             machines = "machine" if tolerated_failures == 1 else "machines"
             return f"The cluster can survive the loss of {tolerated_failures} more {machines}."
         if len(self._members) == 1:
+            if self._members[0].get("address") == DEFAULT_URL:  # Development has no NODES.
+                return "The cluster runs on one machine."
             return (
-                "The cluster runs on one machine. At least three machines are required to "
-                "survive a machine failure."
+                "The cluster runs on one machine, and does not yet survive the loss of that "
+                "machine. For high availability, add two more machines."
             )
         names = " or ".join(member["id"] for member in self._voters)
         return (

@@ -33,6 +33,7 @@ def test_questions_on_a_terminal(site, monkeypatch):
     assert "+configure(globals(), uploads=True, keep_lock=True)" in output
     assert 'name="mysite", domain="example.com", ssh_user="admin"' in output
     assert 'balancer=["10.0.0.8", "10.0.0.9"]' in output
+    assert "--env AWS_ACCESS_KEY_ID" in output
     assert "not confirmed" in output
 
 
@@ -265,3 +266,10 @@ def test_existing_module_is_not_overwritten_by_new_production_settings(site):
     site.append("mysite/cluster.py", "def k_means(): pass")
     output = site.rejection("--yes", "--dry-run", "--settings=mysite.dev", *PRODUCTION)
     assert "cannot create the module mysite.cluster" in output
+
+
+def test_one_machine_needs_backups_elsewhere(site):
+    output = site.plan(*PRODUCTION, "--machines=10.0.0.1")
+    assert 'machines={"n1": "10.0.0.1"}' in output
+    assert "add two addresses" in output
+    assert "pass --backups s3://BUCKET" in output

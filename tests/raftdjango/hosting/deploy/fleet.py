@@ -217,7 +217,7 @@ class Host:
         self.fleet.step("call" if function.__name__ in CHANGING_CALLS else "query")
         args = json.loads(json.dumps(args))
         if function.__name__ in IGNORED_CALLS:
-            return None
+            return function is survey.open_ports and RAFTNODE in self.running
         try:
             if function in REAL_CALLS or function in self.fleet.probe_calls:
                 return json.loads(json.dumps(function(self.site, *args, **kwargs)))

@@ -419,6 +419,20 @@ def test_replaces_a_machine(fleet, url):
     assert len(questions) == (1 if url else 0)
 
 
+def test_only_a_site_of_one_machine_is_reminded_of_its_risk(new_fleet):
+    fleet = new_fleet(1)
+    lines = []
+    fleet.dialog.say = lines.append
+    fleet.deploy(1)
+    assert "does not yet survive" in lines[-1]
+    fleet.add_host("n2")
+    fleet.add_host("n3")
+    fleet.configure(nodes=dict(reversed(fleet.config.nodes.items())))
+    fleet.deploy(1)
+    assert "does not yet survive" not in lines[-1]
+    assert fleet.clusters_formed == 1
+
+
 def test_grows_from_one_machine_to_three(new_fleet):
     fleet = new_fleet(1)
     fleet.deploy(1)

@@ -2,7 +2,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.hosting.deploy.preflight import USER_IDS, choose_user_id
+from raftdjango.hosting.deploy.preflight import USER_IDS, check_network, choose_user_id
 from raftdjango.hosting.deploy.remote import survey
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.hosting.deploy.fleet import Fleet
@@ -69,3 +69,14 @@ def test_new_machines_can_make_up_for_a_dead_machine(new_fleet):
     fleet.require_availability()
     fleet.deploy(2, skipped_nodes=["n3"])
     assert set(fleet.hosts["n2"].versions().values()) == {2}
+
+
+def test_machines_are_not_added_while_the_only_member_changes_its_address():
+    config = SimpleNamespace(nodes={"n1": "https://a:1", "n2": "https://b:1"})
+    moved = SimpleNamespace(node="n1", call=lambda *arguments: False)
+    new = SimpleNamespace(node="n2", call=lambda *arguments: True)
+    states = {"n1": {"has_raftnode": True, "is_raftnode_running": True}}
+    check_network(config, [moved], states)
+    states["n2"] = {"has_raftnode": False, "is_raftnode_running": False}
+    with pytest.raises(OperationAborted, match="give n1 a new address, deploy that change first"):
+        check_network(config, [moved, new], states)

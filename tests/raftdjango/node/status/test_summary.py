@@ -40,7 +40,12 @@ def cluster(size=3, *, leader="n1", read_only=False, **changes):
 @pytest.mark.parametrize(
     ("status", "survives", "beginning"),
     [
-        (cluster(1), 0, "Healthy: The cluster runs on one machine. At least three"),
+        (cluster(1), 0, "Healthy: The cluster runs on one machine, and does not yet survive"),
+        (
+            cluster(1, n1={"address": "http://127.0.0.1:7001"}),
+            0,
+            "Healthy: The cluster runs on one machine.",
+        ),
         (cluster(3, n3=OBSERVER), 0, "Healthy: Writes will stop if n1 or n2 fails."),
         (cluster(4), 1, "Healthy: The cluster can survive the loss of 1 more machine."),
         (cluster(5), 2, "Healthy: The cluster can survive the loss of 2 more machines."),

@@ -1,0 +1,27 @@
+"""`check --deploy` reports what a site would lose with its only machine."""
+
+import pytest
+
+from raftdjango import checks
+from raftdjango.checks import one_machine
+
+pytestmark = pytest.mark.extended
+
+SITE = {"NODES": {"n1": "https://a:1"}, "DEPLOY": {"NAME": "shop"}, "DATA_DIR": "/srv/shop/raft"}
+
+
+@pytest.mark.parametrize(
+    ("options", "fields", "expected"),
+    [
+        ({"ARCHIVE": "bucket", "BACKUPS": "bucket"}, [], []),
+        ({"ARCHIVE": "/not-mounted/archive", "BACKUPS": "/srv/shop/backups"}, [], ["W112"] * 2),
+        ({"ARCHIVE": "/dev/another-file-system"}, [], []),
+        ({}, ["shop.Product.photo"], ["W113"]),
+        ({"NODES": {"n1": "https://a:1", "n2": "https://b:1"}, "ARCHIVE": "/a"}, ["photo"], []),
+    ],
+)
+def test_data_without_a_copy_elsewhere(settings, monkeypatch, options, fields, expected):
+    monkeypatch.setattr(one_machine, "fields_with_local_files", lambda: fields)
+    settings.RAFTDJANGO = SITE | options
+    assert [message.id[-4:] for message in checks.check_one_machine()] == expected
+    assert "raftdjango.W045" not in [message.id for message in checks.check_deployment()]

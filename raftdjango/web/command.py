@@ -33,10 +33,8 @@ def _gunicorn_command(
         return None
     # With --preload, gunicorn loads the project before it accepts connections.
     options = ["--preload"]
-    if workers == AUTO:
-        module = "raftdjango.web.wsgi_server"
-    else:
-        module = "gunicorn"
+    module = "raftdjango.web.wsgi_server" if port is None or workers == AUTO else "gunicorn"
+    if workers != AUTO:
         options += ["--workers", str(workers)]
     if port is None:
         options += ["--worker-class", WORKER_CLASS]

@@ -1,4 +1,4 @@
-"""Run gunicorn for `DEPLOY["WORKERS"] = "auto"`. The arguments are gunicorn's own."""
+"""Run gunicorn with its own arguments. Without `--workers`, the machine's size decides."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from gunicorn.app.wsgiapp import WSGIApplication
 
 from raftdjango.fileio.allocator import freeze_heap
 from raftdjango.fileio.sizing import local_size
+from raftdjango.web.quick_exit import exit_if_safe
 
 
 class Application(WSGIApplication):  # type: ignore[misc]
@@ -21,8 +22,21 @@ class Application(WSGIApplication):  # type: ignore[misc]
         return application
 
 
-if __name__ == "__main__":
+def main() -> None:
+    """Run the server. Each worker also leaves through this function."""
     # Projects and monitoring tools recognize the server by its program name.
     sys.argv[0] = f"{gunicorn.__path__[0]}/__main__.py"
-    sys.argv += ["--workers", str(local_size().web_workers)]
-    Application().run()
+    application_class = WSGIApplication
+    if "--workers" not in sys.argv:
+        sys.argv += ["--workers", str(local_size().web_workers)]
+        application_class = Application
+    try:
+        application_class().run()
+    except SystemExit as error:
+        if not error.code:
+            exit_if_safe()
+        raise
+
+
+if __name__ == "__main__":
+    main()

@@ -105,6 +105,25 @@ def test_views_see_the_visitors_address_and_scheme(site, interface):
     assert json.loads(site.fetch("/visitor")) == ["127.0.0.1", "http", "localhost", "80"]
 
 
+@pytest.mark.parametrize("has_open_file", [False, True])
+def test_gunicorn_skips_only_a_needless_teardown(site, has_open_file):
+    site.configure_gunicorn(
+        "import atexit, os, sys",
+        "class Witness:",
+        "    def __del__(self, mkdir=os.mkdir): mkdir('teardown')",
+        "def post_fork(server, worker):",
+        "    sys.witness = Witness()",
+        "    sys.log = open('log', 'w')",
+        "    atexit.register(lambda: sys.log.write('once'))",
+        *([] if has_open_file else ["atexit.register(lambda: vars(sys).pop('log', None))"]),
+    )
+    site.serve("wsgi")
+    assert site.fetch("/pid")
+    assert site.stop() == 0
+    assert (site.directory / "log").read_text() == "once"
+    assert (site.directory / "teardown").exists() == has_open_file
+
+
 def test_the_proxys_header_is_ignored_on_a_port(site):
     (port,) = free_ports(1)
     site.serve("asgi", port=port)

@@ -2,6 +2,7 @@
 
 deploy/       `raftctl deploy`, and the code that it runs on the machines; start reading here
 cutover/      the steps of a cutover that run in the project's own Python
+fingerprint/  describes what a raftnode uses, so that a deploy can leave it running
 systemd/      generates the units
 proxy/        generates the configuration of Caddy
 raftsite/     the commands that operate a deployed site over SSH

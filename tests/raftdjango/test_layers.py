@@ -66,7 +66,7 @@ OPS_LAYERS = [
     "certificates conversion health media packages text",
     "cron dialog errors local_node parallel site_databases",
 ]
-HOSTING_LAYERS = ["raftsite subcommands", "cutover systemd", "proxy", "deploy"]
+HOSTING_LAYERS = ["raftsite subcommands", "cutover fingerprint systemd", "proxy", "deploy"]
 SHARED = {
     "raftdjango.hosting.deploy.remote.paths": ("raftdjango.",),
     "raftdjango.hosting.deploy.config": ("raftdjango.ops.alerts.",),

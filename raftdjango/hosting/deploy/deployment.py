@@ -130,6 +130,9 @@ class _Deployment:
         self._console.say(f"Deploying {release['description']} as release {release['id']}.")
         on_each(machines, lambda item: staging.provision(item, states[item.node], user_id, config))
         changes = self._stage(machines, release_by_node)
+        # Usually, only the built release shows whether the raftnodes must restart.
+        self._check_skipped_machines(machines, states, release_by_node)
+        preflight.announce_restarts(machines, release["id"])
         if self._request.new_certificates:
             tls.check_can_replace(machines, release["id"])
         rollout = Rollout(

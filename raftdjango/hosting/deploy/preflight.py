@@ -13,7 +13,7 @@ from raftdjango.hosting.deploy import cluster, ssh
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.machine import Machine
-from raftdjango.hosting.deploy.remote import activation, releases, server, survey
+from raftdjango.hosting.deploy.remote import raftnode, releases, server, survey
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -61,20 +61,15 @@ def connect(
 
 
 def login_advice(failed_nodes: Sequence[str], connected_count: int, node_count: int) -> str:
-    """Return what to do about failed logins, including all options that the next attempt needs."""
+    """Return what to do about failed logins."""
     advice = (
         "To log in at another address or as another user, set DEPLOY['SSH'] or DEPLOY['SSH_USER']. "
         "To trust a new host's key in a script, pass --yes. If you have reinstalled a machine, "
         "forget its old key with 'ssh-keygen -R ADDRESS'."
     )
     options = " ".join(f"--skip {node}" for node in failed_nodes)
-    if connected_count > majority(node_count):
+    if connected_count >= majority(node_count):
         return f"{advice}\nTo deploy to the other machines, add: {options}"
-    if connected_count == majority(node_count):
-        return (
-            f"{advice}\nIf only the other machines are running, writes will stop while each of "
-            f"them restarts. To accept that and deploy to them, add: {options} --allow-downtime"
-        )
     return advice
 
 
@@ -85,16 +80,27 @@ def skip_problem(
     for machine in machines:
         release = release_by_node[machine.node]
         with errors_of(machine.node):
-            if not machine.call(activation.must_restart_raftnode, release["id"]):
+            reason = machine.call(raftnode.restart_reason, release["id"])
+            if reason is None:
                 continue
             statuses = machine.call(releases.get_statuses, release)
         if down := cluster.needed_for_restart(statuses, machine.node, skipped):
             return (
-                f"Without {', '.join(down)}, writes would stop while {machine.node} restarts. "
-                "Nothing was changed. Repair or replace the skipped machines first or, to accept "
-                "a short outage, add: --allow-downtime"
+                f"Without {', '.join(down)}, writes would stop while the raftnode on "
+                f"{machine.node} restarts. {reason} The site was not changed. Repair or replace "
+                "the skipped machines first or, to accept a short outage, add: --allow-downtime"
             )
     return None
+
+
+def announce_restarts(machines: Sequence[Machine], release_id: str) -> None:
+    """Say which raftnodes the built release will restart, and why."""
+
+    def announce(machine: Machine) -> None:
+        if reason := machine.call(raftnode.restart_reason, release_id):
+            machine.say(f"The raftnode must restart. {reason}")
+
+    on_each(machines, announce)
 
 
 def lock_and_survey(config: Config, machines: Sequence[Machine]) -> dict[str, MachineState]:

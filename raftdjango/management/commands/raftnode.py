@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import logging
-from argparse import ArgumentTypeError
+from argparse import SUPPRESS, ArgumentTypeError
+from pathlib import Path
 from typing import Any, TextIO, cast
 
 from django.core.checks import Tags
@@ -62,6 +64,16 @@ class Command(OperatorCommand):
             "Defaults to an HTTP URL with this machine's IP address and the port from LISTEN, or "
             "port 7001.",
         )
+        # This is not a command of its own, because apps may look for "raftnode" in `sys.argv`.
+        parser.add_argument("--fingerprint", type=Path, help=SUPPRESS)
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        """Run the raftnode, or only print the fingerprint of its release for a deploy."""
+        if root := options.get("fingerprint"):
+            from raftdjango.hosting.fingerprint.inputs import compute
+
+            return self._write_line(f"\n{json.dumps(compute(root.resolve(), type(self)))}")
+        return super().execute(*args, **options)
 
     def handle(
         self,

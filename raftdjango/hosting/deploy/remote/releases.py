@@ -358,8 +358,20 @@ def finish(site: Site, release: Release, result: Build) -> str:
     check = _run_python(site, checked, ["manage.py", "check", "--deploy"])
     proxy.validate(site, result["files"])
     make_read_only(site, site.releases / release["id"])
-    write_record(site, release["id"], result)
+    write_record(site, release["id"], {**result, "fingerprint": _fingerprint(site, release)})
     return check.stderr.strip()
+
+
+def _fingerprint(site: Site, release: Release) -> Fingerprint:
+    arguments = ["manage.py", "raftnode", f"--fingerprint={site.releases / release['id']}"]
+    try:
+        output = _run_python(site, release, arguments, advice="").stdout
+    except StepFailed as error:
+        return {"digests": {}, "restart_reason": f"What it uses is unknown. {error}"}
+    report = parse_json(output)
+    if "digests" not in report:
+        return {"digests": {}, "restart_reason": "It did not report what it uses."}
+    return cast("Fingerprint", report)
 
 
 def write_record(site: Site, release_id: str, result: Build) -> None:

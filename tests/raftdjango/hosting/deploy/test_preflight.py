@@ -37,15 +37,17 @@ def test_group_left_by_an_interrupted_deploy_does_not_change_the_id(tmp_path, mo
     assert choose_user_id("shop", [host.call(survey.get_state, []), state(567, [567])]) == 567
 
 
-@pytest.mark.parametrize(("size", "options"), [(3, "--skip n3 --allow-downtime"), (5, "--skip n3")])
-def test_first_error_names_all_options_for_a_dead_machine(new_fleet, size, options):
+@pytest.mark.parametrize("size", [3, 5])
+def test_advice_for_a_dead_machine_causes_no_outage(new_fleet, size):
     fleet = new_fleet(size)
+    fleet.raftnode_code = "unchanged"
     fleet.deploy(1)
     fleet.hosts["n3"].power_off()
-    with pytest.raises(OperationAborted, match=f"add: {options}$"):
+    fleet.require_availability()
+    with pytest.raises(OperationAborted, match=r"add: --skip n3$"):
         fleet.deploy(2)
-    fleet.deploy(2, skipped_nodes=["n3"], allow_downtime="downtime" in options)
-    assert set(fleet.hosts["n2"].versions().values()) == {2}
+    fleet.deploy(2, skipped_nodes=["n3"])
+    assert fleet.hosts["n2"].versions()["shop-web.service"] == 2
 
 
 def test_missing_majority_is_reported_before_the_build(new_fleet):

@@ -1,0 +1,11 @@
+"""Describe everything in a release that its raftnode uses, so a deploy can leave it running.
+
+A raftnode loads the whole project, but it calls little of it: it applies rows and SQL without the
+models. A needless restart costs an election, whereas a missed restart leaves old code in service.
+So whenever it is unclear whether the raftnode uses something, it counts as used.
+
+inputs.py    collects the inputs; start reading here
+settings.py  selects the settings that count, and describes their values
+hooks.py     finds the objects through which the raftnode can call the project
+sources.py   finds the project's files that those objects depend on
+"""

@@ -1,0 +1,189 @@
+"""Collect the project's files that a raftnode uses, by following their import statements."""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+import weakref
+from contextlib import suppress
+from functools import cache, partial, partialmethod
+from importlib.machinery import all_suffixes
+from importlib.util import find_spec
+from pathlib import Path
+from types import FunctionType, MethodType, ModuleType
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+HIDDEN_DEPENDENCY = re.compile(
+    rb"\b(?:__file__|BASE_DIR|importlib|pkgutil|import_string|__import__|get_models?(?=\())\b"
+)
+"""Ways in which a module can use code or files that its import statements don't name."""
+SQL_EXTENSION = re.compile(
+    rb"\b(?:create_(?:function|aggregate|window_function|collation)|(?:enable_)?load_extension"
+    rb"|register_functions|_functions)\b"
+)
+"""Ways to add or replace SQL functions. Django defines its own in the module `_functions`."""
+
+
+class MustRestart(Exception):
+    """It is impossible to tell what the raftnode uses. The message gives the reason."""
+
+
+class Sources:
+    """The files of a release that its raftnode has been found to use."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._code: set[Path] = set()
+        self._data: set[Path] = set()
+
+    def add_definition(self, value: object) -> None:
+        """Add the files that define a function, a class and its bases, or an object's class."""
+        value = _unwrap(value)
+        definitions = value.__mro__ if isinstance(value, type) else [value]
+        if files := list(filter(None, map(self.file_of_definition, definitions))):
+            self._add_code(files)
+
+    def add_named(self, text: str) -> None:
+        """Add the code or the file that a setting's value names, if it names any."""
+        if "." in text:
+            self._add_code(self.files_of(text))
+        with suppress(OSError, ValueError):  # Most strings are not paths.
+            if Path(text).is_file() and (path := _in_project(self._root, text)):
+                self._data.add(path)
+
+    def _add_code(self, files: Iterable[Path]) -> None:
+        for path in sorted(self._with_imports(files) - self._code):
+            if match := HIDDEN_DEPENDENCY.search(path.read_bytes()):
+                raise MustRestart(
+                    f"It may call {self._label(path)}, which could load any part of the project "
+                    f"through {match[0].decode()}."
+                )
+            self._code.add(path)
+
+    def contents(self) -> dict[str, bytes]:
+        """Return the contents of the added files, by their path in the release."""
+        return {self._label(path): path.read_bytes() for path in sorted(self._code | self._data)}
+
+    def check_no_sql_extensions(self) -> None:
+        """Raise `MustRestart` if the project may affect how SQL runs, so nodes could diverge."""
+        loaded = filter(None, map(self.file_of_module, list(sys.modules.values())))
+        for path in sorted(self._code.union(loaded)):
+            if SQL_EXTENSION.search(path.read_bytes()):
+                raise MustRestart(f"{self._label(path)} may register SQL functions or collations.")
+
+    def calls_in(self, module_name: str) -> list[str]:
+        """Return the statements that configure a library directly, such as `sentry_sdk.init()`."""
+        statements = [
+            ast.unparse(node)
+            for path in sorted(self._with_imports(self.files_of(module_name)))
+            for node in ast.walk(_parse(path))
+            if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call)
+        ]
+        # These statements only compute settings, whose values are compared.
+        computes_setting = re.compile(r"[A-Z_]+\b|configure(_production)?\(")
+        return [text for text in statements if not computes_setting.match(text)]
+
+    # -- Finding files -----------------------------------------------------------------------------
+
+    def file_of_definition(self, value: type | FunctionType) -> Path | None:
+        """Return the project's file that defines a class or a function, if there is one."""
+        if isinstance(value, type):
+            return self.file_of_module(sys.modules.get(getattr(value, "__module__", "")))
+        # With `functools.wraps()`, the code is the wrapper's and the module is the original's.
+        own_file = _in_project(self._root, value.__globals__.get("__file__"))
+        return own_file or self.file_of_module(sys.modules.get(value.__module__))
+
+    def file_of_module(self, module: object) -> Path | None:
+        """Return a module's file if it is part of the project."""
+        if not issubclass(type(module), ModuleType):
+            return None
+        return _in_project(self._root, vars(module).get("__file__"))
+
+    def files_of(self, dotted_name: str) -> list[Path]:
+        """Return the project's files that importing a name would execute, without importing it."""
+        parts = dotted_name.split(".")
+        if not all(map(str.isidentifier, parts)):
+            return []
+        try:
+            spec = find_spec(parts[0])
+        except ValueError:  # The module was created at run time.
+            return []
+        if spec is None:
+            return []
+        locations = spec.submodule_search_locations or [spec.origin if spec.has_location else None]
+        paths = filter(None, (_in_project(self._root, location) for location in locations))
+        return [file for path in paths for file in _files_below(path.parent, parts)]
+
+    def _with_imports(self, files: Iterable[Path]) -> set[Path]:
+        found: set[Path] = set()
+        pending = list(files)
+        while pending:
+            path = pending.pop()
+            if path not in found:
+                found.add(path)
+                pending += self._imported_by(path)
+        return found
+
+    def _imported_by(self, path: Path) -> Iterator[Path]:
+        for node in ast.walk(_parse(path)):
+            if isinstance(node, ast.Import):
+                for alias in node.names:
+                    yield from self.files_of(alias.name)
+            elif isinstance(node, ast.ImportFrom):
+                for alias in node.names:
+                    parts = re.findall(r"\w+", f"{node.module or ''}.{alias.name}")
+                    if node.level:
+                        package = path.parents[node.level - 1]
+                        yield from _files_below(package.parent, [package.name, *parts])
+                    else:
+                        yield from self.files_of(".".join(parts))
+
+    def _label(self, path: Path) -> str:
+        return str(path.relative_to(self._root))
+
+
+@cache
+def _in_project(root: Path, name: str | None) -> Path | None:
+    if not name or "/site-packages/" in name:
+        return None
+    path = Path(name).resolve()
+    return path if path.is_relative_to(root) else None
+
+
+@cache
+def _parse(path: Path) -> ast.Module:
+    try:
+        return ast.parse(path.read_bytes())
+    except (SyntaxError, ValueError):
+        raise MustRestart(f"It may call {path.name}, which is not Python source code.") from None
+
+
+def _files_below(directory: Path, parts: list[str]) -> Iterator[Path]:
+    for part in parts:
+        names = [f"{part}/__init__.py", *(part + suffix for suffix in all_suffixes())]
+        yield from (directory / name for name in names if (directory / name).is_file())
+        directory /= part
+
+
+def _unwrap(value: object) -> type | FunctionType:
+    """Return the function or the class whose code runs when an object is used."""
+    match value:
+        case type() | FunctionType():
+            return value
+        case weakref.ref():
+            return _unwrap(value())
+        case MethodType():
+            return _unwrap(value.__self__)
+        case classmethod() | staticmethod():
+            return _unwrap(value.__func__)
+        case partial() | partialmethod():
+            return _unwrap(value.func)
+        case property():
+            return _unwrap(value.fget)
+    # Decorators such as `functools.cache` return an object instead of a function.
+    wrapped = getattr(value, "__dict__", {}).get("__wrapped__")
+    return _unwrap(wrapped) if wrapped else type(value)

@@ -1,0 +1,60 @@
+import pytest
+
+from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB
+
+
+@pytest.fixture
+def fleet(new_fleet):
+    fleet = new_fleet()
+    fleet.raftnode_code = "first"
+    fleet.deploy(1)
+    return fleet
+
+
+def raftnode_starts(fleet):
+    return [host.starts.count(RAFTNODE) for host in fleet.hosts.values()]
+
+
+def test_raftnodes_outlive_cutovers_failures_and_rollbacks(fleet):
+    fleet.deploy(2, schema=1)
+    with pytest.raises(OperationAborted):
+        fleet.deploy(3, schema=1, crashes=WEB)
+    fleet.deploy(4, schema=1)
+    fleet.deploy(4, schema=1, release="previous")
+    fleet.assert_runs(2)
+    assert raftnode_starts(fleet) == [1, 1, 1]
+
+
+def test_release_is_kept_until_its_raftnode_has_restarted(fleet):
+    host = fleet.hosts["n1"]
+    first = host.site.current_link.resolve()
+    for version in (2, 3, 4):
+        fleet.deploy(version)
+    assert first.exists()
+    host.power_off()
+    host.boot()
+    assert host.versions()[RAFTNODE] == 4
+    fleet.deploy(5)
+    assert not first.exists()
+
+
+def test_changed_code_or_environment_restarts_the_raftnodes(fleet, monkeypatch):
+    fleet.require_availability()
+    fleet.raftnode_code = "second"
+    fleet.deploy(2)
+    assert raftnode_starts(fleet) == [2, 2, 2]
+    assert "n1: The raftnode must restart. The release changes users.py." in fleet.dialog.messages
+    monkeypatch.setenv("BUCKET_KEY", "rotated-key")
+    fleet.deploy(2, copied_variables=["BUCKET_KEY"])
+    assert raftnode_starts(fleet) == [3, 3, 3]
+
+
+def test_restart_with_a_machine_down_needs_permission(fleet):
+    fleet.hosts["n3"].power_off()
+    fleet.raftnode_code = "second"
+    with pytest.raises(OperationAborted, match=r"changes users\.py\. .* --allow-downtime$"):
+        fleet.deploy(2, skipped_nodes=["n3"])
+    assert set(fleet.hosts["n1"].versions().values()) == {1}
+    fleet.deploy(2, skipped_nodes=["n3"], allow_downtime=True)
+    assert set(fleet.hosts["n1"].versions().values()) == {2}

@@ -23,6 +23,7 @@ from raftdjango.checks.cache_libraries import check_cachalot, check_filling_apps
 from raftdjango.checks.caches import check_caches
 from raftdjango.checks.channel_layers import check_channel_layers
 from raftdjango.checks.commands import check_commands
+from raftdjango.checks.compressor import check_compressor
 from raftdjango.checks.databases import check_databases, check_unadopted_files
 from raftdjango.checks.dbbackup import check_dbbackup
 from raftdjango.checks.directories import check_directories
@@ -51,6 +52,7 @@ __all__ = [
     "check_caches",
     "check_channel_layers",
     "check_commands",
+    "check_compressor",
     "check_daily_backups",
     "check_databases",
     "check_dbbackup",

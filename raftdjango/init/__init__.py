@@ -9,6 +9,7 @@ be after the edits.
 * `info.py` defines what the child processes report, and `errors.py` defines the exception.
 * `survey.py` inspects the project, and `modules.py` finds its other settings modules.
 * `features.py` and `production.py` choose the arguments of the two calls.
+* `compressor.py` declares the build commands for django-compressor.
 * `settings_edits.py` decides which modules get the calls, and verifies the result.
 * `text.py` formats the calls and appends them to a file's contents.
 * `requirements/` and `gitignore.py` edit the project's other files.

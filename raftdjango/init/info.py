@@ -58,6 +58,9 @@ class SettingsInfo:
     has_lock_policy: bool
     """Whether the project has already chosen how transactions hold the write lock."""
     uses_asgi: bool
+    compression: str | None
+    """How django-compressor works in production: "offline", "local" if it writes files to the
+    project's directory during requests, or None if it needs no build command."""
 
     @property
     def stores(self) -> dict[str, Store | None]:

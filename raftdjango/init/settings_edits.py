@@ -20,6 +20,7 @@ import textwrap
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from raftdjango.init.compressor import plan_compression
 from raftdjango.init.errors import InitError
 from raftdjango.init.features import QUESTIONS
 from raftdjango.init.text import Edit, Expression, format_arguments, literal
@@ -176,7 +177,9 @@ class SettingsEditor:
         statements = production.lines()
         if not _has_features(base, names):
             statements.insert(0, self._configure(base, names, is_new_site=name != base.module))
-        self._append(name, path, statements)
+        lines, notes = plan_compression(base, self._survey.project.root)
+        self.notes += notes
+        self._append(name, path, [*statements, *lines])
         after = self._load(name)
         if after.missing_variables:
             self.notes.append(

@@ -59,7 +59,18 @@ def describe(*, use_placeholders: bool) -> SettingsInfo:
         has_nodes=bool(raft.get("NODES")),
         has_lock_policy=bool(raft.keys() & {"KEEP_LOCK", "LOCK_YIELD_MS"}),
         uses_asgi=bool(values.get("ASGI_APPLICATION")),
+        compression=_compression(values),
     )
+
+
+def _compression(values: Values) -> str | None:
+    if "compressor" not in values["INSTALLED_APPS"] or not values.get("COMPRESS_ENABLED", True):
+        return None
+    if values.get("COMPRESS_OFFLINE"):
+        return "offline"
+    storage = values["STORAGES"].get(values.get("COMPRESS_STORAGE_ALIAS", "compressor"), {})
+    backend = storage.get("BACKEND", values.get("COMPRESS_STORAGE"))
+    return "local" if backend is None or backend.startswith("compressor.") else None
 
 
 def _loaded_files() -> frozenset[Path]:

@@ -22,6 +22,18 @@ def test_open_question_without_a_terminal_names_its_flag(site):
     assert "with --yes" in site.rejection("--cache", "--uploads", "--keep-lock", "--no-production")
 
 
+@pytest.mark.parametrize(
+    ("setting", "is_built"),
+    [("", True), ('COMPRESS_STORAGE = "storages.backends.s3.S3Storage"', False)],
+)
+def test_compressor_gets_its_build_commands(site, setting, is_built):
+    site.add_module("production", 'INSTALLED_APPS = [*INSTALLED_APPS, "compressor"]', setting)
+    site.append("templates/base.html", "{% compress css %}{% endcompress %}")
+    output = site.plan(*PRODUCTION)
+    assert ('["manage.py collectstatic", "manage.py compress"]' in output) == is_built
+    assert ("+COMPRESS_OFFLINE = True" in output) == is_built
+
+
 def test_questions_on_a_terminal(site, monkeypatch):
     features = ["what?", "n", "", "y"]
     network = ["example.com", "a b c", "10.0.0.8, 10.0.0.9"]

@@ -20,6 +20,7 @@ DEFAULTS: dict[str, dict[str, object]] = {
     "0.7": {
         "CADDY": "pinned",
         "ACCESS_LOG": True,
+        "STRICT_FILES": True,
         "MAX_UPLOAD_MB": 25,
         "WORKERS": "auto",
         "CELERY_CONCURRENCY": "auto",

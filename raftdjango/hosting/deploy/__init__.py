@@ -10,6 +10,8 @@ config.py         reads and validates `RAFTDJANGO["DEPLOY"]`
 declared.py       validates the jobs and processes in that setting
 legacy.py         decides whether the site is still hosted as in release 0.5
 source.py         packs the files of the Git checkout
+used_files.py     lists the files that the project uses
+missing_files.py  reports the used files that Git ignores
 dependencies.py   decides which Python and which packages the machines install
 tested_versions.py  finds the developer's versions of unpinned packages
 ssh.py            runs commands on a machine through the system's `ssh`
@@ -19,6 +21,7 @@ capacity.py       warns if a machine's memory or disk is too small
 proxy_ports.py    checks that the proxy's ports are free, and open between the machines
 domains.py        checks that the DNS records lead to the machines
 environment.py    decides on the environment variables and secrets
+dotenv_files.py   reads the file for `--env-file`
 staging.py        builds the release on every machine, beside the running one
 live_data.py      compares where the installed code and the release store data
 tls.py            decides which node certificates to issue
@@ -31,7 +34,8 @@ rollout_context.py  the inputs and queries that the steps of a rollout share
 joining.py        starts the missing raftnodes, and admits new machines
 restarts.py       decides when the site can spare a machine
 switching.py      switches one machine at a time
-background.py     checks that backups can be stored, and that Celery works
+backup_locations.py  checks that backups and the archive can be stored
+background.py     checks that Celery works
 strategy.py       decides between a rolling deploy and a cutover
 cutover.py        migrates while requests wait, and switches all machines at once
 retained.py       finds the release for a rollback

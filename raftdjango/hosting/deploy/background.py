@@ -1,4 +1,4 @@
-"""Check the parts of a site whose failure no visitor would notice: backups and Celery."""
+"""Check that Celery works, because no visitor would notice its failure."""
 
 from __future__ import annotations
 
@@ -6,45 +6,20 @@ import time
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import on_each
-from raftdjango.hosting.deploy.remote import backups, releases, workers
+from raftdjango.hosting.deploy.remote import workers
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.deploy.remote.releases import Installation, Release
 
-BACKUP_SETTINGS = ("RAFTDJANGO['BACKUPS']", "RAFTDJANGO['ARCHIVE']")
-TEST_ARGUMENTS = ["raftctl", "autobackup", "--test", "--skip-checks"]
 POLL_INTERVAL_S = 0.25
 TAKEOVER_TIMEOUT_S = 20
 """Much longer than the lease of a scheduler that has died."""
 
 Statuses = dict[str, dict[str, str]]
 """The status texts of Celery's units, by node and unit."""
-
-
-def check_backup_locations(
-    machines: Sequence[Machine],
-    release_by_node: Mapping[str, Release],
-    installations: Mapping[str, Installation],
-) -> None:
-    """Raise `OperationAborted` unless the locations of backups and the archive accept a file."""
-
-    def check(machine: Machine) -> None:
-        locations = installations[machine.node]["layout"]["others"]
-        has_bucket = False
-        for setting in filter(locations.get, BACKUP_SETTINGS):
-            if locations[setting].startswith("/"):
-                machine.call(backups.check_accepts_file, setting, locations[setting])
-            else:
-                has_bucket = True
-        # Testing a bucket requires starting Django, and all machines have the same settings for it.
-        if has_bucket and machine is machines[0]:
-            machine.call(releases.manage, release_by_node[machine.node], TEST_ARGUMENTS)
-
-    on_each(machines, check)
 
 
 def verify_celery(machines: Sequence[Machine]) -> None:

@@ -99,6 +99,8 @@ VALIDATORS = {
     ),
     "REQUIREMENTS": Validator(_is_text, "a string with a path relative to manage.py"),
     "INCLUDE": Validator(_is_list_of(_is_text), "a list of strings with paths"),
+    "STRICT_FILES": Validator(lambda value: isinstance(value, bool), "True or False"),
+    "OPTIONAL_FILES": Validator(_is_list_of(_is_text), "a list of strings with paths or patterns"),
     "BUILD": Validator(_is_list_of(_is_text), 'a list such as ["manage.py compilemessages"]'),
     "PACKAGES": Validator(
         _is_list_of(_matches(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+]")), "a list of Debian package names"
@@ -171,6 +173,8 @@ class Config:
     ssh: dict[str, str] = field(default_factory=dict)
     requirements: str = ""
     include: list[str] = field(default_factory=list)
+    strict_files: bool = False
+    optional_files: list[str] = field(default_factory=list)
     build: list[str] = field(default_factory=list)
     packages: list[str] = field(default_factory=list)
     legacy: bool | None = False

@@ -23,7 +23,6 @@ from django.conf import ENVIRONMENT_VARIABLE
 from raftdjango import __version__
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
 from raftdjango.hosting.deploy import (
-    background,
     capacity,
     cutover,
     dependencies,
@@ -33,6 +32,7 @@ from raftdjango.hosting.deploy import (
     joining,
     legacy,
     live_data,
+    missing_files,
     preflight,
     proxy_ports,
     restarts,
@@ -42,6 +42,7 @@ from raftdjango.hosting.deploy import (
     switching,
     tls,
 )
+from raftdjango.hosting.deploy.backup_locations import BackupLocations
 from raftdjango.hosting.deploy.config import (
     check_are_migrated,
     check_data_paths,
@@ -89,13 +90,17 @@ class _Deployment:
         self._cleanup = cleanup
         self._config = read_config()
         self._nodes = _select_nodes(self._config.nodes, request.skipped_nodes)
-        self._copied = environment.read_saved(request.env_file, request.removed_variables)
+        self._copied = environment.read_saved(
+            request.env_file, request.removed_variables, console.warn
+        )
         self._copied |= _copy_variables(request.copied_variables)
         self._copied[SERVICE_VARIABLE] = f"{self._config.name}-raftnode"
         self._has_static_files = has_static_files()
         self._missing_certificates: dict[str, list[str]] = {}
         self._dependency_warnings: list[str] = []
         self._has_lock_file = False
+        self._unbuilt: list[missing_files.Missing] = []
+        """The missing files that the build commands may still produce."""
         self._checkout = source.find_checkout()
         check_data_paths(self._config.name, self._checkout.root)
         self._archive = Path(cleanup.enter_context(tempfile.TemporaryDirectory()), "code.tar.gz")
@@ -129,7 +134,9 @@ class _Deployment:
             return preview.describe(machines, shared.generated, self._missing_certificates)
         self._console.say(f"Deploying {release['description']} as release {release['id']}.")
         on_each(machines, lambda item: staging.provision(item, states[item.node], user_id, config))
-        changes = self._stage(machines, release_by_node)
+        with missing_files.named_on_failure(self._unbuilt, self._console.warn):
+            changes = self._stage(machines, release_by_node)
+        self._report_missing(missing_files.after_build(self._unbuilt, machines, release_by_node))
         # Usually, only the built release shows whether the raftnodes must restart.
         self._check_skipped_machines(machines, states, release_by_node)
         preflight.announce_restarts(machines, release["id"])
@@ -162,7 +169,17 @@ class _Deployment:
             self._checkout, config, paths, self._dependency_warnings.append
         )
         self._has_lock_file = bool(self._dependencies.get("sync_options"))
+        source.check_files(self._checkout, paths, self._console.warn, is_strict=config.strict_files)
+        missing = missing_files.find(self._checkout, config, paths, self._console.warn)
+        if config.build:
+            self._unbuilt = missing
+        else:
+            self._report_missing(missing)
         return source.write_archive(self._checkout, paths, self._archive)
+
+    def _report_missing(self, missing: list[missing_files.Missing]) -> None:
+        is_strict = self._config.strict_files and not self._request.raftnodes_only
+        missing_files.report(missing, self._console.warn, is_strict=is_strict)
 
     def _survey(self, machines: Sequence[Machine]) -> dict[str, MachineState]:
         """Return the state of each machine, after deciding whether the site is a legacy site."""
@@ -250,12 +267,18 @@ class _Deployment:
         check_has_safe_order(changes.values(), self._request.skipped_nodes)
         added = {alias for change in changes.values() for alias in change.added}
         check_are_migrated(added, self._config)
+        locations = BackupLocations(machines, installations, changes, self._console)
+        is_rollback = bool(self._request.release)  # A rollback may be urgent.
+        if not is_rollback:
+            locations.check_directories_in_use()
         staging.stage(
-            machines, release_by_node, installations, config=self._config, console=self._console
+            machines, release_by_node, installations, locations.unavailable, self._console
         )
-        # A restore only has to read the backups, and a rollback may be urgent.
-        if not self._request.raftnodes_only and not self._request.release:
-            background.check_backup_locations(machines, release_by_node, installations)
+        if not is_rollback:
+            locations.check_are_shared(self._config.shared_directories)
+        # A restore only has to read the backups.
+        if not self._request.raftnodes_only and not is_rollback:
+            locations.check_remaining(release_by_node)
             staging.choose_caddy(machines, release_by_node, self._config, self._console)
         return changes
 

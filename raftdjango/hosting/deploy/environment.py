@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.conf import ENVIRONMENT_VARIABLE
 
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
+from raftdjango.hosting.deploy import dotenv_files
 from raftdjango.hosting.deploy.config import SECRET_VARIABLE
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.systemd_quoting import format_assignment
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
 GENERATED_VARIABLES = (SECRET_VARIABLE, "MONITORING_TOKEN", "SECRET_KEY")
 PUBLIC_VARIABLES = (NODE_ID_VARIABLE, SERVICE_VARIABLE, ENVIRONMENT_VARIABLE)
@@ -52,7 +53,7 @@ class Environment(NamedTuple):
 
 
 def parse_env_file(text: str, path: str) -> dict[str, str]:
-    """Return the variables in an environment file."""
+    """Return the variables in a machine's environment file."""
     variables = {}
     position = 0
     while position < len(text):
@@ -70,7 +71,9 @@ def parse_env_file(text: str, path: str) -> dict[str, str]:
     return variables
 
 
-def read_saved(path: str | None, removed: Collection[str]) -> dict[str, str]:
+def read_saved(
+    path: str | None, removed: Collection[str], warn: Callable[[str], None]
+) -> dict[str, str]:
     """Return the variables for `--env-file`, which may also be a copy of a machine's own file."""
     if path is None:
         return {}
@@ -79,7 +82,7 @@ def read_saved(path: str | None, removed: Collection[str]) -> dict[str, str]:
     except (OSError, UnicodeError) as error:
         raise OperationAborted(f"{path} cannot be read ({error}). Correct --env-file.") from None
     ignored = {*PUBLIC_VARIABLES, *removed}
-    variables = parse_env_file(text, path)
+    variables = dotenv_files.parse(text, path, warn)
     return {name: value for name, value in variables.items() if name not in ignored}
 
 

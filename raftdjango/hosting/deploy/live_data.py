@@ -47,6 +47,8 @@ class DataChanges:
     """The aliases of the installed raftnode's databases that the release does not have."""
     imports: dict[str, str] = field(default_factory=dict)
     """The directories to import into a `ReplicatedStorage`, by the alias of the storage."""
+    unchanged: set[str] = field(default_factory=set)
+    """The settings that name the same location as in the installed web server."""
 
 
 def check_site_name(machine: Machine) -> None:
@@ -108,6 +110,7 @@ class _Comparison:
             changes.obsolete = _databases_only_in(raftnode, self._new)
         if web := self._installed_layout(self._machine.site.web_unit):
             changes.removed = _databases_only_in(web, self._new)
+            changes.unchanged = set(dict(web["others"].items() & self._new["others"].items()))
             changes.imports = dict(self._find_imports(web))
             self._check_other_locations(web, changes.imports)
         if self._problems:

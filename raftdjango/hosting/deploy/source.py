@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
 NAMES_SHOWN_MAX = 10
 LFS_POINTER_PREFIX = b"version https://git-lfs.github.com/spec/v1\n"
@@ -37,6 +37,18 @@ class Checkout:
     def git(self, *arguments: str) -> str:
         """Run Git in the root of the repository, and return its output."""
         return _run_git(self.root, *arguments)
+
+    def ignored(self, paths: Iterable[Path]) -> set[Path]:
+        """Return the paths that match one of Git's ignore patterns. They need not exist."""
+        # The exit status is 1 if no path matches.
+        result = subprocess.run(
+            ["git", "check-ignore", "--no-index", "--stdin", "-z"],  # noqa: S607
+            cwd=self.root,
+            input=b"\0".join(map(bytes, paths)),
+            capture_output=True,
+            check=False,
+        )
+        return {Path(name) for name in os.fsdecode(result.stdout).split("\0") if name}
 
     def describe(self) -> str:
         """Return the commit that is checked out, for display."""
@@ -137,7 +149,6 @@ def write_archive(checkout: Checkout, paths: Sequence[Path], archive_path: Path)
             entry = tarfile.TarInfo(path.relative_to(checkout.root).as_posix())
             content_digest = ""
             if path.is_symlink():
-                _check_link(path, checkout.root)
                 entry.type = tarfile.SYMTYPE
                 entry.linkname = str(path.readlink())
                 archive.addfile(entry)
@@ -148,16 +159,42 @@ def write_archive(checkout: Checkout, paths: Sequence[Path], archive_path: Path)
     return digest.hexdigest()
 
 
-def _check_link(path: Path, root: Path) -> None:
+def check_files(
+    checkout: Checkout, paths: Sequence[Path], warn: Callable[[str], None], *, is_strict: bool
+) -> None:
+    """Report the links and Git LFS pointers whose contents the archive does not include."""
+    pointers = []
+    for path in paths:
+        if path.is_symlink():
+            _check_link(path, checkout.root, warn)
+        elif _is_lfs_pointer(path):
+            pointers.append(path.relative_to(checkout.root))
+    if pointers:
+        message = (
+            f"{pointers[0]} is a Git LFS pointer, and its contents have not been downloaded. "
+            "Install Git LFS, and run this in the file's repository: git lfs install --local "
+            "&& git lfs pull"
+        )
+        if is_strict:
+            raise OperationAborted(message)
+        warn(message)
+
+
+def _is_lfs_pointer(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.read(len(LFS_POINTER_PREFIX)) == LFS_POINTER_PREFIX
+
+
+def _check_link(path: Path, root: Path, warn: Callable[[str], None]) -> None:
     name = path.relative_to(root)
     target = path.readlink()
     # A link that leaves the repository and returns to it depends on the directory's name.
     leaves_root = target.is_absolute() or _normalize(name.parent / target).is_relative_to("..")
     if leaves_root or not Path(os.path.realpath(path)).is_relative_to(root):
-        raise OperationAborted(
-            f"{name} is a symbolic link to {target}, which would lead outside the release on the "
-            "machines. Replace it with a copy, or with a relative link inside the repository. If "
-            "the path exists on the machines, name it in your settings and remove the link."
+        warn(
+            f"{name} is a symbolic link to {target}, which leads outside the release and is not "
+            "uploaded. Unless that path exists on the machines, replace the link with a copy, or "
+            "with a relative link inside the repository."
         )
 
 
@@ -177,13 +214,6 @@ def _is_public(path: Path, root: Path) -> bool:
 
 def _add_file(archive: tarfile.TarFile, entry: tarfile.TarInfo, path: Path) -> str:
     with path.open("rb") as file:
-        if file.read(len(LFS_POINTER_PREFIX)) == LFS_POINTER_PREFIX:
-            raise OperationAborted(
-                f"{entry.name} is a Git LFS pointer, and its contents have not been downloaded. "
-                "Install Git LFS, and run this in the file's repository: git lfs install --local "
-                "&& git lfs pull"
-            )
-        file.seek(0)
         content_digest = hashlib.file_digest(file, "sha256").hexdigest()
         entry.size = file.tell()
         file.seek(0)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import secrets
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import on_each
@@ -15,8 +14,8 @@ from raftdjango.hosting.deploy.remote import (
     releases,
 )
 from raftdjango.hosting.deploy.remote.virtualenvs import parse_versions
+from raftdjango.hosting.deploy.tested_versions import without_downgrades
 from raftdjango.hosting.deploy.tls import install_certificates
-from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -57,7 +56,8 @@ def install(
         return machine.call(releases.current_packages)
 
     def resolve(machine: Machine) -> str:
-        return machine.call(releases.resolve, release_by_node[machine.node], earlier_packages)
+        release = without_downgrades(release_by_node[machine.node], earlier_packages)
+        return machine.call(releases.resolve, release, earlier_packages)
 
     def install_on(machine: Machine) -> Installation:
         return machine.call(releases.install, release_by_node[machine.node], packages)
@@ -92,15 +92,22 @@ def stage(
     machines: Sequence[Machine],
     release_by_node: Mapping[str, Release],
     installations: Mapping[str, Installation],
-    *,
-    config: Config,
+    unavailable: set[str],
     console: Console,
 ) -> None:
-    """Make the installed release ready to start on all machines."""
+    """Make the installed release ready to start on all machines.
+
+    The directories in `unavailable` are on storage that is down, and are not created.
+    """
 
     def build(machine: Machine) -> Build:
         node = machine.node
-        return machine.call(releases.build, release_by_node[node], installations[node])
+        return machine.call(
+            releases.build,
+            release_by_node[node],
+            installations[node],
+            unavailable=sorted(unavailable),
+        )
 
     def finish(machine: Machine) -> str:
         return machine.call(releases.finish, release_by_node[machine.node], builds[machine.node])
@@ -111,8 +118,6 @@ def stage(
     _show_warnings(builds, console)
     # The system checks require the certificates, but only a built release can tell their paths.
     install_certificates(machines, {node: build["paths"]["tls"] for node, build in builds.items()})
-    if pending:
-        _check_shared_directories(machines, config, console)
     for warnings in dict.fromkeys(on_each(pending, finish).values()):
         if "WARNINGS" in warnings:
             console.warn(warnings)
@@ -161,31 +166,3 @@ def _upload(machine: Machine, archive: Path) -> None:
         while chunk := file.read(CHUNK_BYTES):
             machine.call(releases.upload, offset, base64.b64encode(chunk).decode())
             offset += len(chunk)
-
-
-def _check_shared_directories(
-    machines: Sequence[Machine], config: Config, console: Console
-) -> None:
-    """Notice a network file system that is not mounted, which would silently leave no backups."""
-    for setting, directory in config.shared_directories.items():
-        separate_nodes = _nodes_that_do_not_share(machines, directory)
-        if not separate_nodes:
-            continue
-        problem = (
-            f"{setting} is {directory}, but that is not the same directory on {machines[0].node} "
-            f"and {', '.join(separate_nodes)}."
-        )
-        advice = "Mount shared storage there on all machines, or use a bucket from STORAGES."
-        if setting == "ARCHIVE":
-            raise OperationAborted(f"{problem} {advice}")
-        console.warn(f"{problem} Each backup will be lost with the machine that made it. {advice}")
-
-
-def _nodes_that_do_not_share(machines: Sequence[Machine], directory: str) -> list[str]:
-    path = f"{directory}/.deploy-{secrets.token_hex(8)}"
-    on_each(machines[:1], lambda machine: machine.call(provisioning.create_probe, path))
-    try:
-        has_probe = on_each(machines, lambda machine: machine.call(provisioning.has_probe, path))
-    finally:
-        on_each(machines[:1], lambda machine: machine.call(provisioning.delete_probe, path))
-    return [node for node in has_probe if not has_probe[node]]

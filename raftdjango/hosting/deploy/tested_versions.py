@@ -13,12 +13,15 @@ from typing import TYPE_CHECKING
 
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import InvalidVersion, Version
 
+from raftdjango.hosting.deploy.remote.virtualenvs import parse_versions
 from raftdjango.ops.packages.requirements_files import listed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from raftdjango.hosting.deploy.remote.releases import Release
     from raftdjango.ops.packages.requirements_files import RequirementsFile
 
 LOCATION = re.compile(r"(?:-e|--editable|[^-])[^\[]*(\[[\w\s,.-]*\])?")
@@ -31,6 +34,20 @@ def find(files: list[RequirementsFile]) -> dict[str, str]:
     pinned = {canonicalize_name(item.name) for item in named if _is_pinned(item)}
     versions = _with_dependencies([*named, *_unnamed_requirements(files)])
     return {name: versions[name] for name in sorted(versions) if name not in pinned}
+
+
+def without_downgrades(release: Release, earlier_packages: str) -> Release:
+    """Return a copy of the release that prefers no version older than the one in service.
+
+    A developer who has not updated their computer must not undo a security update.
+    """
+    versions = dict(release["dependencies"]["tested_versions"])
+    # The machines need exactly the version of raftdjango that runs the deploy.
+    for name, earlier in parse_versions(earlier_packages).items():
+        if name in versions and name != "raftdjango":
+            with suppress(InvalidVersion):
+                versions[name] = max(versions[name], earlier, key=Version)
+    return {**release, "dependencies": {**release["dependencies"], "tested_versions": versions}}
 
 
 def _is_pinned(requirement: Requirement) -> bool:

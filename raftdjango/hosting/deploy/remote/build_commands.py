@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 from .system import PATH, StepFailed, progress, quote_output, try_run
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from .releases import Release
     from .site import Site
 
@@ -72,6 +74,16 @@ def _run(site: Site, release: Release, command: str, later_commands: list[str]) 
             f"The build command '{command}' exited with status {result.returncode}:\n{output}\n"
             f"The site was not changed. {_advice(result.returncode, later_commands)}"
         )
+
+
+def find_built(site: Site, release: Release, names: list[str]) -> list[str]:
+    """Return the paths that are files in a release, or directories with more than a placeholder."""
+    directory = site.releases / release["id"] / release["project_directory"]
+    return [name for name in names if _has_content(directory / name)]
+
+
+def _has_content(path: Path) -> bool:
+    return path.is_file() or any(file.is_file() for file in path.rglob("[!.]*"))
 
 
 def _advice(status: int, later_commands: list[str]) -> str:

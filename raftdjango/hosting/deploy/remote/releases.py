@@ -38,6 +38,7 @@ from .system import StepFailed, progress, quote_output, read_text, run, try_run
 from .virtualenvs import Virtualenv
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from subprocess import CompletedProcess
 
     from .layout import Layout
@@ -229,13 +230,17 @@ def load_layout(python: str | Path, *, cwd: str | Path, **options: Any) -> Layou
     return cast("Layout", parse_json(result.stdout))
 
 
-def build(site: Site, release: Release, installation: Installation) -> Build:
+def build(
+    site: Site, release: Release, installation: Installation, *, unavailable: Sequence[str] = ()
+) -> Build:
     """Create the directories of an installed release, and generate its units."""
     # Every management command opens the log files, including the command that generates the units.
     _create_directories(site, log_directories(installation["layout"]))
     files, report = _generate_files(site, release)
     paths = report["paths"]
-    _create_directories(site, [Path(path) for path in paths["writable"]])
+    # Creating a directory below an empty mount point would hide the outage.
+    skipped = {Path(path).resolve() for path in unavailable}
+    _create_directories(site, sorted(set(map(Path, paths["writable"])) - skipped))
     if release["has_static_files"] and paths["static_root"]:
         create_directory(site, Path(paths["static_root"]))
     return {

@@ -20,6 +20,7 @@ from raftdjango.hosting.deploy import (
     dependencies,
     deployment,
     migration_plan,
+    missing_files,
     preflight,
     restarts,
     rollout_context,
@@ -300,7 +301,7 @@ class Host:
                 fleet.schema.applied, fleet.projects[release["id"]]["schema"]
             )
             fleet.migrated.add((alias, fleet.projects[release["id"]]["version"]))
-        elif "autobackup" not in arguments:
+        else:
             assert arguments[:2] == ["raftctl", "replace"]
             fleet.members.pop(arguments[2])
         return ""
@@ -309,6 +310,9 @@ class Host:
         assert CELERY not in self.running
         assert not self.site.holding_file.exists()
         self.fleet.schema.preloaded = (self.node, job["id"])
+
+    def check_bucket(self, release, timeout_s):
+        pass
 
     def has_applied(self, release_id, indexes):
         return self.fleet.schema.applied_on.get(self.node) == indexes["default"]
@@ -819,6 +823,7 @@ class Fleet:
             ssh: {"Connection": self._connect},
             preflight: {"Machine": lambda site, host, say: host},
             dependencies: {"read": lambda *args: {"tested_versions": {}}},
+            missing_files: {"find": lambda *args: []},
             source: {
                 "find_checkout": lambda: checkout,
                 "list_files": lambda checkout, **options: [],

@@ -21,6 +21,7 @@ def test_directory_that_one_machine_has_not_mounted(fleet):
     for node, host in fleet.hosts.items():
         mount(host, set() if node == "n3" else shared)
     fleet.configure(shared_directories={"ARCHIVE": "/nas"})
+    fleet.layout = {"others": {"RAFTDJANGO['DATA_DIR']": "/data/raft"}}
     with pytest.raises(OperationAborted, match="not the same directory on n1 and n3"):
         fleet.deploy(2)
     fleet.assert_deployed(1)
@@ -31,8 +32,14 @@ def test_directory_that_one_machine_has_not_mounted(fleet):
 
     mount(fleet.hosts["n3"], shared)
     fleet.configure(shared_directories={"ARCHIVE": "/nas"})
+    fleet.layout = {}
     fleet.deploy(3)
     assert not shared
+
+    # An archive that the site already uses does not block a deploy.
+    mount(fleet.hosts["n3"], set())
+    fleet.deploy(4)
+    assert "ARCHIVE is /nas, but" in "".join(fleet.dialog.messages)
 
 
 def test_renamed_site_does_not_start_without_its_data(fleet):

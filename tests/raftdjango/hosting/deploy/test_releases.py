@@ -1,8 +1,9 @@
 import json
+from unittest import mock
 
 import pytest
 
-from raftdjango.hosting.deploy import source
+from raftdjango.hosting.deploy import dependencies, source
 from raftdjango.hosting.deploy.remote import releases
 from raftdjango.hosting.deploy.remote.releases import parse_json
 
@@ -30,3 +31,17 @@ def test_committing_the_deployed_files_makes_no_new_release(fleet):
     before = releases.history(fleet.hosts["n1"].site)
     source.find_checkout().describe = lambda: "commit 1234567"
     assert [fleet.deploy(1)["release"]] == before
+
+
+def test_older_package_on_the_developers_computer_is_not_preferred(fleet, monkeypatch):
+    tested = {"django": "5.2.9", "celery": "5.10"}
+    monkeypatch.setattr(dependencies, "read", lambda *args: {"tested_versions": tested})
+    host = fleet.hosts["n1"]
+    release_id = releases.history(host.site)[0]
+    record = releases.find_build(host.site, release_id)
+    record["packages"] = "django==5.2.10\ncelery==5.9\n"
+    releases.write_record(host.site, release_id, record)
+    host.resolve = mock.Mock(return_value="")
+    fleet.deploy(2)
+    preferred = host.resolve.call_args.args[0]["dependencies"]["tested_versions"]
+    assert preferred == {"django": "5.2.10", "celery": "5.10"}

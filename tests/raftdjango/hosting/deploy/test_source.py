@@ -103,6 +103,12 @@ def test_submodule_must_be_checked_out(checkout, tmp_path):
     assert "theme.css" in names(checkout)
 
 
+def check(checkout, is_strict=False):
+    warnings = []
+    source.check_files(checkout, list_files(checkout), warnings.append, is_strict=is_strict)
+    return warnings
+
+
 def unpack(checkout, tmp_path, include=()):
     """Pack the checkout, and return a directory with the archive's contents."""
     source.write_archive(checkout, list_files(checkout, include), tmp_path / "code.tar.gz")
@@ -131,16 +137,16 @@ def test_included_file_in_a_private_directory_stays_private(checkout, tmp_path):
 
 
 @pytest.mark.parametrize("target", ["../../x", "{root}/site", "../../my répo/site", "up/../x"])
-def test_link_must_stay_inside_the_repository(checkout, tmp_path, target):
+def test_link_that_leaves_the_repository_causes_a_warning(checkout, tmp_path, target):
     (checkout.project_directory / "up").symlink_to("..")
     link = checkout.project_directory / "theme"
     link.symlink_to(target.format(root=checkout.root))
     checkout.git("add", ".")
-    with pytest.raises(OperationAborted, match="site/theme is a symbolic link"):
-        unpack(checkout, tmp_path)
+    assert "site/theme is a symbolic link" in check(checkout, is_strict=True)[0]
+    assert (unpack(checkout, tmp_path) / "site/theme").readlink() == link.readlink()
     link.unlink()
     link.symlink_to("../site")
-    assert (unpack(checkout, tmp_path) / "site/theme/manage.py").exists()
+    assert not check(checkout)
 
 
 @pytest.mark.needs("git-lfs")
@@ -153,6 +159,7 @@ def test_lfs_file_must_be_downloaded(checkout, tmp_path):
     clone = source.Checkout(tmp_path / "clone", tmp_path / "clone/site")
     checkout.git("clone", checkout.root.as_uri(), str(clone.root))
     with pytest.raises(OperationAborted, match=r"logo\.png is a Git LFS pointer") as error:
-        unpack(clone, tmp_path)
+        check(clone, is_strict=True)
+    assert check(clone) == [str(error.value)]
     subprocess.run(["sh", "-c", str(error.value).rpartition(": ")[2]], cwd=clone.root, check=True)
     assert (unpack(clone, tmp_path) / "logo.png").read_text() == "pixels"

@@ -1,6 +1,5 @@
 """A deploy waits for tasks and jobs, checks Celery, and manages only the site's own units."""
 
-import subprocess
 from dataclasses import dataclass
 from types import SimpleNamespace
 
@@ -9,7 +8,7 @@ import pytest
 from raftdjango.celery import unit_status
 from raftdjango.hosting.deploy import background
 from raftdjango.hosting.deploy.config import Config
-from raftdjango.hosting.deploy.remote import backups, services, workers
+from raftdjango.hosting.deploy.remote import services, workers
 from raftdjango.hosting.deploy.remote.site import ownership_line
 from raftdjango.hosting.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
@@ -168,27 +167,3 @@ def test_timer_catches_up_only_if_its_schedule_is_unchanged(systemd, tmp_path):
     assert not systemd.cleaned
     services.remove_other_units(SITE, {str(tmp_path / TIMER): "OnCalendar=04:00"})
     assert systemd.cleaned == [TIMER]
-
-
-def test_backup_directory_must_accept_a_file(tmp_path, monkeypatch):
-    def try_run(command, user):
-        return subprocess.run(command, capture_output=True, text=True)
-
-    monkeypatch.setattr(backups, "try_run", try_run)
-    directory = tmp_path / "my '$backups"
-    with pytest.raises(StepFailed, match="does not accept a file"):
-        backups.check_accepts_file(SITE, "BACKUPS", str(directory))
-    directory.mkdir()
-    backups.check_accepts_file(SITE, "BACKUPS", str(directory))
-    assert not list(directory.iterdir())
-
-
-def test_failing_bucket_stops_the_deploy_before_any_restart(fleet, monkeypatch):
-    def manage(release, arguments):
-        assert arguments == background.TEST_ARGUMENTS
-        raise StepFailed("Access denied.")
-
-    monkeypatch.setattr(fleet.hosts["n1"], "manage", manage)
-    with pytest.raises(OperationAborted, match="Access denied"):
-        fleet.deploy(2)
-    fleet.assert_runs(1)

@@ -56,4 +56,4 @@ def test_saved_secrets_are_given_to_new_machines(hosts, tmp_path):
         run("secrets", file)
     run("secrets", file, "--node=n2")
     assert file.stat().st_mode & 0o777 == 0o600
-    assert environment.read_saved(str(file), ()) == secrets
+    assert environment.read_saved(str(file), (), print) == secrets

@@ -1,0 +1,198 @@
+"""List the files that the running project uses, or would use if they had been built.
+
+The result includes tracked files and the files of packages. `missing_files.py` decides which of
+them matter to a deploy.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from contextlib import suppress
+from fnmatch import fnmatch
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.apps import apps
+from django.conf import settings
+from django.contrib.staticfiles import finders
+from django.db.migrations.loader import MigrationLoader
+from django.template.autoreload import get_template_directories
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+CLUTTER = (
+    *(".*", "*~", "#*#", "*.bak", "*.orig", "*.rej", "Thumbs.db", "desktop.ini"),
+    *("*.log", "*.log.*", "*.map", "*.pyc", "*.sqlite3*"),
+    *("__pycache__", "node_modules", "site-packages"),
+)
+OUTPUT_SETTINGS = {
+    *("CACHES", "DATABASES", "LOGGING", "RAFTDJANGO", "STORAGES"),
+    *("COMPRESS_ROOT", "EMAIL_FILE_PATH", "MEDIA_ROOT", "SESSION_FILE_PATH", "STATIC_ROOT"),
+}
+"""The settings whose paths the site writes to."""
+MANIFEST_KEY = re.compile(r"STATS_FILE|manifest_path|DJANGO_VITE_MANIFEST_PATH")
+STATIC_REFERENCE = re.compile(r"""(?:\{%\s*static\s+|\bstatic\()["']([^"'{?#\n]+\.\w+)["'?#]""")
+TEMPLATE_COMMENT = re.compile(r"\{#[^\n]*?#\}|\{%\s*comment\b.*?endcomment\s*%\}", re.DOTALL)
+
+
+class Use(NamedTuple):
+    """A file or directory that the site uses."""
+
+    path: Path
+    purpose: str
+    is_required: bool = True
+    """False if projects often keep such a file out of production on purpose."""
+    source: Path | None = None
+    """The directory whose listing contained the file, unless something names the file itself."""
+    alternatives: tuple[Path, ...] = ()
+    """Other paths that would serve the same purpose."""
+
+
+class UsedFiles:
+    """Searches the project whose repository is in `root`."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._apps = [app for app in apps.get_app_configs() if self.owns(Path(app.path))]
+
+    def owns(self, path: Path) -> bool:
+        """Return whether a path is in the repository, but not in a Python installation there."""
+        path = Path(os.path.realpath(path))
+        prefixes = [Path(prefix).resolve() for prefix in (sys.prefix, sys.base_prefix)]
+        if any(self._root in prefix.parents and path.is_relative_to(prefix) for prefix in prefixes):
+            return False
+        return path.is_relative_to(self._root) and "site-packages" not in path.parts
+
+    def __iter__(self) -> Iterator[Use]:
+        templates = list(self._templates())
+        yield from templates
+        if apps.is_installed("django.contrib.staticfiles"):
+            yield from self._static_files()
+            yield from self._static_references(templates)
+        yield from self._migrations()
+        yield from self._translations()
+        yield from self._modules()
+        for name in sorted(set(filter(str.isupper, dir(settings))) - OUTPUT_SETTINGS):
+            yield from self._named_by(name)
+
+    def _walk(self, root: Path) -> Iterator[Path]:
+        # A setting such as BASE_DIR does not mean that the site uses everything there.
+        has_code = root == self._root or any(
+            Path(app.path).is_relative_to(root) for app in self._apps
+        )
+        if self.owns(root) and not has_code and not os.path.exists(root / "manage.py"):  # noqa: PTH110
+            yield from _list_directory(root)
+
+    def _templates(self) -> Iterator[Use]:
+        for directory in sorted(get_template_directories()):
+            for path in self._walk(directory):
+                yield Use(path, "templates", source=directory)
+
+    def _static_files(self) -> Iterator[Use]:
+        patterns = getattr(apps.get_app_config("staticfiles"), "ignore_patterns", [])
+        for _, directory in _static_directories():
+            if not directory.exists():
+                yield Use(directory, "named by STATICFILES_DIRS", source=directory)
+            for path in self._walk(directory):
+                name = path.relative_to(directory)
+                names = [str(name), *name.parts]
+                if not any(fnmatch(part, pattern) for part in names for pattern in patterns):
+                    yield Use(path, "static files", source=directory)
+
+    def _static_references(self, templates: list[Use]) -> Iterator[Use]:
+        """Yield the files that templates name, which a fresh clone may not have at all."""
+        directories = list(_static_directories())
+        # The finders skip an app whose static directory has not been built yet.
+        directories += [("", Path(app.path, "static")) for app in self._apps]
+        for name, referrer in dict(_references(templates)).items():
+            paths = [
+                directory / Path(name).relative_to(prefix)
+                for prefix, directory in directories
+                if Path(name).is_relative_to(prefix)
+            ]
+            collected = [Path(settings.STATIC_ROOT, name)] if settings.STATIC_ROOT else []
+            for path in list(filter(Path.exists, paths))[:1] or paths:
+                yield Use(path, f"named by {referrer}", alternatives=(*paths, *collected))
+
+    def _migrations(self) -> Iterator[Use]:
+        for app in apps.get_app_configs():
+            name, _ = MigrationLoader.migrations_module(app.label)
+            with suppress(ImportError, AttributeError):
+                for directory in map(Path, import_module(name).__path__ if name else ()):
+                    yield from (Use(path, "a migration") for path in directory.glob("[!_~.]*.py"))
+
+    def _translations(self) -> Iterator[Use]:
+        directories = [*settings.LOCALE_PATHS, *(Path(app.path, "locale") for app in self._apps)]
+        for directory in directories if settings.USE_I18N else ():
+            for path in Path(str(directory)).glob("*/LC_MESSAGES/*.[mp]o"):
+                compiled = path.with_suffix(".mo")
+                # Project templates come with translations that many sites never compile.
+                yield Use(compiled, "translations", is_required=compiled.exists())
+
+    def _modules(self) -> Iterator[Use]:
+        # Importing the views and tasks could access the database, so list each app's modules.
+        for directory in {Path(app.path) for app in self._apps} - {self._root}:
+            for path in _list_directory(directory):
+                if path.suffix == ".py":
+                    yield Use(path, "a module of an app", is_required=False)
+        for module in list(sys.modules.values()):
+            file = getattr(module, "__dict__", {}).get("__file__")
+            if isinstance(file, str) and "site-packages" not in file and Path(file).is_file():
+                yield Use(Path(file), "an imported module", is_required=False)
+
+    def _named_by(self, setting: str) -> Iterator[Use]:
+        if setting in {"STATICFILES_DIRS", "TEMPLATES"}:
+            return
+        purpose = f"named by {setting}"
+        for key, path in _paths_in(setting, getattr(settings, setting)):
+            if MANIFEST_KEY.fullmatch(key):
+                yield Use(path, purpose)
+            elif os.path.isfile(path) and _is_content(path.name):  # noqa: PTH113
+                yield Use(path, purpose, is_required=False)
+            elif path.is_absolute():
+                for file in self._walk(path):
+                    yield Use(file, purpose, is_required=False, source=path)
+
+
+def _list_directory(root: Path) -> Iterator[Path]:
+    for directory, subdirectories, names in os.walk(root):
+        subdirectories[:] = sorted(filter(_is_content, subdirectories))
+        yield from (Path(directory, name) for name in sorted(filter(_is_content, names)))
+        yield from filter(Path.is_symlink, (Path(directory, name) for name in subdirectories))
+
+
+def _is_content(name: str) -> bool:
+    return not any(fnmatch(name, pattern) for pattern in CLUTTER)
+
+
+def _static_directories() -> Iterator[tuple[str, Path]]:
+    """Yield the URL prefix and the path of each directory that `collectstatic` reads."""
+    for finder in finders.get_finders():
+        for storage in getattr(finder, "storages", {}).values():
+            yield getattr(storage, "prefix", None) or "", Path(storage.location)
+
+
+def _references(templates: list[Use]) -> Iterator[tuple[str, str]]:
+    for path in filter(Path.is_file, (template.path for template in templates)):
+        text = TEMPLATE_COMMENT.sub("", path.read_text("utf-8", "replace"))
+        for name in STATIC_REFERENCE.findall(text):
+            yield name.lstrip("/"), path.name
+        if re.search(r"\{%\s*tailwind_css\b", text) and apps.is_installed("tailwind"):
+            yield getattr(settings, "TAILWIND_CSS_PATH", "css/dist/styles.css"), path.name
+
+
+def _paths_in(key: str, value: Any) -> Iterator[tuple[str, Path]]:
+    """Yield each part of a setting that could be a path, with its innermost key."""
+    kind = type(value)  # `isinstance()` would evaluate a lazy object.
+    if issubclass(kind, dict):
+        for name, item in value.items():
+            yield from _paths_in(str(name), item)
+    elif issubclass(kind, list | tuple):
+        for item in value:
+            yield from _paths_in(key, item)
+    elif issubclass(kind, str | Path) and value and str(value).isprintable():
+        yield key, Path(value)

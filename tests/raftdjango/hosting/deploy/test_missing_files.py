@@ -1,0 +1,136 @@
+import importlib
+import sys
+from types import SimpleNamespace
+
+import pytest
+from django.contrib.staticfiles import finders
+
+from raftdjango.hosting.deploy import missing_files, source
+from raftdjango.hosting.deploy.config import Config
+from raftdjango.hosting.deploy.remote import build_commands
+from raftdjango.ops.errors import OperationAborted
+
+pytestmark = pytest.mark.extended
+
+IGNORED = "dist/ *.mo *generated* stats.json .DS_Store __pycache__ collected/ env/ *.log"
+
+
+@pytest.fixture
+def project(tmp_path, settings, monkeypatch):
+    def write(name, text=""):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+
+    def find(**options):
+        """Return whether each missing path is required."""
+        importlib.invalidate_caches()
+        finders.get_finder.cache_clear()
+        checkout.git("add", ".")
+        config = Config("shop", {}, **options)
+        paths = source.list_files(checkout, include=config.include)
+        missing = missing_files.find(checkout, config, paths, pytest.fail)
+        return {item.name: item.is_required for item in missing}
+
+    checkout = source.Checkout(tmp_path, tmp_path)
+    checkout.git("init")
+    write(".gitignore", IGNORED.replace(" ", "\n"))
+    for name in ("kiosk/migrations/__init__.py", "static/site.css", "templates/base.html"):
+        write(name)
+    monkeypatch.syspath_prepend(tmp_path)
+    settings.INSTALLED_APPS = ["django.contrib.staticfiles", "kiosk"]
+    settings.BASE_DIR = tmp_path
+    settings.STATIC_URL = "/static/"
+    settings.STATIC_ROOT = tmp_path / "collected"
+    settings.STATICFILES_DIRS = [tmp_path / "static"]
+    backend = "django.template.backends.django.DjangoTemplates"
+    settings.TEMPLATES = [{"BACKEND": backend, "DIRS": [tmp_path / "templates"]}]
+    yield SimpleNamespace(write=write, find=find)
+    for name in [name for name in sys.modules if name.startswith("kiosk")]:
+        del sys.modules[name]
+
+
+@pytest.mark.parametrize(
+    ("file", "directory"),
+    [
+        ("static/dist/css/app.css", "static/dist"),
+        ("kiosk/static/dist/app.js", "kiosk/static"),
+        ("static/generated.css", None),
+        ("templates/generated.html", None),
+        ("kiosk/locale/de/LC_MESSAGES/django.mo", None),
+        ("kiosk/migrations/0001_generated.py", None),
+    ],
+)
+def test_ignored_file_is_named_and_the_advice_works(project, file, directory):
+    project.write(file)
+    name = directory or file
+    assert project.find() == {name: True}
+    assert not project.find(include=[name])
+    assert not project.find(optional_files=[name])
+
+
+def test_modules_and_files_in_settings_may_be_omitted_on_purpose(project, settings, tmp_path):
+    project.write("kiosk/generated.py")
+    project.write("kiosk_generated.py")
+    project.write("dist/cities.mmdb")
+    importlib.invalidate_caches()
+    importlib.import_module("kiosk_generated")
+    settings.GEOIP_PATH = tmp_path / "dist"
+    assert project.find() == {
+        "kiosk/generated.py": False,
+        "kiosk_generated.py": False,
+        "dist": False,
+    }
+
+
+def test_fresh_clone(project, settings, tmp_path):
+    project.write(
+        "templates/base.html", "{% static 'dist/app.css' %}{# {% static 'dist/a.js' %} #}"
+    )
+    settings.WEBPACK_LOADER = {"DEFAULT": {"STATS_FILE": tmp_path / "stats.json"}}
+    settings.STATICFILES_DIRS += [("vite", tmp_path / "web/dist"), tmp_path / "unused"]
+    assert project.find() == dict.fromkeys(["static/dist/app.css", "stats.json", "web/dist"], True)
+
+
+def test_links(project, tmp_path):
+    project.write("dist/app.css")
+    (tmp_path / "static/theme").symlink_to("../dist")
+    (tmp_path / "static/generated.css").symlink_to("site.css")
+    assert set(project.find()) == {"dist", "static/generated.css"}
+    assert not project.find(include=["dist", "static/generated.css"])
+
+
+def test_no_noise(project, settings, tmp_path):
+    package = "env/lib/site-packages/app/static"
+    for name in ("static/.DS_Store", "collected/a.css", "logs/a.log", f"{package}/dist/a.css"):
+        project.write(name)
+    project.write("dist/shop.whl")
+    project.write("templates/base.html", "{% static 'dist/a.css' %}{% static 'site.css' %}")
+    settings.STATICFILES_DIRS += [tmp_path / package]
+    settings.LOG_DIR = tmp_path / "logs"
+    settings.SASS_PROCESSOR_ROOT = settings.STATIC_ROOT
+    settings.LONG_TEXT = "/" + "x" * 5000
+    assert not project.find()
+
+
+@pytest.fixture
+def stylesheet(fleet, monkeypatch):
+    """Make the site need the file that the simulated build of version 3 creates."""
+    item = missing_files.Missing("3.css", "static files", True, [])
+    monkeypatch.setattr(missing_files, "find", lambda *args: [item])
+    fleet.probe_calls.add(build_commands.find_built)
+
+
+@pytest.mark.usefixtures("stylesheet")
+def test_strict_site_stops_unless_the_file_is_built(fleet):
+    for build in ([], ["make"], ["make"]):
+        fleet.configure(strict_files=True, build=build)
+        with pytest.raises(OperationAborted, match=r"3\.css"):
+            fleet.deploy(2)
+    fleet.assert_runs(1)
+    fleet.deploy(3)
+
+
+@pytest.mark.usefixtures("stylesheet")
+def test_existing_site_gets_a_warning(fleet):
+    fleet.deploy(2)
+    assert "3.css" in "".join(fleet.dialog.messages)

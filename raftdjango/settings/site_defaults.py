@@ -22,6 +22,7 @@ DEFAULTS: dict[str, dict[str, object]] = {
         "ACCESS_LOG": True,
         "STRICT_FILES": True,
         "MAX_UPLOAD_MB": 25,
+        "PAUSE_WORKERS": True,
         "WORKERS": "auto",
         "CELERY_CONCURRENCY": "auto",
     },

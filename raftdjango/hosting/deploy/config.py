@@ -116,6 +116,10 @@ VALIDATORS = {
         lambda value: isinstance(value, dict) and all(map(_is_text, value.values())),
         'a dictionary such as {"chat": "manage.py runworker chat"}',
     ),
+    "PAUSE_WORKERS": Validator(
+        lambda value: isinstance(value, bool) or _is_list_of(_is_text)(value),
+        "True, False, or a list of names in PROCESSES",
+    ),
     "EXTERNAL": Validator(
         _is_list_of(_matches(r"worker|beat|queue:.+")),
         'a list whose items are "worker", "beat" or "queue:NAME"',
@@ -185,6 +189,7 @@ class Config:
     celery: str = ""
     jobs: dict[str, dict[str, str]] = field(default_factory=dict)
     processes: dict[str, str] = field(default_factory=dict)
+    pause_workers: bool | list[str] = field(default_factory=list)
     external: list[str] = field(default_factory=list)
     stop_timeout_s: int = STOP_TIMEOUT_S
     port: int = 8000
@@ -278,14 +283,19 @@ class Config:
             stop_timeout_s=self.stop_timeout_s,
             check_path=self.check_path,
             check_headers=_visitor_headers(),
+            check_hosts=[host.lower() for host in (*self.domains, *_allowed_hosts())],
             acme_url=self.acme_url,
             has_balancer=self.has_balancer,
         )
 
 
+def _allowed_hosts() -> list[str]:
+    return [host.removeprefix(".") for host in settings.ALLOWED_HOSTS if host != "*"]
+
+
 def _visitor_headers() -> dict[str, str]:
     """Return the headers with which a request passes Django's host check and HTTPS redirect."""
-    hosts = [host.removeprefix(".") for host in settings.ALLOWED_HOSTS if host != "*"]
+    hosts = _allowed_hosts()
     headers = {"Host": hosts[0] if hosts else "localhost"}
     if settings.SECURE_PROXY_SSL_HEADER:
         name, value = settings.SECURE_PROXY_SSL_HEADER
@@ -314,6 +324,7 @@ def read_config() -> Config:
             "Correct or remove the entry."
         )
     check_proxy_settings(config)
+    _check_paused_workers(config)
     _check_health_url()
     return config
 
@@ -333,6 +344,15 @@ def check_proxy_settings(config: Config) -> None:
                 f"The site would use port {port} for two purposes. Choose different ports for "
                 "DEPLOY['PORT'], DEPLOY['PROXY_PORT'] and NODES."
             )
+
+
+def _check_paused_workers(config: Config) -> None:
+    names = [] if isinstance(config.pause_workers, bool) else config.pause_workers
+    if unknown_names := [name for name in names if name not in config.processes]:
+        raise OperationAborted(
+            f"DEPLOY['PAUSE_WORKERS'] has an entry for {', '.join(unknown_names)}, which is not in "
+            "PROCESSES. Correct or remove the entry."
+        )
 
 
 def _check_has_name(values: dict[str, Any]) -> None:

@@ -10,10 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy import cluster
 from raftdjango.hosting.deploy.console import errors_of, on_each
-from raftdjango.hosting.deploy.remote import (
-    activation,
-    survey,
-)
+from raftdjango.hosting.deploy.remote import activation, survey
 from raftdjango.hosting.deploy.rollout_context import OUTAGE_ADVICE, RolloutContext, wait_until
 from raftdjango.ops.errors import OperationAborted
 
@@ -36,6 +33,7 @@ def start_raftnodes(context: RolloutContext) -> None:
         return
     with errors_of(member.node):
         wait_until(lambda: cluster.outage(context.statuses(member)), OUTAGE_ADVICE)
+    on_each(existing, lambda machine: _wait_until_joined(context, machine))
     for machine in new:
         _admit(context, machine, member)
 
@@ -65,6 +63,12 @@ def _find_member(context: RolloutContext, existing: Sequence[Machine]) -> Machin
                 "on this machine."
             )
     return None
+
+
+def _wait_until_joined(context: RolloutContext, machine: Machine) -> None:
+    # An empty raftnode that an earlier deploy has started could form a cluster with a new machine.
+    if not context.states[machine.node]["has_web_server"]:
+        machine.call(activation.wait_for_new_raftnode)
 
 
 def _form_cluster(context: RolloutContext, new: Sequence[Machine]) -> None:

@@ -52,6 +52,8 @@ class Machine:
         self.node = site.node
         self.say = say
         """Displays a line of progress for this machine."""
+        self.event_handlers: dict[str, Callable[[], object]] = {}
+        """What to do for each event that the machine may report during a call."""
         self._connection = connection
         self._sudo: list[str] = []
         self._send_lock = threading.Lock()
@@ -157,6 +159,14 @@ class Machine:
             while not self._is_closed.wait(HEARTBEAT_INTERVAL_S):
                 self._send(b"")
 
+    def _handle(self, event: str) -> None:
+        problem = None
+        try:
+            self.event_handlers[event]()
+        except OperationAborted as error:
+            problem = str(error)
+        self._send(json.dumps({"error": problem}).encode())
+
     def _receive(self) -> Any:
         other_output = []
         for line in self._connection.lines():
@@ -170,6 +180,8 @@ class Machine:
                 raise OperationAborted(message["error"])
             if "progress" in message:
                 self.say(message["progress"])
+            if "event" in message:
+                self._handle(message["event"])
         self.close()
         raise _connection_lost("".join(other_output))
 

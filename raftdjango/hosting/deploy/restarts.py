@@ -14,11 +14,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy import cluster
 from raftdjango.hosting.deploy.console import errors_of, on_each
-from raftdjango.hosting.deploy.remote import (
-    activation,
-    probes,
-    visitors,
-)
+from raftdjango.hosting.deploy.remote import activation, probes, visitors
 from raftdjango.hosting.deploy.rollout_context import RolloutContext, wait_until
 from raftdjango.ops.errors import OperationAborted
 

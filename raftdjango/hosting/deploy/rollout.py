@@ -32,6 +32,7 @@ from raftdjango.hosting.deploy.remote import (
     acme,
     activation,
     cutover_command,
+    databases,
     probes,
     proxy,
     releases,
@@ -95,7 +96,7 @@ class Rollout(RolloutContext):
         release = self.release_by_node[machine.node]
 
         def find_problem() -> str | None:
-            statuses = machine.call(releases.get_release_statuses, release)
+            statuses = machine.call(databases.get_release_statuses, release)
             if not statuses:
                 return "The raftnode does not report its status."
             missing = sorted(set(statuses) - set(cluster.databases_in_service(statuses)))
@@ -185,7 +186,8 @@ class Rollout(RolloutContext):
                 for line in self.manage(machine, *command).splitlines():
                     if line.strip().startswith(("Applying", "Your models in")):
                         machine.say(line.strip())
-            machine.call(cutover_command.reinstate, self.release_id)
+            if machine.call(databases.may_be_retired, self.release_id):
+                machine.call(cutover_command.reinstate, self.release_id)
 
     def _cut_over(self) -> None:
         commands = self._migrate_commands()
@@ -255,7 +257,7 @@ class Rollout(RolloutContext):
         """Check that all machines still run the release, and display the cluster's health."""
 
         def find_problem(machine: Machine) -> str | None:
-            if machine.call(activation.active_release) != self.release_id:
+            if not machine.call(activation.runs_release, self.release_id):
                 return "The release was started, but it is no longer in service."
             return None
 
@@ -265,9 +267,15 @@ class Rollout(RolloutContext):
             advice = f'To find out why, run "{command}" on this machine.'
             wait_until(lambda: find_problem(machine), advice)
 
-        on_each(self.machines, check)
-        background.verify_celery(self.machines)
+        try:
+            on_each(self.machines, check)
+            background.verify_celery(self.machines)
+        except OperationAborted:
+            # The log of a crash explains more than its symptoms.
+            switching.check_for_crashes([item for item in self.machines if item.is_connected])
+            raise
         statuses = on_each(self.machines[:1], self.statuses)[self.machines[0].node]
+        switching.check_for_crashes(self.machines)
         for summary in dict.fromkeys(status["health"]["summary"] for status in statuses.values()):
             self.console.say(summary)
         for node in cluster.unlisted_members(statuses, self.config.nodes):

@@ -7,10 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.hosting.deploy.console import on_each
-from raftdjango.hosting.deploy.remote import (
-    activation,
-    releases,
-)
+from raftdjango.hosting.deploy.remote import activation, databases, releases
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -60,8 +57,10 @@ class RolloutContext:
 
     def pending_machines(self) -> list[Machine]:
         """Return the machines that don't run the release yet, in the order of their restarts."""
-        active = on_each(self.machines, lambda machine: machine.call(activation.active_release))
-        pending = [machine for machine in self.machines if active[machine.node] != self.release_id]
+        is_done = on_each(
+            self.machines, lambda item: item.call(activation.runs_release, self.release_id)
+        )
+        pending = [machine for machine in self.machines if not is_done[machine.node]]
         return sorted(pending, key=self._switch_order)
 
     def _switch_order(self, machine: Machine) -> tuple[bool, bool]:
@@ -75,7 +74,7 @@ class RolloutContext:
 
     def statuses(self, machine: Machine) -> dict[str, Any]:
         """Return the status of each database, or nothing if the raftnode does not respond."""
-        statuses = machine.call(releases.get_statuses, self.release_by_node[machine.node])
+        statuses = machine.call(databases.get_statuses, self.release_by_node[machine.node])
         # A database that is being removed is expected to lose its majority.
         obsolete = self.changes[machine.node].obsolete
         return {alias: status for alias, status in statuses.items() if alias not in obsolete}

@@ -41,6 +41,9 @@ raftnode.py       decides whether the running raftnode can stay in service for a
 workers.py        stops and starts Celery and the other processes beside the web server
 backups.py        checks that the directories of backups and the archive accept a file
 probes.py         HTTP requests to the machine's own raftnode, web server and proxy
+page_check.py     requests `CHECK_PATH`, and follows its redirects
+crashes.py        finds the services that have crashed during the deploy
+databases.py      inspects the databases without starting Django
 proxy_config.py   reads and adapts the proxy's configuration
 proxy.py          starts the proxy, and reloads it only if necessary
 standby.py        a second proxy, which serves while the first one restarts or reloads

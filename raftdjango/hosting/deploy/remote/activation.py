@@ -14,17 +14,20 @@ from __future__ import annotations
 import json
 import time
 from contextlib import suppress
-from http import HTTPStatus
+from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from . import (
     acme,
+    crashes,
     durable,
+    page_check,
     pausing,
     probes,
     proxy,
     raftnode,
     releases,
+    server,
     services,
     static,
     visitors,
@@ -42,6 +45,25 @@ if TYPE_CHECKING:
     from .services import Files
     from .site import Site
 
+PAUSE_EVENT = "pause_workers"
+RESUME_EVENT = "resume_workers"
+
+
+class WorkerStart(StrEnum):
+    """When a switch starts the machine's workers (see `deploy/switching.py`)."""
+
+    AFTER_CHECK = "after_check"
+    """After the page check, so that code which cannot even serve a page never takes a task."""
+    AFTER_PAUSE = "after_pause"
+    """After the page check, and after the deploy has paused the other machines' workers."""
+    AT_ONCE = "at_once"
+    """Together with the web server, because the release works on another machine."""
+
+
+def runs_release(site: Site, release_id: str) -> bool:
+    """Return whether the given release is completely installed and running."""
+    return site.current_link.resolve().name == release_id and active_release(site) == release_id
+
 
 def active_release(site: Site) -> str | None:
     """Return the id of the release that is completely installed and running, or None."""
@@ -54,7 +76,7 @@ def active_release(site: Site) -> str | None:
     if not raftnode.fits(site, release_id):
         return None
     units = services.permanent_units(site, build["files"])
-    if all(services.is_active(unit) and services.is_enabled(unit) for unit in units):
+    if services.are_active_and_enabled(units):
         return release_id if probes.is_serving(site) else None
     return None
 
@@ -116,7 +138,8 @@ def switch_raftnode(site: Site, release_id: str, *, drain: bool, is_alone: bool)
         except (StepFailed, OSError):
             diversion.end()
             raise
-        _return_to_service(site, [StartedUnit(site.raftnode_unit)], diversion)
+        _return_to_service(site, diversion)
+        services.started_units[site.raftnode_unit].check()
 
 
 def _replace_raftnode(site: Site, files: Files) -> None:
@@ -140,7 +163,13 @@ def _restart_raftnode(site: Site, files: Files) -> None:
 
 
 def activate(
-    site: Site, release: Release, uploads: dict[str, str], *, drain: bool, applications_only: bool
+    site: Site,
+    release: Release,
+    uploads: dict[str, str],
+    *,
+    drain: bool,
+    applications_only: bool,
+    worker_start: WorkerStart,
 ) -> None:
     """Put a release into service. If that fails, roll back and raise `StepFailed`.
 
@@ -165,8 +194,10 @@ def activate(
             # The previous code can save no more uploads now. It is still installed, so the next
             # deploy repeats an import that is interrupted.
             releases.import_uploads(site, release, uploads)
-            _start(site, files, diversion, keep_raftnode=keep_raftnode)
+            _start(site, files, diversion, keep_raftnode=keep_raftnode, worker_start=worker_start)
         except (StepFailed, OSError) as error:
+            if worker_start == WorkerStart.AFTER_PAUSE:
+                server.notify(RESUME_EVENT)
             # The deploy has not checked that the cluster can do without a raftnode that was kept.
             keep_raftnode = keep_raftnode and probes.raftnode_problem(site) is None
             outcome = _roll_back(site, previous_files, diversion, keep_raftnode=keep_raftnode)
@@ -184,6 +215,7 @@ def _finish_background_work(site: Site) -> None:
     except StepFailed as error:
         workers.start(site)
         raise StepFailed(f"{error}\nThis machine keeps running the previous release.") from None
+    pausing.stop_watching()
 
 
 def _with_installed_raftnode(site: Site, files: Files) -> Files:
@@ -211,7 +243,8 @@ def start_after_cutover(site: Site, release_id: str) -> None:
     _install(site, files)
     # A reboot deletes this file.
     durable.write_text(site.drain_file, "")
-    _start_web_server(site)
+    # Visitors are waiting, and the end of the cutover reloads the units anyway.
+    _wait_for_web_server(site, StartedUnit(site.web_unit, reload=False))
     if has_proxy:
         static.link_current(site)
         if not keep_proxy:
@@ -263,6 +296,7 @@ def _roll_back(site: Site, files: Files, diversion: Diversion, *, keep_raftnode:
             services.sync_enabled_units()
         return "This machine has no previous release to return to, so it serves no visitors."
     progress("Returning to the previous release.")
+    services.started_units.clear()  # The previous release did not cause any crash so far.
     try:
         _stop_applications(site, diversion)
         _start(site, files, diversion, keep_raftnode=keep_raftnode)
@@ -296,34 +330,61 @@ def _install(site: Site, files: Files) -> None:
         durable.remove(site.raftnode_env_file)
 
 
-def _start(site: Site, files: Files, diversion: Diversion, *, keep_raftnode: bool) -> None:
+def _start(
+    site: Site,
+    files: Files,
+    diversion: Diversion,
+    *,
+    keep_raftnode: bool,
+    worker_start: WorkerStart = WorkerStart.AFTER_CHECK,
+) -> None:
     """Install the files, and put the machine back into service."""
     services.remove_other_units(site, files)
     _install(site, files)
     if not keep_raftnode:
         services.stop([site.raftnode_unit])
     wait_for_raftnode(site)
-    started = [_start_web_server(site)]
-    if services.unit_in(files, site.proxy_unit):
-        static.link_current(site)
-        # A web server that listened on the proxy's port has released it by now.
-        started.append(proxy.start(site))
-    # Celery starts last, so that code which cannot even serve a page never takes a task.
-    started_workers = workers.start(site)
-    started += [StartedUnit(unit) for unit in services.permanent_units(site, files)]
-    _return_to_service(site, started, diversion)
-    workers.wait_until_working(site, started_workers)
+    started_workers = _start_applications(site, files, diversion, worker_start)
+    if worker_start == WorkerStart.AFTER_PAUSE:
+        # If the workers failed, the previous code would get the tasks that visitors have caused.
+        workers.wait_until_working(site, started_workers)
+        _return_to_service(site, diversion)
+    else:
+        _return_to_service(site, diversion)
+        workers.wait_until_working(site, started_workers)
+    crashes.check_services(site)
     visitors.admit(site)
 
 
-def _return_to_service(site: Site, units: list[StartedUnit], diversion: Diversion) -> None:
+def _start_applications(
+    site: Site, files: Files, diversion: Diversion, worker_start: WorkerStart
+) -> list[StartedUnit]:
+    """Start all units except the raftnode, and return the workers."""
+    must_pause = worker_start == WorkerStart.AFTER_PAUSE
+    if must_pause and not diversion.is_draining and not probes.has_peer(site):
+        # The requests that wait in the socket will reach the new code before it is checked.
+        server.notify_and_wait(PAUSE_EVENT)
+        must_pause = False
+    web = StartedUnit(site.web_unit)
+    started_workers = workers.start(site) if worker_start == WorkerStart.AT_ONCE else []
+    _wait_for_web_server(site, web)
+    if must_pause:
+        server.notify_and_wait(PAUSE_EVENT)
+    if services.unit_in(files, site.proxy_unit):
+        static.link_current(site)
+        # A web server that listened on the proxy's port has released it by now.
+        proxy.start(site)
+    if services.unit_in(files, site.alerts_unit):
+        StartedUnit(site.alerts_unit)
+    return started_workers or workers.start(site)
+
+
+def _return_to_service(site: Site, diversion: Diversion) -> None:
     diversion.end()
     progress("Back in service.")
     # A load balancer needs time to notice a drained machine before the next one is drained.
     if diversion.is_draining and site.has_balancer:
         time.sleep(site.drain_s)
-    for unit in units:
-        unit.check()
 
 
 def _application_units(site: Site) -> list[str]:
@@ -331,8 +392,8 @@ def _application_units(site: Site) -> list[str]:
     return [unit for unit in units if unit != site.raftnode_unit]
 
 
-def _start_web_server(site: Site) -> StartedUnit:
-    """Start the web server, and wait until it could serve visitors if it were not draining."""
+def _wait_for_web_server(site: Site, web: StartedUnit) -> None:
+    """Wait until the web server could serve visitors if it were not draining."""
 
     def find_problem() -> str | None:
         status = probes.web_status(site)
@@ -340,18 +401,6 @@ def _start_web_server(site: Site) -> StartedUnit:
             raise StepFailed("The release does not fit the migrations of a later deploy.")
         return None if status == "draining" else f"{probes.WEB_HEALTH_PATH} reports: {status}"
 
-    web = StartedUnit(site.web_unit)
     web.wait(site, "The web server", find_problem)
-    response = probes.get_page(site, site.check_path)
-    if response is None or _is_failure(response.status):
-        outcome = probes.NO_RESPONSE if response is None else f"HTTP {response.status}"
-        raise web.failure(
-            f"The web server failed to serve {site.check_path} ({outcome}). To check a different "
-            "page, set DEPLOY['CHECK_PATH']."
-        )
-    return web
-
-
-def _is_failure(status: int) -> bool:
-    # Django responds with 400 to every request if ALLOWED_HOSTS does not match.
-    return status == HTTPStatus.BAD_REQUEST or status >= HTTPStatus.INTERNAL_SERVER_ERROR
+    if failure := page_check.find_failure(site):
+        raise web.failure(f"{failure} To check a different page, set DEPLOY['CHECK_PATH'].")

@@ -11,7 +11,8 @@ the previous data to the imported rows.
 from __future__ import annotations
 
 import subprocess
-from contextlib import contextmanager
+import threading
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
 from . import probes, services, workers
@@ -24,9 +25,14 @@ if TYPE_CHECKING:
     from .site import Site
     from .visitors import Diversion
 
-RESUME_SCRIPT = 'trap "" HUP TERM; read -r line; systemctl start "$@"'
+RESUME_SCRIPT = """
+trap "" HUP TERM
+read -r line
+for unit; do systemctl is-enabled "$unit" && systemctl start "$unit"; done
+"""
 
 _resumers: list[subprocess.Popen[bytes]] = []
+_watchers = ExitStack()
 
 
 def pause_workers(site: Site) -> list[str]:
@@ -37,6 +43,32 @@ def pause_workers(site: Site) -> list[str]:
         _resume_later(units)
     workers.stop(site)
     return units
+
+
+def pause_without_waiting(site: Site, units: list[str]) -> None:
+    """Keep the workers from taking more tasks. Their running tasks continue in the background."""
+    units = _units_to_restart(site, units)
+    if not units:
+        return
+    progress("Pausing the workers of the previous release.")
+    _resume_later(units)
+    if processes := workers.stop_exited(workers.ask_to_exit(site, units)):
+        is_canceled = threading.Event()
+        watcher = threading.Thread(target=_watch, args=(processes, is_canceled), daemon=True)
+        watcher.start()
+        _watchers.callback(watcher.join)
+        _watchers.callback(is_canceled.set)
+
+
+def _watch(processes: dict[str, int], is_canceled: threading.Event) -> None:
+    """Stop each unit when its process exits, before systemd restarts it."""
+    while processes and not is_canceled.wait(workers.POLL_INTERVAL_S):
+        processes = workers.stop_exited(processes)
+
+
+def stop_watching() -> None:
+    """Keep `pause_without_waiting()` from stopping any more units."""
+    _watchers.close()
 
 
 def _resume_later(units: list[str]) -> None:
@@ -67,6 +99,7 @@ def applications_stopped(site: Site, diversion: Diversion) -> Iterator[None]:
 
 def resume_workers(site: Site) -> None:
     """Start the units that have been paused."""
+    stop_watching()
     while _resumers:
         _resumers.pop().communicate()
 

@@ -7,7 +7,7 @@ import json
 import re
 import socket
 import ssl
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlsplit
 
 from . import proxy_config, services
@@ -15,7 +15,7 @@ from .site import HTTP_PORT, HTTPS_PORT
 from .system import read_text
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from .site import Site
 
@@ -30,12 +30,20 @@ NO_RESPONSE = "no response"
 PROXY_PATH = "/raft/proxy"
 PORT_COMMENT = "# raftctl deploy expects this server on port "
 
+_rejected_tokens: set[str] = set()
+"""These are not sent again, because the raftnode logs and limits failed logins."""
+
 
 class Response(NamedTuple):
-    """The status code and the beginning of the body of an HTTP response."""
+    """The status code, the beginning of the body, and the headers of an HTTP response."""
 
     status: int
     body: bytes
+    headers: Sequence[tuple[str, str]] = ()
+
+    def header_values(self, name: str) -> list[str]:
+        """Return the values of all headers with the given name."""
+        return [value for key, value in self.headers if key.lower() == name.lower()]
 
     def field(self, name: str) -> str:
         """Return a field of the JSON body, or the status code if there is no such field."""
@@ -74,6 +82,22 @@ def is_raftnode_copying(site: Site) -> bool:
     return response is not None and response.field("copying") == str(True)
 
 
+def raftnode_status(site: Site, group: str, token: str) -> dict[str, Any] | None:
+    """Return the status of a database, or None if it cannot be obtained over HTTP."""
+    # With LISTEN, the node's URL may lead through other machines, which must not see the token.
+    if site.listen or token in _rejected_tokens or not re.fullmatch(r"[!-~]+", token):
+        return None
+    response = _get(site.node_url, f"/raft/v1/{group}/status", {"Authorization": f"Bearer {token}"})
+    if response and response.status == http.client.UNAUTHORIZED:
+        _rejected_tokens.add(token)
+    if response is None or response.status != http.client.OK:
+        return None
+    try:
+        return dict(json.loads(response.body))
+    except ValueError:
+        return None  # The status of a cluster with many replicas can exceed BODY_BYTES_MAX.
+
+
 def web_status(site: Site) -> str:
     """Return the status that the web server's health URL reports, such as "ok" or "draining"."""
     response = get_page(site, WEB_HEALTH_PATH)
@@ -104,25 +128,28 @@ def installed_web_port(site: Site) -> int:
     return int(ports[-1]) if ports else site.web_port
 
 
-def get_page(site: Site, path: str) -> Response | None:
+def get_page(
+    site: Site, path: str, extra_headers: Mapping[str, str] | None = None
+) -> Response | None:
     """Request a page from the web server, bypassing the proxy. Return None if it is silent."""
+    headers = {**site.check_headers, **(extra_headers or {})}
     if uses_proxy(site):
-        return _get_from_socket(site, path) if services.is_active(site.web_unit) else None
+        return _get_from_socket(site, path, headers) if services.is_active(site.web_unit) else None
     # A web server that is started with DEPLOY["WEB"] may listen on the node's address only.
     node_host = urlsplit(site.node_url).netloc.rpartition(":")[0]
     for host in ("127.0.0.1", node_host):
-        if response := _get(f"http://{host}:{installed_web_port(site)}", path, site.check_headers):
+        if response := _get(f"http://{host}:{installed_web_port(site)}", path, headers):
             return response
     return None
 
 
-def _get_from_socket(site: Site, path: str) -> Response | None:
+def _get_from_socket(site: Site, path: str, extra_headers: Mapping[str, str]) -> Response | None:
     headers = {
         "X-Raftdjango-Remote": "127.0.0.1",
         "X-Forwarded-For": "127.0.0.1",
         "X-Forwarded-Proto": "https",
     }
-    headers |= {name.title(): value for name, value in site.check_headers.items()}
+    headers |= {name.title(): value for name, value in extra_headers.items()}
     with socket.socket(socket.AF_UNIX) as stream:
         stream.settimeout(
             SOCKET_HEALTH_TIMEOUT_S if path == WEB_HEALTH_PATH else RESPONSE_TIMEOUT_S
@@ -186,8 +213,8 @@ def _get(url: str, path: str, headers: Mapping[str, str]) -> Response | None:
 
 
 def _start_tls(stream: socket.socket, host: str) -> socket.socket:
-    # The request goes to this machine and carries no secret, so there is nothing to verify. If the
-    # other nodes reject the node's certificate, this node does not become ready.
+    # The request goes to this machine, so there is nothing to verify. If the other nodes
+    # reject the node's certificate, this node does not become ready.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -200,7 +227,7 @@ def _request(stream: socket.socket, path: str, headers: Mapping[str, str]) -> Re
     try:
         connection.request("GET", path, headers=headers)
         with connection.getresponse() as response:
-            return Response(response.status, response.read(BODY_BYTES_MAX))
+            return Response(response.status, response.read(BODY_BYTES_MAX), response.getheaders())
     except (OSError, http.client.HTTPException):
         return None
     finally:

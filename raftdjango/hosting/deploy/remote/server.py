@@ -3,6 +3,8 @@
 Each request is one line of JSON, and an empty line is a heartbeat. A call that has begun always
 runs to its end, even if the connection breaks, so an interrupted deploy never leaves a machine
 between two releases. The deploy lock is held until then.
+
+During a call, the machine can report an *event*, to which the deploy sends one reply.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import sys
 import threading
 import time
 from importlib import import_module
-from typing import Any
+from typing import Any, NoReturn
 
 from .site import Site
 from .system import PATH, StepFailed, progress, send
@@ -36,8 +38,9 @@ def serve() -> None:
     threading.Thread(target=_send_heartbeats, daemon=True).start()
     timeout_s = SILENCE_TIMEOUT_S
     while line := _read_line(timeout_s):
-        if line.strip():
-            request = json.loads(line)
+        request = json.loads(line.strip() or "{}")
+        # Other lines are heartbeats, or replies that no call has waited for.
+        if "function" in request:
             site = Site(**request["site"])
             send(_respond(site, request))
             is_holding = site.holding_file.exists()
@@ -51,6 +54,29 @@ def _read_line(timeout_s: int) -> bytes:
     line = sys.stdin.buffer.readline()
     signal.alarm(0)
     return line if line.endswith(b"\n") else b""
+
+
+def notify(event: str) -> None:
+    """Have the deploy handle an event, without waiting for it."""
+    send({"event": event})
+
+
+def notify_and_wait(event: str) -> None:
+    """Wait until the deploy has handled an event. Raise `StepFailed` if it fails or disappears."""
+
+    def give_up(*_: object) -> NoReturn:
+        raise StepFailed("The connection to the deploy was lost.")
+
+    notify(event)
+    previous_handler = signal.signal(signal.SIGALRM, give_up)
+    try:
+        line = b""
+        while not line.strip():
+            line = _read_line(SILENCE_TIMEOUT_S) or give_up()
+    finally:
+        signal.signal(signal.SIGALRM, previous_handler)
+    if error := json.loads(line)["error"]:
+        raise StepFailed(error)
 
 
 def _send_heartbeats() -> None:

@@ -17,13 +17,19 @@ if TYPE_CHECKING:
     from .site import Site
 
 POLL_INTERVAL_S = 0.25
+CHECK_INTERVAL_S = 1
+"""Each check runs `systemctl`, which takes processor time from the service that is starting."""
 REPORT_INTERVAL_S = 15
 COPYING_S_MAX = 6 * 3600
 """Limits the wait for a raftnode whose snapshot fails and starts over again and again."""
+UNIT_SUCCESS_MESSAGE_ID = "7ad2d189f7e94e70a38c781354912448"
 
 Files = dict[str, str]
 """The contents, by path, of the files that select a release: the units, the environment file,
 the proxy's configuration and the script for management commands."""
+
+started_units: dict[str, StartedUnit] = {}
+"""The units that this process has started and not stopped since (see `crashes.py`)."""
 
 
 def installed_units(site: Site) -> list[str]:
@@ -125,6 +131,8 @@ def permanent_units(site: Site, files: Files) -> list[str]:
 def stop(units: Iterable[str]) -> None:
     """Stop the units, and wait until their processes have exited."""
     if names := list(units):
+        for name in names:
+            started_units.pop(name, None)
         run(["systemctl", "stop", *names])
 
 
@@ -149,6 +157,19 @@ def is_enabled(unit: str) -> bool:
     return get_property(unit, "UnitFileState") == "enabled"
 
 
+def are_active_and_enabled(units: list[str]) -> bool:
+    """Return whether all the units are running, and start when the machine boots."""
+    return all(
+        try_run(["systemctl", f"is-{state}", *units]).stdout.split() == [state] * len(units)
+        for state in ("active", "enabled")
+    )
+
+
+def process_exists(pid: int) -> bool:
+    """Return whether a process exists. This is much cheaper than asking systemd."""
+    return Path("/proc", str(pid)).exists()
+
+
 def uptime_s(unit: str) -> float:
     """Return the time since the unit was last started."""
     return time.monotonic() - int(get_property(unit, "ActiveEnterTimestampMonotonic")) / 1e6
@@ -166,16 +187,19 @@ def running_release(site: Site, unit: str) -> str | None:
 class StartedUnit:
     """A unit that was enabled and started, and that is expected to keep running."""
 
-    def __init__(self, unit: str) -> None:
+    def __init__(self, unit: str, *, reload: bool = True) -> None:
         self.name = unit
         # `enable` makes systemd reload all units, which takes a large part of a second.
         state = try_run(["systemctl", "is-enabled", unit]).stdout.strip()
         action = ["start"] if state == "enabled" else ["enable", "--now"]
+        if state != "enabled" and not reload:
+            action.append("--no-reload")
         run(
             ["systemctl", *action, unit],
             advice=f"For the reason, run 'journalctl -u {unit}' on this machine.",
         )
         self._invocation_id = get_property(unit, "InvocationID")
+        started_units.setdefault(unit, self)
         sync_enabled_units()
 
     def check(self) -> None:
@@ -198,9 +222,12 @@ class StartedUnit:
         started_at = time.monotonic()
         deadline = started_at + site.timeout_s
         next_report_at = started_at + REPORT_INTERVAL_S
+        next_check_at = started_at
         while problem := find_problem():
-            self.check()
             now = time.monotonic()
+            if now >= next_check_at:
+                self.check()
+                next_check_at = now + CHECK_INTERVAL_S
             if now < started_at + COPYING_S_MAX and is_copying():
                 deadline = now + site.timeout_s
             if now > deadline:
@@ -214,11 +241,23 @@ class StartedUnit:
                 next_report_at = now + REPORT_INTERVAL_S
             time.sleep(POLL_INTERVAL_S)
 
+    def read_log(self, lines: int) -> str:
+        """Return the last lines that this run of the unit has logged."""
+        return _read_journal(lines, f"_SYSTEMD_INVOCATION_ID={self._invocation_id}")
+
+    def has_exited_cleanly(self) -> bool:
+        """Return whether systemd has logged that this run of the unit ended without an error."""
+        matches = [f"INVOCATION_ID={self._invocation_id}", f"MESSAGE_ID={UNIT_SUCCESS_MESSAGE_ID}"]
+        return bool(_read_journal(1, *matches))
+
     def failure(self, sentence: str) -> StepFailed:
         """Return an error that consists of the sentence and the end of the unit's log."""
-        match = f"_SYSTEMD_INVOCATION_ID={self._invocation_id}"
         try_run(["journalctl", "--sync"])
-        log = try_run(["journalctl", "--quiet", "--output=cat", "--lines=100", match]).stdout
+        log = self.read_log(100)
         if not log.strip():
             return StepFailed(f"{sentence} See 'journalctl -u {self.name}' on this machine.")
         return StepFailed(f"{sentence} Its log ends with:\n{quote_output(log)}")
+
+
+def _read_journal(lines: int, *matches: str) -> str:
+    return try_run(["journalctl", "--quiet", "--output=cat", f"--lines={lines}", *matches]).stdout

@@ -17,6 +17,7 @@ NUMBERED_LINKS = ("1", "2", "3", "4", "5", "6")
 STATIC_LINKS = ("current", "next", *NUMBERED_LINKS)
 """The links through which the proxy finds static files (see `static.py`)."""
 STOP_TIMEOUT_S = 900
+QUEUE_WORKER_COMMENT = "# This process takes tasks from a queue.\n"
 
 
 def ownership_line(site_name: str, unit: str) -> str:
@@ -45,6 +46,8 @@ class Site(SitePaths):
     check_path: str
     """A page that must not fail before the machine receives visitors."""
     check_headers: dict[str, str]
+    check_hosts: list[str] = field(default_factory=list, kw_only=True)
+    """The site's host names, to which `check_path` may redirect."""
     acme_url: str
     has_balancer: bool
     """Whether a load balancer would send this machine's visitors elsewhere if it were drained."""
@@ -74,6 +77,10 @@ class Site(SitePaths):
     @property
     def job_prefix(self) -> str:
         return f"{self.name}-job-"
+
+    @property
+    def process_prefix(self) -> str:
+        return f"{self.name}-process-"
 
     @property
     def cutover_unit(self) -> str:

@@ -1,9 +1,9 @@
 """Stop and start the processes that run the project's code outside the web server.
 
 A deploy never kills a task or a job, because most of them would not run again. `systemctl stop`
-would do so after the unit's timeout, and cannot be canceled. So a worker only gets SIGTERM, and its
-unit is stopped once the process has exited. If the deploy gives up or disappears before that, the
-task continues, and systemd restarts the worker afterward.
+would do so after the unit's timeout, and cannot be canceled. So a worker only gets its stop signal,
+and its unit is stopped once the process has exited. If the deploy gives up or disappears before
+that, the task continues, and systemd restarts the worker afterward.
 
 A backup that is in progress continues, because it does not use the project's models.
 """
@@ -11,12 +11,14 @@ A backup that is in progress continues, because it does not use the project's mo
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from . import services
+from . import durable, releases, services
 from .services import StartedUnit
-from .system import StepFailed, progress, run, try_run
+from .site import QUEUE_WORKER_COMMENT
+from .system import StepFailed, progress, read_text, run, try_run
 
 if TYPE_CHECKING:
     from .site import Site
@@ -40,6 +42,34 @@ def permanent_units(site: Site) -> list[str]:
     return [unit for unit in units if unit not in others]
 
 
+def find_outdated(site: Site, release_id: str, *, processes: bool | list[str]) -> list[str]:
+    """Return the units that take tasks with the code of another release.
+
+    `processes` is the value of `DEPLOY["PAUSE_WORKERS"]`.
+    """
+    files = releases.files_of(site, release_id)
+
+    def takes_tasks(unit: str) -> bool:
+        if isinstance(processes, bool):
+            return processes
+        return (
+            not unit.startswith(site.process_prefix)
+            or unit.removeprefix(site.process_prefix).removesuffix(".service") in processes
+            or _reports_status(unit)
+            # The units of releases 0.5 and 0.6 don't have the comment.
+            or QUEUE_WORKER_COMMENT in services.installed_unit(unit) + services.unit_in(files, unit)
+        )
+
+    return [
+        unit
+        for unit in permanent_units(site)
+        if unit.endswith(".service")
+        and unit != site.beat_unit
+        and services.installed_unit(unit) != services.unit_in(files, unit)
+        and takes_tasks(unit)
+    ]
+
+
 # -- Stopping --------------------------------------------------------------------------------------
 
 
@@ -56,13 +86,37 @@ def stop(site: Site) -> None:
     _stop_after_exit(site, _main_processes(_job_services(site)), deadline)
     if site.beat_unit in units:
         run(["systemctl", "stop", "--no-block", site.beat_unit])
-    processes = _main_processes([unit for unit in units if unit not in {*timers, site.beat_unit}])
-    for unit in processes:
-        # This fails if the unit has no process.
-        try_run(["systemctl", "kill", "--kill-who=main", unit])
+    processes = ask_to_exit(site, [unit for unit in units if unit not in {*timers, site.beat_unit}])
     _stop_after_exit(site, processes, deadline)
     if site.beat_unit in units:
         services.stop([site.beat_unit])
+
+
+def ask_to_exit(site: Site, units: list[str]) -> dict[str, int]:
+    """Tell the units to exit when they have finished their work, and return their process ids."""
+    processes = _main_processes(units)
+    for unit in filter(processes.get, units):
+        if _reports_status(unit):
+            _send_stop_signal(unit)
+        else:
+            _send_stop_signal_once(site, unit)
+    return processes
+
+
+def _send_stop_signal_once(site: Site, unit: str) -> None:
+    # Unlike Celery, most workers abort their task on a second signal, even from a later deploy.
+    record = site.records / f"{unit}.signaled"
+    invocation_id = services.get_property(unit, "InvocationID")
+    if read_text(record) != invocation_id:
+        _send_stop_signal(unit)
+        with suppress(OSError):  # A full disk must not prevent a rollback.
+            durable.write_text(record, invocation_id, mode=0o600)
+
+
+def _send_stop_signal(unit: str) -> None:
+    number = services.get_property(unit, "KillSignal")
+    # This fails if the process has just exited.
+    try_run(["systemctl", "kill", "--kill-who=main", f"--signal={number}", unit])
 
 
 def _job_services(site: Site) -> list[str]:
@@ -79,7 +133,7 @@ def _main_processes(units: list[str]) -> dict[str, int]:
 
 def _stop_after_exit(site: Site, processes: dict[str, int], deadline: float) -> None:
     next_report_at = time.monotonic() + FIRST_REPORT_S
-    while processes := _stop_exited(processes):
+    while processes := stop_exited(processes):
         now = time.monotonic()
         if now > deadline:
             raise StepFailed(
@@ -94,10 +148,9 @@ def _stop_after_exit(site: Site, processes: dict[str, int], deadline: float) -> 
         time.sleep(POLL_INTERVAL_S)
 
 
-def _stop_exited(processes: dict[str, int]) -> dict[str, int]:
+def stop_exited(processes: dict[str, int]) -> dict[str, int]:
     """Stop the units whose process has exited, and return the other processes."""
-    current = _main_processes(list(processes))
-    running = {unit: pid for unit, pid in processes.items() if pid and pid == current[unit]}
+    running = {unit: pid for unit, pid in processes.items() if services.process_exists(pid)}
     services.stop(unit for unit in processes if unit not in running)
     return running
 
@@ -151,7 +204,8 @@ def _reports_status(unit: str) -> bool:
 
 def _get_status(unit: str) -> str:
     # systemd keeps the text of a process that has exited.
-    return services.get_property(unit, "StatusText") if services.is_active(unit) else ""
+    status = services.get_property(unit, "StatusText")
+    return status if status and services.is_active(unit) else ""
 
 
 def _find_problem(unit: str) -> str | None:

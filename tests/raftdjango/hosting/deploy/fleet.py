@@ -35,6 +35,7 @@ from raftdjango.hosting.deploy.remote import (
     caddy_choice,
     caddy_download,
     caddy_package,
+    crashes,
     cutover,
     cutover_command,
     durable,
@@ -46,6 +47,7 @@ from raftdjango.hosting.deploy.remote import (
     proxy,
     raftnode,
     releases,
+    server,
     services,
     standby,
     static,
@@ -55,7 +57,7 @@ from raftdjango.hosting.deploy.remote import (
     watchdog,
     workers,
 )
-from raftdjango.hosting.deploy.remote.site import Site
+from raftdjango.hosting.deploy.remote.site import Site, ownership_line
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.hosting.deploy.proxy_model import PROXY, SOCKET, STANDBY, Caddy, Network
@@ -71,12 +73,14 @@ REAL_CALLS = {
     activation.activate,
     activation.active_release,
     activation.must_restart_raftnode,
+    activation.runs_release,
     activation.start_raftnode,
     activation.switch_raftnode,
     activation.wait_for_new_raftnode,
     activation.wait_for_raftnode,
     caddy_choice.choose,
     caddy_package.mask_service,
+    crashes.check_services,
     cutover.add_upgraded_nodes,
     cutover.begin,
     cutover.can_hold,
@@ -94,6 +98,8 @@ REAL_CALLS = {
     cutover_command.reinstate,
     installed.find_code,
     installed.find_other_sites,
+    pausing.pause_without_waiting,
+    pausing.resume_workers,
     ports.check_are_free,
     proxy.reload_if_outdated,
     raftnode.restart_reason,
@@ -107,6 +113,7 @@ REAL_CALLS = {
     visitors.is_in_maintenance,
     visitors.must_drain,
     visitors.time_in_service_s,
+    workers.find_outdated,
     workers.get_statuses,
 }
 CHANGING_CALLS = {
@@ -184,6 +191,8 @@ class Host:
         self.caddy = Caddy(self)
         self.started_at = {}
         self.resumers = []
+        self.started_units = {}
+        self.event_handlers = {}
         self.masked = set()
         self.missing_packages = {"caddy"}
         self.blocked_ports = set()
@@ -203,6 +212,7 @@ class Host:
         pass
 
     def close(self):
+        self.started_units.clear()
         while self.resumers:
             self.resumers.pop().communicate()
 
@@ -228,6 +238,14 @@ class Host:
         except PowerLost:
             self.power_off()
             raise OperationAborted("The connection was lost.") from None
+
+    def handle(self, event):
+        try:
+            self.event_handlers[event]()
+        except OperationAborted as error:
+            self.fleet.enter(self)
+            raise system.StepFailed(str(error)) from None
+        self.fleet.enter(self)
 
     def install_packages(self, packages):
         assert "caddy.service" in self.masked
@@ -266,6 +284,9 @@ class Host:
             f"EnvironmentFile={self.site.env_file}\nExecStart=python\n[Install]"
         )
         files = {str(self.unit_directory / name): unit for name in project["units"]}
+        for name in set(project["units"]).difference(self.site.units):
+            path = str(self.unit_directory / name)
+            files[path] = ownership_line("shop", name) + files[path]
         files[str(self.site.env_file)] = release["env_file"]
         files[str(self.site.manage_script)] = release["id"]
         tls = dict.fromkeys(["ca_file", "cert_file", "key_file"], "")
@@ -300,6 +321,7 @@ class Host:
             fleet.schema.applied = max(
                 fleet.schema.applied, fleet.projects[release["id"]]["schema"]
             )
+            fleet.schema.applied_on[self.node] = fleet.schema.applied
             fleet.migrated.add((alias, fleet.projects[release["id"]]["version"]))
         else:
             assert arguments[:2] == ["raftctl", "replace"]
@@ -316,6 +338,9 @@ class Host:
 
     def has_applied(self, release_id, indexes):
         return self.fleet.schema.applied_on.get(self.node) == indexes["default"]
+
+    def may_be_retired(self, release_id):
+        return any(release_id in key for key in self.fleet.schema.retired)
 
     def read_layout(self, code, environment):
         return self.fleet.projects[Path(code["directory"]).name]["layout"]
@@ -364,8 +389,8 @@ class Host:
         match command:
             case ["systemctl", "show", _, _, name, unit]:
                 output = self._properties(unit)[name]
-            case ["systemctl", "is-enabled", unit]:
-                output = self._properties(unit)["UnitFileState"]
+            case ["systemctl", "is-enabled" | "is-active" as query, *units]:
+                output = self._states(query, units)
             case ["dpkg-query", *_, package]:
                 output = "" if package in self.missing_packages else "installed"
             case [program, "version"]:
@@ -390,7 +415,12 @@ class Host:
                 self.masked.add(unit)
             case ["systemctl", "start", unit] if unit in self.enabled:
                 self._enable([unit])
-            case ["systemctl", "enable", "--now", *units]:
+            case ["systemctl", "enable", "--now", "--no-reload", *units] | [
+                "systemctl",
+                "enable",
+                "--now",
+                *units,
+            ]:
                 self._enable(units)
             case ["systemctl", "disable", "--no-reload", *units]:
                 self.enabled.difference_update(units)
@@ -406,11 +436,16 @@ class Host:
     def _is_active(self, unit):
         return bool(self.caddy.loaded) if unit == PROXY else unit in self.running
 
+    def _states(self, query, units):
+        name = "ActiveState" if query == "is-active" else "UnitFileState"
+        return "\n".join(self._properties(unit)[name] for unit in units)
+
     def _properties(self, unit):
         return {
             "ActiveState": "active" if self._is_active(unit) else "inactive",
             "UnitFileState": "enabled" if unit in self.enabled else "disabled",
             "LoadState": "loaded" if unit in self.enabled else "not-found",
+            "KillSignal": "15",
             "MainPID": str(int(self._is_active(unit))),
             "InvocationID": str(self.starts.count(unit)),
         }
@@ -440,6 +475,7 @@ class Host:
             self.caddy.load()
         else:
             text = (self.unit_directory / unit).read_text()
+            text = text.removeprefix(ownership_line("shop", unit))
             project = self.fleet.projects[text.split()[0]]
             env_file = Path(text.partition("EnvironmentFile=")[2].splitlines()[0])
             self.environments[unit] = env_file.read_text()
@@ -449,7 +485,7 @@ class Host:
     def resume_later(self, units):
         def resume():
             for unit in units:
-                if self.is_up and (self.unit_directory / unit).exists():
+                if self.is_up and unit in self.enabled:
                     self._start_unit(unit)
 
         self.resumers.append(SimpleNamespace(communicate=resume))
@@ -683,6 +719,7 @@ class Fleet:
     def enter(self, host):
         self.current = host
         pausing._resumers = host.resumers
+        services.started_units = host.started_units
         for module in (
             activation,
             caddy_choice,
@@ -734,7 +771,7 @@ class Fleet:
         def running_release(site, unit):
             return self.current.running.get(unit, {}).get("release")
 
-        def get_page(site, path):
+        def get_page(site, path, headers=None):
             project = self.current.running.get(WEB)
             return project and probes.Response(project["page"], b"")
 
@@ -783,6 +820,9 @@ class Fleet:
                 "_resume_later": lambda units: self.current.resume_later(units),
                 "_resumers": None,
             },
+            server: dict.fromkeys(
+                ["notify", "notify_and_wait"], lambda event: self.current.handle(event)
+            ),
             ports: {"_bind": self.network.bind},
             proxy: {"run": run, "validate": lambda site, files: None, "progress": self._progress},
             visitors: {"progress": self._progress, "time": clock},
@@ -791,6 +831,8 @@ class Fleet:
                 "run": run,
                 "try_run": run,
                 "running_release": running_release,
+                "process_exists": lambda pid: False,
+                "started_units": {},
                 "uptime_s": lambda unit: self.now - self.current.started_at[unit],
                 "progress": self._progress,
                 "time": clock,

@@ -93,7 +93,9 @@ def test_broken_release_is_rolled_back_and_stops_the_deploy(fleet, fault):
     with pytest.raises(OperationAborted, match=r"(?s)^n1: .*back in service.*not started on n2"):
         fleet.deploy(2, **fault)
     fleet.assert_runs(1)
-    assert starts(fleet) | {"n1": None} == before | {"n1": None}
+    resumed = [CELERY] if fault == {"crashes": CELERY} else []
+    for node in ("n2", "n3"):
+        assert starts(fleet)[node] == before[node] + resumed
     fleet.deploy(3)
     fleet.assert_runs(3)
 
@@ -159,16 +161,16 @@ def test_rollback_does_not_restart_a_raftnode_that_the_majority_needs(new_fleet)
     fleet.assert_runs(1)
 
 
-def test_does_not_restart_a_machine_if_another_of_three_fails_during_the_build(new_fleet):
+def test_does_not_restart_a_machine_if_another_of_three_fails_after_the_build(new_fleet):
     fleet = new_fleet(3)
     fleet.deploy(1)
 
-    def fail_during_the_build(kind):
-        if len(fleet.projects) > 1:
+    def fail_after_the_build(kind):
+        if len(fleet.projects) > 1 and "Plan:" in fleet.dialog.messages[-1]:
             fleet.hosts["n3"].power_off()
         fleet.assert_available()
 
-    fleet.on_step = fail_during_the_build
+    fleet.on_step = fail_after_the_build
     with pytest.raises(OperationAborted, match="Writes require 2 of the 3 voters"):
         fleet.deploy(2, skipped_nodes=["n3"])
     assert fleet.migrated == {("default", 1)}
@@ -465,6 +467,18 @@ def test_empty_machines_do_not_form_a_cluster_without_a_skipped_machine(fleet):
     with pytest.raises(OperationAborted, match="without --skip"):
         fleet.deploy(1, skipped_nodes=["n1"])
     assert fleet.clusters_formed == 1
+
+
+def test_second_new_machine_waits_until_the_first_has_joined(new_fleet):
+    fleet = new_fleet(1)
+    fleet.deploy(1)
+    fleet.add_host("n2")
+    fleet.add_host("n3")
+    fleet.hosts["n2"].raftnode_problem = lambda: "n1 is unreachable"
+    for _ in range(2):
+        with pytest.raises(OperationAborted, match="n1 is unreachable"):
+            fleet.deploy(1)
+    assert fleet.hosts["n3"].starts == []
 
 
 def test_machine_cannot_be_renamed(fleet):

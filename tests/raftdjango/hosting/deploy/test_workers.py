@@ -1,6 +1,7 @@
 """A deploy waits for tasks and jobs, checks Celery, and manages only the site's own units."""
 
-from dataclasses import dataclass
+import itertools
+from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 import pytest
@@ -8,10 +9,11 @@ import pytest
 from raftdjango.celery import unit_status
 from raftdjango.hosting.deploy import background
 from raftdjango.hosting.deploy.config import Config
-from raftdjango.hosting.deploy.remote import services, workers
+from raftdjango.hosting.deploy.remote import durable, pausing, services, workers
 from raftdjango.hosting.deploy.remote.site import ownership_line
 from raftdjango.hosting.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
 
@@ -28,6 +30,8 @@ class Process:
     busy_until: float = 0
     is_exiting: bool = False
     status: str = ""
+    kill_signal: str = "15"
+    pid: int = field(default_factory=itertools.count(1).__next__)
 
 
 class Systemd:
@@ -38,6 +42,7 @@ class Systemd:
         self.now = 0
         self.processes = {}
         self.cleaned = []
+        self.signals = []
         self.messages = []
 
     def add(self, unit, text="\n[Install]", **process):
@@ -50,6 +55,9 @@ class Systemd:
             if process.is_exiting and process.busy_until <= self.now:
                 del self.processes[unit]
 
+    def process_exists(self, pid):
+        return any(process.pid == pid for process in list(self.processes.values()))
+
     def run(self, command, **options):
         unit = command[-1]
         process = self.processes.get(unit, Process())
@@ -58,10 +66,13 @@ class Systemd:
                 assert self.processes.pop(name, Process()).busy_until <= self.now
         elif command[1] == "kill":
             process.is_exiting = True
+            self.signals.append(command[-2])
         elif command[1] == "clean":
             self.cleaned.append(unit)
         properties = {
-            "MainPID": str(int(unit in self.processes)),
+            "MainPID": str(process.pid if unit in self.processes else 0),
+            "InvocationID": str(process.pid),
+            "KillSignal": process.kill_signal,
             "ActiveState": "active" if unit in self.processes else "inactive",
             "StatusText": process.status,
             "ActiveEnterTimestampMonotonic": "0",
@@ -74,6 +85,10 @@ def systemd(tmp_path, monkeypatch):
     model = Systemd(tmp_path)
     clock = SimpleNamespace(monotonic=lambda: model.now, sleep=model.sleep)
     monkeypatch.setattr(services, "UNIT_DIRECTORY", tmp_path)
+    monkeypatch.setattr(services, "process_exists", model.process_exists)
+    monkeypatch.setattr(services, "started_units", {})
+    monkeypatch.setattr(type(SITE), "records", tmp_path)
+    monkeypatch.setattr(durable, "write_text", lambda path, text, mode: path.write_text(text))
     monkeypatch.setattr(background, "time", clock)
     for module in (services, workers):
         monkeypatch.setattr(module, "run", model.run)
@@ -102,6 +117,35 @@ def test_task_keeps_running_after_the_limit(systemd):
     assert CELERY in systemd.processes
     workers.stop(SITE)
     assert not systemd.processes
+
+
+def test_worker_gets_its_own_stop_signal_only_once(systemd):
+    systemd.add("shop-process-huey.service", busy_until=SITE.stop_timeout_s + 9, kill_signal="2")
+    with pytest.raises(StepFailed):
+        workers.stop(SITE)
+    workers.stop(SITE)
+    assert systemd.signals == ["--signal=2"]
+
+
+def test_paused_worker_finishes_its_task_and_stays_stopped_until_it_is_resumed(
+    systemd, tmp_path, monkeypatch
+):
+    program = tmp_path / "systemctl"
+    program.write_text(f'#!/bin/sh\necho "$@" > {tmp_path}/last-command\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    stopped = []
+    monkeypatch.setattr(services, "stop", stopped.extend)
+    systemd.add(CELERY, busy_until=100)
+    try:
+        pausing.pause_without_waiting(SITE, [CELERY])
+        assert not stopped
+        systemd.sleep(100)
+        wait_until(lambda: stopped == [CELERY], "the unit to be stopped")
+        assert not (tmp_path / "last-command").exists()
+    finally:
+        pausing.resume_workers(SITE)
+    assert (tmp_path / "last-command").read_text() == f"start {CELERY}\n"
 
 
 def test_working_celery_needs_no_observation(systemd):

@@ -1,0 +1,147 @@
+"""A rolling deploy strands no task, and reports the services that crash meanwhile."""
+
+from contextlib import nullcontext
+
+import pytest
+
+from raftdjango.hosting.deploy.remote import services
+from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.hosting.deploy.fleet import CELERY, RAFTNODE, WEB, Interrupted
+
+pytestmark = pytest.mark.extended
+
+PROCESS = "shop-process-rq.service"
+UNITS = (RAFTNODE, WEB, CELERY, PROCESS)
+
+
+def versions(fleet, unit):
+    return [host.versions().get(unit) for host in fleet.hosts.values()]
+
+
+def can_strand_task(fleet, worker=CELERY):
+    has_visitors = [
+        host
+        for host in fleet.hosts.values()
+        if host.web_status() == "ok" or (host.caddy.is_listening and not host.caddy.has_peer())
+    ]
+    senders = [host.versions().get(WEB) for host in has_visitors] + versions(fleet, worker)
+    return 2 in senders and 1 in versions(fleet, worker)
+
+
+def after_message(fleet, text, action):
+    def watch(kind):
+        if any(text in message for message in fleet.dialog.messages):
+            fleet.on_step = lambda kind: None
+            action()
+
+    fleet.dialog.messages.clear()
+    fleet.on_step = watch
+
+
+def interrupt():
+    raise Interrupted
+
+
+@pytest.mark.parametrize("scenario", ["update", "new machine", "no forwarding"])
+def test_no_previous_worker_runs_once_new_code_can_send_a_task(fleet, scenario):
+    fleet.configure(balancer=[])
+    if scenario == "new machine":
+        fleet.add_host("n4")
+    if scenario == "no forwarding":
+        for host in fleet.hosts.values():
+            host.blocked_ports.add(7002)
+    seen = set()
+    fleet.on_step = lambda kind: seen.add(can_strand_task(fleet))
+    fleet.deploy(2)
+    fleet.assert_runs(2)
+    assert seen == {False}
+
+
+@pytest.mark.parametrize(
+    ("setting", "unpaused"),
+    [([], {PROCESS}), (["rq"], set()), (True, set()), (False, {CELERY, PROCESS})],
+)
+def test_setting_selects_the_workers(new_fleet, setting, unpaused):
+    fleet = new_fleet(2)
+    fleet.raftnode_code = "unchanged"
+    fleet.configure(pause_workers=setting)
+    fleet.deploy(1, units=UNITS)
+    seen = set()
+    fleet.on_step = lambda kind: seen.update(
+        unit for unit in (CELERY, PROCESS) if versions(fleet, unit) == [2, 1]
+    )
+    fleet.deploy(2, units=UNITS)
+    assert seen == unpaused
+
+
+def test_code_that_cannot_serve_a_page_does_not_affect_tasks(fleet):
+    seen = set()
+    fleet.on_step = lambda kind: seen.add(tuple(versions(fleet, CELERY)))
+    with pytest.raises(OperationAborted):
+        fleet.deploy(2, page=500)
+    assert seen == {(1, 1, 1), (None, 1, 1)}
+
+
+def test_broken_worker_gets_no_visitors_and_the_others_resume_before_the_rollback(fleet):
+    def check(kind):
+        host = fleet.hosts["n1"]
+        assert host.web_status() != "ok" or host.versions()[WEB] == 1
+        if "n1: Returning to the previous release." in fleet.dialog.messages:
+            assert versions(fleet, CELERY)[1:] == [1, 1]
+
+    fleet.on_step = check
+    with pytest.raises(OperationAborted, match="back in service"):
+        fleet.deploy(2, crashes=CELERY)
+
+
+def test_workers_resume_after_an_interruption_until_the_deploy_is_repeated(fleet):
+    after_message(fleet, "n1: Running release", interrupt)
+    with pytest.raises(Interrupted):
+        fleet.deploy(2)
+    assert versions(fleet, CELERY) == [2, 1, 1]
+    seen = []
+    after_message(fleet, "Restarting the services", lambda: seen.extend(versions(fleet, CELERY)))
+    fleet.deploy(2)
+    assert seen == [2, None, None]
+
+
+# -- Crashes ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("unit", "schema", "moment", "advice"),
+    [
+        (WEB, 0, "n2: Restarting", "not started on n3"),
+        (CELERY, 0, "n3: Running release", "raftsite rollback"),
+        (WEB, 1, "Requests were held", "raftsite rollback"),
+    ],
+)
+def test_crash_fails_only_the_deploy_in_which_it_happens(fleet, unit, schema, moment, advice):
+    after_message(fleet, moment, lambda: fleet.hosts["n1"].starts.append(unit))
+    with pytest.raises(OperationAborted, match=f"(?s)n1: {unit} exited.*{advice}"):
+        fleet.deploy(2, schema=schema)
+    fleet.deploy(2, schema=schema)
+    fleet.assert_runs(2)
+
+
+def test_extra_process_may_exit_on_purpose(new_fleet, monkeypatch):
+    fleet = new_fleet(1)
+    monkeypatch.setattr(services.StartedUnit, "has_exited_cleanly", lambda unit: True)
+    after_message(fleet, "Running release", lambda: fleet.hosts["n1"].starts.append(PROCESS))
+    fleet.deploy(1, units=UNITS)
+
+
+@pytest.mark.parametrize(
+    ("line", "count", "fails"),
+    [
+        ("[WARNING] Worker (pid:{}) was sent SIGSEGV!", 3, True),
+        ("Worker {} exited with status -9.", 3, True),
+        ("[ERROR] Worker (pid:{}) exited with code 1.", 2, False),
+        ("[INFO] Worker (pid:{}) was sent SIGTERM!", 3, False),
+    ],
+)
+def test_web_workers_must_not_keep_crashing(new_fleet, monkeypatch, line, count, fails):
+    log = "\n".join(map(line.format, range(count)))
+    monkeypatch.setattr(services.StartedUnit, "read_log", lambda unit, lines: log)
+    with pytest.raises(OperationAborted, match="have crashed") if fails else nullcontext():
+        new_fleet(1).deploy(1)

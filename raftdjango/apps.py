@@ -52,12 +52,14 @@ class RaftDjangoConfig(AppConfig):
     def ready(self) -> None:
         """Register the system checks and apply the Django patches that the project needs."""
         import raftdjango.checks
+        from raftdjango.patches.database_tasks import patch_database_tasks
         from raftdjango.patches.table import patch_django
         from raftdjango.testing.runs import start_if_testing
 
         start_if_testing()
         temporary.data_directories = _data_directories
         patch_django()
+        patch_database_tasks()
         if apps.is_installed("django.contrib.sessions"):
             from raftdjango.patches.sessions import on_session_saved
 

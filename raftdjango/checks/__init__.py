@@ -34,6 +34,7 @@ from raftdjango.checks.one_machine import check_one_machine
 from raftdjango.checks.pending_migrations import check_pending_migrations
 from raftdjango.checks.production import check_daily_backups, check_email, check_production
 from raftdjango.checks.public_files import check_public_files
+from raftdjango.checks.queue_workers import check_queue_workers
 from raftdjango.checks.replaced_database import check_replaced_database
 from raftdjango.checks.security import check_deployment, check_secret
 from raftdjango.checks.servers import check_servers
@@ -69,6 +70,7 @@ __all__ = [
     "check_pending_migrations",
     "check_production",
     "check_public_files",
+    "check_queue_workers",
     "check_replaced_database",
     "check_secret",
     "check_servers",

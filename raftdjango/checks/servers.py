@@ -34,6 +34,8 @@ LOCAL_HOST = re.compile(
     r"(|unix|localhost|127\.[\d.]+|0\.0\.0\.0|\[::1\])([:/?;,]|$)", re.IGNORECASE
 )
 ADDRESS_KEYS = ("address", "host", "hosts", "sentinels", "url")
+Q_CLUSTER_KEYS = ("orm", "django_redis", "broker_class", "iron_mq", "mongo", "sqs", "sync")
+"""Without any of these keys, django-q2 opens its own connection to Redis."""
 
 
 @dataclass(frozen=True)
@@ -109,6 +111,7 @@ def _find_servers() -> Iterator[Server | None]:
         if "USE_REDIS_CACHE" not in config:
             hint = "To queue tasks in the cluster, move them to Celery (see docs/guides/celery.md)."
             yield Server(f"RQ_QUEUES[{alias!r}]", "Redis", _is_local(config), hint)
+    yield from _queue_servers()
     if apps.is_installed("constance"):
         yield find_server(
             "CONSTANCE_BACKEND",
@@ -117,3 +120,15 @@ def _find_servers() -> Iterator[Server | None]:
             "Set CONSTANCE_BACKEND = 'constance.backends.database.DatabaseBackend', and enter "
             "the current values again.",
         )
+
+
+def _queue_servers() -> Iterator[Server | None]:
+    config = getattr(settings, "Q_CLUSTER", None)
+    if isinstance(config, dict) and not any(map(config.get, Q_CLUSTER_KEYS)):
+        hint = "To queue tasks in the cluster, set Q_CLUSTER['orm'] = 'default'."
+        yield Server("Q_CLUSTER", "Redis", _is_local(config.get("redis")), hint)
+    config = getattr(settings, "HUEY", None)
+    if isinstance(config, dict) and not config.get("immediate"):
+        hint = "To queue tasks in the cluster, see docs/guides/task-queues.md."
+        names = [str(config.get("huey_class", "redis"))]
+        yield find_server("HUEY", names, config.get("connection", config), hint)

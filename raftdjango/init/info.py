@@ -61,6 +61,8 @@ class SettingsInfo:
     compression: str | None
     """How django-compressor works in production: "offline", "local" if it writes files to the
     project's directory during requests, or None if it needs no build command."""
+    missing_workers: dict[str, str]
+    """The command of each queue worker that production needs, by the name of its process."""
 
     @property
     def stores(self) -> dict[str, Store | None]:

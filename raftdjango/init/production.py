@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.init.errors import InitError
-from raftdjango.init.text import format_arguments
+from raftdjango.init.text import format_arguments, literal
 from raftdjango.settings.site_defaults import LATEST_DEFAULTS
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Production:
                 "to the first deploy: --env AWS_ACCESS_KEY_ID --env AWS_SECRET_ACCESS_KEY"
             )
 
-    def lines(self) -> list[str]:
+    def lines(self, processes: dict[str, str]) -> list[str]:
         """Return the source code of the call."""
         site = {"name": self.name, "domain": self.domain}
         network: dict[str, object] = {"machines": self.machines}
@@ -87,6 +87,7 @@ class Production:
         return [
             f"{opening}globals(), {', '.join(format_arguments(site))},",
             f"{indent}{', '.join(format_arguments(network))},",
+            *([f"{indent}processes={literal(processes)},"] if processes else []),
             f"{indent}{', '.join(format_arguments(operations))})",
         ]
 

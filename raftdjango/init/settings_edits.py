@@ -174,7 +174,7 @@ class SettingsEditor:
         names = self.development.features
         if base.uploads and base.uploads.path is None:
             names -= {"uploads"}  # All machines can share a bucket.
-        statements = production.lines()
+        statements = production.lines(base.missing_workers)
         if not _has_features(base, names):
             statements.insert(0, self._configure(base, names, is_new_site=name != base.module))
         lines, notes = plan_compression(base, self._survey.project.root)

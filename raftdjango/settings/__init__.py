@@ -9,6 +9,7 @@ once. They run before Django is set up, so they must not read `django.conf.setti
     site_defaults.py  the recommended deploy settings of each version
     backups.py      the locations of the archive and the daily backups
     data_paths.py   moves data files out of the checkout
+    queue_workers.py  the workers of task queues other than Celery
     error_log.py    sends the exceptions of views to the journal
     log_files.py    sets up logging on a computer without the servers' log directories
     mail.py         the mail server and the recipients of alerts

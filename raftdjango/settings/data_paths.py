@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 SQLITE_ENGINES = ("django.db.backends.sqlite3", ENGINE)
 FILE_STORAGE = "django.core.files.storage.FileSystemStorage"
 FILE_CACHE = "django.core.cache.backends.filebased.FileBasedCache"
+HUEY_PATH_KEYS = {"SqliteHuey": "filename", "CySqliteHuey": "filename", "FileHuey": "path"}
 
 
 def is_file_name(value: object) -> bool:
@@ -67,6 +68,25 @@ def move_data(settings: Namespace, destination: Path) -> None:
                 f"production. Give one of them another path in {destination} before you call "
                 "configure_production()."
             )
+
+
+def move_huey_queue(settings: Namespace, destination: Path) -> None:
+    """Put huey's queue in `destination`, if it is a file or a directory in the checkout."""
+    if not isinstance(settings.get("HUEY"), dict):
+        return
+    huey = editable(settings, "HUEY")
+    key = HUEY_PATH_KEYS.get(str(huey.get("huey_class")).rpartition(".")[2])
+    if key is None:
+        return
+    options = huey["connection"] if key in huey.get("connection", ()) else huey
+    path = options.get(key, "huey.db")
+    if not is_file_name(path) or not is_in_checkout(settings, Path(path)):
+        return
+    options[key] = str(destination / _new_name(settings, Path(path), key))
+    if not os.access(destination, os.W_OK):
+        # The developer's computer loads these settings too. huey opens its file when it is
+        # imported, except in this mode, in which no task is lost and a consumer refuses to start.
+        huey["immediate"] = True
 
 
 def _new_name(settings: Namespace, path: Path, key: str) -> str:

@@ -17,7 +17,7 @@ from raftdjango.conf import ENGINE, RESERVED_FOR
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.settings.arguments import reject, settings_helper, string_list
 from raftdjango.settings.backups import use_backups
-from raftdjango.settings.data_paths import move_data
+from raftdjango.settings.data_paths import move_data, move_huey_queue
 from raftdjango.settings.error_log import log_errors
 from raftdjango.settings.mail import add_admins, use_mail_server
 from raftdjango.settings.namespace import (
@@ -88,6 +88,8 @@ def configure_production(
         )
     use_cdn(settings, cdn)
     move_data(settings, _data_directory(name, data_dir))
+    if defaults != "0.6":  # A site that is deployed by hand may already have tasks in the file.
+        move_huey_queue(settings, _data_directory(name, data_dir))
     log_errors(settings)
     use_mail_server(settings, mail)
     if alerts is not None:

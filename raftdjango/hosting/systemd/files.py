@@ -6,9 +6,11 @@ import os
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, NamedTuple
 
+from django.conf import settings
+
 from raftdjango.conf import DRAIN_DIR_VARIABLE, NODE_ID_VARIABLE
 from raftdjango.fileio import durable
-from raftdjango.hosting.deploy.remote.site import ownership_line
+from raftdjango.hosting.deploy.remote.site import QUEUE_WORKER_COMMENT, ownership_line
 from raftdjango.hosting.systemd import proxy_units
 from raftdjango.hosting.systemd.backup_and_alerts import (
     process_directives,
@@ -23,6 +25,7 @@ from raftdjango.ops.text.systemd_quoting import (
     format_command_line,
     quote_word,
 )
+from raftdjango.settings import queue_workers
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -190,6 +193,7 @@ def _render_unit(project: Project, service: str, kind: Service, command: list[st
     directives = RAFTNODE_DIRECTIVES if service == "raftnode" else ""
     if service == "beat" or is_worker_command(command):
         directives += STATUS_DIRECTIVES
+    directives += _queue_directives(command)
     if service not in SERVICES:
         directives += search_path_directive()
     if service == "web":
@@ -213,6 +217,15 @@ def _render_unit(project: Project, service: str, kind: Service, command: list[st
         directives=directives,
         protection=protection,
     )
+
+
+def _queue_directives(command: list[str]) -> str:
+    """Return the lines that mark a queue worker, and let it finish its tasks when it stops."""
+    text = " ".join(command)
+    if not is_worker_command(command) and not queue_workers.runs(text, *queue_workers.PROGRAMS):
+        return ""
+    signal = queue_workers.graceful_signal(text, getattr(settings, "HUEY", None))
+    return f"{QUEUE_WORKER_COMMENT}KillSignal={signal}\n"
 
 
 def _draining(project: Project) -> str:

@@ -15,6 +15,7 @@ from raftdjango.init.child.loading import load
 from raftdjango.init.errors import InitError
 from raftdjango.init.info import SettingsInfo, Store
 from raftdjango.settings.namespace import has_app
+from raftdjango.settings.queue_workers import missing_workers
 
 Values = dict[str, Any]
 
@@ -60,6 +61,7 @@ def describe(*, use_placeholders: bool) -> SettingsInfo:
         has_lock_policy=bool(raft.keys() & {"KEEP_LOCK", "LOCK_YIELD_MS"}),
         uses_asgi=bool(values.get("ASGI_APPLICATION")),
         compression=_compression(values),
+        missing_workers={worker.name: worker.command for worker in missing_workers(values)},
     )
 
 

@@ -235,3 +235,8 @@ def test_settings_helpers_resolve_every_message(tmp_path_factory):
         "backups=BASE_DIR.parent, alerts='you@example.com', mail='smtp://me@localhost:587'",
         "key",
     ) == (0, "")
+
+
+def test_other_task_queues_use_redis_by_default(check):
+    assert ids(check(site(Q_CLUSTER={}, HUEY={"connection": {"host": "a.test"}}))) == "W107 W108"
+    assert not check(site(Q_CLUSTER={"orm": "default"}, HUEY={"huey_class": "huey.SqliteHuey"}))

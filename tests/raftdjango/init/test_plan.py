@@ -285,3 +285,13 @@ def test_one_machine_needs_backups_elsewhere(site):
     assert 'machines={"n1": "10.0.0.1"}' in output
     assert "add two addresses" in output
     assert "pass --backups s3://BUCKET" in output
+
+
+def test_queue_worker_is_declared(site):
+    site.append("django_tasks_db/__init__.py", "")
+    site.add_settings(
+        'INSTALLED_APPS += ("django_tasks_db",)',
+        'TASKS = {"default": {"BACKEND": "django_tasks_db.DatabaseBackend"}}',
+    )
+    output = site.plan(*PRODUCTION)
+    assert """processes={"tasks": "manage.py db_worker --queue-name '*'"},""" in output

@@ -32,7 +32,7 @@ HARMLESS_DIRECTIVES = {
         OOMScoreAdjust PrivateDevices PrivateTmp ProtectSystem ReadWritePaths RemainAfterExit
         Restart RestartForceExitStatus RestartSec RuntimeDirectoryMode RuntimeDirectoryPreserve
         StateDirectoryMode SyslogIdentifier TasksMax TimeoutStartSec TimeoutStopSec Type
-        WorkingDirectory
+        KillSignal WorkingDirectory
     """,
     "[Socket]": "SocketMode",
     "[Timer]": "AccuracySec OnCalendar Persistent RandomizedDelaySec",

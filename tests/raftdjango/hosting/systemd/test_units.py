@@ -18,7 +18,7 @@ from uuid import uuid4
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.hosting.deploy.remote.site import ownership_line
+from raftdjango.hosting.deploy.remote.site import QUEUE_WORKER_COMMENT, ownership_line
 from raftdjango.hosting.systemd import celery_needs, legacy_units, project
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text import systemd_quoting
@@ -491,3 +491,25 @@ def test_celery_commands_of_a_sized_site(write, out, settings, monkeypatch, conc
     assert f"-m raftdjango.celery.service -A {name} worker" in worker
     assert ("--concurrency 3" in worker) == (concurrency == 3)
     assert "NotifyAccess=main" in worker
+
+
+@pytest.mark.parametrize(
+    ("command", "consumer", "signal"),
+    [
+        ("run_huey", {}, "SIGINT"),
+        ("run_huey -g TERM", {}, "SIGTERM"),
+        ("run_huey", {"graceful_signal": "TERM"}, "SIGTERM"),
+        ("db_worker", {}, "SIGTERM"),
+        ("bot", {}, None),
+    ],
+)
+def test_queue_worker_gets_its_graceful_signal(
+    write: Write, out: Path, settings: Any, command: str, consumer: Any, signal: str | None
+) -> None:
+    settings.HUEY = {"consumer": consumer}
+    processes = {"tasks": f"sh -c 'exec python manage.py {command}'"}
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"PROCESSES": processes}}
+    write()
+    assert directives(out, "process-tasks").get("KillSignal") == signal
+    unit = (out / "mysite-process-tasks.service").read_text()
+    assert (QUEUE_WORKER_COMMENT in unit) == bool(signal)

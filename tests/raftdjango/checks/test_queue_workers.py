@@ -1,0 +1,68 @@
+"""`check --deploy` reports tasks of other queues that would not run exactly once."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftdjango.checks import queue_workers
+from raftdjango.hosting.deploy.declared import check_jobs_and_processes
+from raftdjango.settings.queue_workers import missing_workers
+
+pytestmark = pytest.mark.extended
+
+BACKEND = {"BACKEND": "django_tasks_db.DatabaseBackend", "QUEUES": ["default", "mail"]}
+TASKS = {"INSTALLED_APPS": ["django_tasks_db"], "TASKS": {"default": BACKEND}}
+Q_CLUSTER = {"INSTALLED_APPS": ["django_q"], "Q_CLUSTER": {"ALT_CLUSTERS": {"long": {}}}}
+HUEY = {"INSTALLED_APPS": ["huey.contrib.djhuey"]}
+
+
+@pytest.mark.parametrize(
+    ("values", "command", "names"),
+    [
+        (TASKS, "true", ["tasks"]),
+        (TASKS | {"INSTALLED_APPS": ["django_tasks.backends.database"]}, "true", ["tasks"]),
+        (TASKS, "manage.py db_worker", ["tasks"]),
+        (TASKS, "manage.py db_worker --queue-name=* --exclude-queues mail", ["tasks"]),
+        (TASKS, "sh -c 'exec python manage.py db_worker --queue-name mail,default'", []),
+        (TASKS | {"TASKS": {"A.b": BACKEND, "a-b": BACKEND}}, "true", ["tasks-a-b", "tasks-a-b-2"]),
+        (TASKS | {"TASKS": {"default": {"BACKEND": "a.ImmediateBackend"}}}, "true", []),
+        (Q_CLUSTER, "true", ["qcluster", "qcluster-long"]),
+        (Q_CLUSTER, "manage.py qcluster --name long", ["qcluster"]),
+        (Q_CLUSTER | {"Q_CLUSTER": {"sync": True}}, "true", []),
+        (HUEY, "/srv/run_huey/bot", ["huey"]),
+        (HUEY | {"HUEY": {"immediate": True}}, "true", []),
+        (HUEY | {"HUEY": SimpleNamespace(immediate=False)}, "true", ["huey"]),
+    ],
+)
+def test_suggested_workers_cover_all_queues(values, command, names):
+    deploy = {"PROCESSES": {"own": command}}
+    values = values | {"RAFTDJANGO": {"DEPLOY": deploy}}
+    workers = missing_workers(values)
+    assert [worker.name for worker in workers] == names
+    deploy["PROCESSES"] |= {worker.name: worker.command for worker in workers}
+    check_jobs_and_processes(deploy)
+    assert missing_workers(values) == []
+
+
+@pytest.mark.parametrize(
+    ("nodes", "storage", "deploy", "expected"),
+    [
+        ("a", "Sqlite", {}, ["W114", "W115"]),
+        ("abc", "Redis", {"EXTERNAL": ["worker"]}, []),
+        ("a", "Redis", {"PROCESSES": {"huey": "manage.py run_huey"}}, []),
+        ("abc", "Redis", {"PROCESSES": {"huey": "manage.py run_huey"}}, ["W116"]),
+        ("abc", "File", {"PROCESSES": {"huey": "manage.py run_huey --no-periodic"}}, ["W115"]),
+        ("abc", "Redis", {"PROCESSES": ["invalid"]}, []),
+    ],
+)
+def test_huey(settings, monkeypatch, nodes, storage, deploy, expected):
+    huey = SimpleNamespace(
+        storage=type(f"{storage}Storage", (), {"__module__": "huey.storage"})(),
+        _registry=SimpleNamespace(periodic_tasks=[SimpleNamespace(name="report")]),
+    )
+    settings.RAFTDJANGO = {"NODES": {node: f"http://{node}:1" for node in nodes}, "DEPLOY": deploy}
+    values = SimpleNamespace(RAFTDJANGO=settings.RAFTDJANGO, **HUEY)
+    monkeypatch.setattr(queue_workers, "settings", values)
+    monkeypatch.setattr(queue_workers, "import_string", lambda path: huey)
+    monkeypatch.setattr(queue_workers, "autodiscover_modules", lambda name: None)
+    assert [message.id[-4:] for message in queue_workers.check_queue_workers()] == expected

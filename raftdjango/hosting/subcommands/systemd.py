@@ -6,6 +6,7 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftdjango.hosting.systemd import static_inputs
 from raftdjango.hosting.systemd.files import write_files
 from raftdjango.hosting.systemd.project import (
     DEFAULT_DRAIN_S,
@@ -133,6 +134,7 @@ class Systemd(Operation):
                 "problems": project.problems,
                 "is_worker_missing": is_worker_missing(project),
                 "paths": required_paths(project),
+                "static_digest": static_inputs.compute_digest(),
             }
         )
         self.dialog.say(_format_installation(project, directory, paths))

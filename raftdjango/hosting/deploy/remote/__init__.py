@@ -31,6 +31,7 @@ caddy_download.py  downloads and verifies the pinned Caddy
 caddy_choice.py   chooses the Caddy that runs a release's proxy
 releases.py       builds a release beside the running one, and runs its management commands
 build_commands.py  runs `collectstatic` and the project's other build commands
+static_reuse.py   copies the previous release's static files if they have not changed
 toolchain.py      installs uv and the project's version of Python
 virtualenvs.py    installs a release's packages with uv
 pip_settings.py   translates pip's configuration for uv

@@ -18,7 +18,13 @@ from pathlib import Path
 
 def compile_release(root: str, earlier_root: str = "") -> None:
     """Create the missing bytecode below `root`."""
-    for directory, _, names in os.walk(root):
+    unchanged = _unchanged_packages(Path(root))
+    for directory, subdirectories, names in os.walk(root):
+        subdirectories[:] = [
+            name
+            for name in subdirectories
+            if name != "__pycache__" and f"{directory}/{name}" not in unchanged
+        ]
         for name in names:
             if not name.endswith(".py"):
                 continue
@@ -31,6 +37,18 @@ def compile_release(root: str, earlier_root: str = "") -> None:
                     _copy_bytecode(Path(earlier_root + path.removeprefix(root)), Path(path))
             # This skips a file with valid bytecode. A file that does not compile may be a template.
             compileall.compile_file(path, quiet=2)
+
+
+def _unchanged_packages(root: Path) -> set[str]:
+    """Return the directories in site-packages whose files are all links to an earlier release."""
+    linked: set[str] = set()
+    installed: set[str] = set()
+    for record in root.glob(".venv/lib/*/site-packages/*.dist-info/RECORD"):
+        lines = record.read_text(encoding="utf-8").splitlines()
+        names = {line.lstrip('"').partition("/")[0] for line in lines}
+        directories = linked if record.stat().st_uid == 0 else installed
+        directories.update(f"{record.parents[1]}/{name}" for name in names)
+    return linked - installed
 
 
 def _discard_linked_bytecode(source: str) -> None:

@@ -28,6 +28,7 @@ from . import (
     probes,
     proxy,
     services,
+    static_reuse,
     toolchain,
     unit_validation,
 )
@@ -117,6 +118,8 @@ class Build(Installation):
     """The warnings of `raftctl systemd`. This key is missing before release 0.7."""
     release: NotRequired[Release]
     """The input of the build. This key is missing from the records of release 0.5."""
+    static_key: NotRequired[str | None]
+    """Identifies the collected static files, if possible. Releases 0.5 and 0.6 have no such key."""
     fingerprint: NotRequired[Fingerprint]
     """This key is missing from the records of releases 0.5 and 0.6."""
 
@@ -249,6 +252,7 @@ def build(
         "paths": paths,
         "warnings": report["warnings"],
         "release": release,
+        "static_key": static_reuse.compute_key(site, release, installation, report),
     }
 
 
@@ -351,7 +355,9 @@ def _create_directories(site: Site, directories: list[Path]) -> None:
 
 def finish(site: Site, release: Release, result: Build) -> str:
     """Run the build commands, and check and record the release. Return the checks' warnings."""
-    build_commands.run_all(site, release)
+    previous = next(iter(_builds(site).values()), None)
+    if not static_reuse.copy_if_unchanged(site, result, previous):
+        build_commands.run_all(site, release)
     static_root = result["paths"]["static_root"] if release["has_static_files"] else None
     if static_root and not Path(static_root).resolve().is_relative_to(site.releases.resolve()):
         # It may be on a network file system, where root has no privileges.

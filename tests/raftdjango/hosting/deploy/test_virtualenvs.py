@@ -135,6 +135,15 @@ def test_replaced_module_with_the_same_size_and_time_gets_new_bytecode(builder, 
     assert (value_of(builder.build(), "lib"), value_of(first, "lib")) == ("2", "1")
 
 
+def test_new_part_of_a_namespace_package_is_compiled(builder):
+    for name in ("north", "south"):
+        write_wheel(builder.index, name, "1", {f"compass/{name}.py": ""})
+    builder.require("north")
+    builder.build()
+    builder.require("north", "south")
+    assert installed(builder.build(), "compass/__pycache__/south.*.pyc")
+
+
 def test_packages_that_have_a_file_in_common(builder):
     builder.require("left")
     first = builder.build()

@@ -9,8 +9,9 @@ tolerance.py      the rules for each operation; start reading here
 history.py        Django's migration graph for a given list of applied migrations
 steps.py          applies the rules to a sequence of migrations
 pending.py        the migrations that `migrate` would apply
-gaps.py           the columns that the models need, but that no migration creates
+gaps.py           the model changes that have no migration, and that make queries fail
 extra.py          the applied migrations that other code is missing, and which of them to reverse
+losses.py         the data that a reversal would destroy, although the other code uses it
 reversal.py       finds the `migrate` commands that reverse exactly those migrations
 databases.py      reads the applied migrations and the columns
 schema.py         the tables and columns that models use

@@ -15,9 +15,10 @@ from raftdjango.consistency import linearizable
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards
 
 if TYPE_CHECKING:
+    import sqlite3
     from collections.abc import Collection, Iterable
 
-    from raftdjango.migration_analysis.reports import DatabaseState
+    from raftdjango.migration_analysis.reports import Constraint, DatabaseState
 
 TIMEOUT_S = 60.0
 
@@ -48,7 +49,7 @@ def catch_up(alias: str, served_groups: Collection[str] | None) -> None:
 
 def empty_state() -> DatabaseState:
     """Return the state of a database that does not exist yet."""
-    return {"applied": [], "tables": {}, "tables_with_rows": []}
+    return {"applied": [], "tables": {}, "tables_with_rows": [], "not_null": {}}
 
 
 def read_states(aliases: Iterable[str], tables: Collection[str]) -> dict[str, DatabaseState]:
@@ -74,7 +75,20 @@ def _read_state(alias: str, tables: Collection[str]) -> DatabaseState:
     with closing(connect_read_only(_path(alias))) as file:
         file.execute("BEGIN")
         rows = file.execute("SELECT name FROM sqlite_master WHERE type IN ('table', 'view')")
-        return _query(file.cursor(), connection.ops, [name for (name,) in rows], tables)
+        state = _query(file.cursor(), connection.ops, [name for (name,) in rows], tables)
+        state["not_null"] = {table: _read_not_null(file, table) for table in state["tables"]}
+        return state
+
+
+def _read_not_null(file: sqlite3.Connection, table: str) -> dict[str, Constraint]:
+    # This pragma omits generated columns.
+    query = 'SELECT name, type, "notnull", dflt_value, pk FROM pragma_table_info(?)'
+    columns: dict[str, Constraint] = {}
+    for name, column_type, is_not_null, default, is_key in file.execute(query, [table]):
+        is_rowid = is_key and column_type.lower() == "integer"
+        if is_not_null and not is_rowid:
+            columns[name.lower()] = "required" if default in (None, "NULL") else "default"
+    return columns
 
 
 def _query(cursor: Any, ops: Any, existing: list[str], tables: Collection[str]) -> DatabaseState:

@@ -17,24 +17,25 @@ from __future__ import annotations
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.migration_analysis import losses
 from raftdjango.migration_analysis.history import MigrationHistory, key_of, load_files
 from raftdjango.migration_analysis.reports import (
     MigrationProblem,
-    abbreviate,
     format_keys,
     to_json,
     to_set,
 )
 from raftdjango.migration_analysis.reversal import find_commands
-from raftdjango.migration_analysis.schema import column_label, columns_of, is_migrated
+from raftdjango.migration_analysis.schema import column_label, columns_of, is_migrated, table_label
 from raftdjango.migration_analysis.steps import Effects, database_operations, new_step
-from raftdjango.migration_analysis.tolerance import fields_of, foreign_key_hazard, is_used
+from raftdjango.migration_analysis.tolerance import fields_of, foreign_key_hazard
 
 if TYPE_CHECKING:
     from django.db.migrations import Migration
     from django.db.migrations.loader import MigrationLoader
 
     from raftdjango.migration_analysis.reports import (
+        Column,
         ExtraReport,
         Key,
         Keys,
@@ -91,7 +92,8 @@ def _empty_report() -> ExtraReport:
         "problem": None,
         "restored": {},
         "tolerated": [],
-        "warnings": [],
+        "losses": [],
+        "is_recreated": False,
     }
 
 
@@ -166,9 +168,9 @@ class _Database:
         keys = [key for key in map(key_of, reversed(comparison.migrations)) if key in selected]
         if not keys:
             return
+        self._note_losses(keys, self._compare_columns(keys, report), report)
         try:
             self._check_history(keys)
-            self._compare_columns(keys, report)
             for key in keys:
                 self._check_is_reversible(self._history.graph.nodes[key])
             commands, keys = find_commands(self._history, set(comparison.rows), keys, self._alias)
@@ -206,24 +208,42 @@ class _Database:
                     "which is missing from the release that would reverse the others."
                 )
 
-    def _compare_columns(self, keys: list[Key], report: ExtraReport) -> None:
+    def _compare_columns(self, keys: list[Key], report: ExtraReport) -> dict[Column, str]:
+        """Note the columns that the historical models regain, and return those that they lose."""
         comparison = self._comparison
         remaining = comparison.state_of(frozenset(comparison.applied.difference(keys)))
         before = columns_of(comparison.current.apps, self._alias)
         after = columns_of(remaining.apps, self._alias)
         report["restored"][self._alias] = to_json(after.keys() - before.keys())
-        dropped = [field for name, field in before.items() if name not in after]
-        needed = [field for field in dropped if is_used(field, self._target["tables"])]
-        if not needed:
-            return
-        message = (
-            f"The reversal would drop data that the code uses: "
-            f"{abbreviate(map(column_label, needed))}. If you have renamed or squashed "
-            "migrations, list their previous names in the new migration's 'replaces' attribute."
-        )
-        if {field.model._meta.app_label for field in needed} - self._pending_apps:
-            raise MigrationProblem(message)
-        report["warnings"].append(message)
+        tables = {table for table, _ in after}
+        return {
+            (table.lower(), column.lower()): (
+                column_label(field) if table in tables else table_label(field.model)
+            )
+            for (table, column), field in before.items()
+            if (table, column) not in after
+        }
+
+    def _note_losses(
+        self, keys: list[Key], dropped: dict[Column, str], report: ExtraReport
+    ) -> None:
+        effects = [
+            effect
+            for key in reversed(keys)
+            for effect in self._comparison.effects.of(self._history.graph.nodes[key], self._alias)
+        ]
+        creations = self._target["creations"][self._alias]
+        created = to_set(creations["columns"])
+        # A pending migration may go on to rename or copy a column that it has created.
+        needed = created | {
+            (table.lower(), column.lower())
+            for table, columns in self._target["tables"].items()
+            for column in columns
+        }
+        dropped = dropped | losses.find_dropped_columns(effects)
+        report["losses"] += [label for column, label in dropped.items() if column in needed]
+        report["losses"] += losses.find_other_losses(effects, needed, creations)
+        report["is_recreated"] |= not created.isdisjoint(dropped)
 
     def _check_is_reversible(self, migration: Migration) -> None:
         for operation in database_operations(migration.operations):

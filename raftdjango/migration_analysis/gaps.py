@@ -5,12 +5,14 @@ A gap stops a deploy only if it is certain, because there is no option to overri
 
 from __future__ import annotations
 
+from collections import defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.db import connections, migrations, router
 from django.db.migrations.loader import MigrationLoader
+from django.db.models import AutoField
 
 from raftdjango.conf import is_shard
 from raftdjango.migration_analysis.schema import column_label, columns_of, table_label
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from django.db.migrations import Migration
     from django.db.migrations.state import ProjectState
 
-    from raftdjango.migration_analysis.reports import DatabaseState, Gap
+    from raftdjango.migration_analysis.reports import Constraint, DatabaseState, Gap, GapKind
 
 
 class ModelCheck:
@@ -39,6 +41,7 @@ class ModelCheck:
     ) -> None:
         self._alias = alias
         self._existing = database["tables"]
+        self._not_null = database["not_null"]
         self._pending = pending
         self._needed = columns_of(apps, alias)
         self._before = _migrated_columns(before, alias)
@@ -55,6 +58,7 @@ class ModelCheck:
             if has_migration and table not in tables and is_shard(self._alias):
                 continue  # See `management/late_apps.py`.
             yield {
+                "kind": "missing",
                 "alias": self._alias,
                 "app": field.model._meta.app_label,
                 "table": table,
@@ -64,16 +68,50 @@ class ModelCheck:
                 "has_migration": has_migration,
             }
 
-    def find_abandoned_columns(self) -> Iterator[str]:
-        """Yield a warning for each required column whose field was removed from its model."""
-        tables = {table for table, _ in self._needed}
-        for (table, column), field in self._after.items():
-            is_optional = field.null or field.has_db_default() or field.generated
-            if table in tables and (table, column) not in self._needed and not is_optional:
-                yield (
-                    f"The required field {field} was removed without a migration, so inserts may "
-                    "fail. Run 'manage.py makemigrations', and add the migration to Git."
+    def find_rejected_inserts(self) -> Iterator[Gap]:
+        """Yield the `NOT NULL` columns whose fields have been removed, or now allow NULL."""
+        before = _by_table(self._before)
+        after = _by_table(self._after)
+        for table, fields in _by_table(self._needed).items():
+            model = next(iter(fields.values())).model
+            if not self._is_stored_here(model):
+                continue
+            for column in sorted({*after[table], *self._not_null.get(table, ())}):
+                migrated = _constraint_of(after[table].get(column))
+                constraint, is_certain = self._predict(
+                    model, column, _constraint_of(before[table].get(column)), migrated
                 )
+                if kind := _conflict(fields.get(column), constraint):
+                    field = fields.get(column) or after[table].get(column)
+                    yield {
+                        "kind": kind,
+                        "alias": self._alias,
+                        "app": model._meta.app_label,
+                        "table": table,
+                        "column": column,
+                        "label": column_label(field) if field else f"the column {table}.{column}",
+                        "is_certain": is_certain and '"' not in "".join([column, *fields]),
+                        "has_migration": not _conflict(fields.get(column), migrated),
+                    }
+
+    def _predict(
+        self, model: Any, column: str, before: Constraint | None, after: Constraint | None
+    ) -> tuple[Constraint | None, bool]:
+        """Return a column's constraint after `migrate`, and whether a conflict is certain to fail.
+
+        `before` and `after` are the constraints according to the historical models.
+        """
+        app = model._meta.app_config
+        # The project may never write to a library's model, and cannot add its migration.
+        is_certain = self._is_predictable(app) and not _is_library(app)
+        if before != after:
+            return after, is_certain
+        if model._meta.db_table not in self._not_null:
+            return after, False
+        actual = self._not_null[model._meta.db_table].get(column)
+        # If a migration rebuilds the table, the column follows the historical model.
+        may_rebuild = any(item.app_label == model._meta.app_label for item in self._pending)
+        return actual, is_certain and (actual == after or not may_rebuild)
 
     def _will_exist(self, table: str, column: str) -> bool:
         if (table, column) in self._new_columns:
@@ -99,14 +137,17 @@ class ModelCheck:
 
     def _is_certain(self, field: Any, *, has_table: bool) -> bool:
         app = field.model._meta.app_config
-        if app is None or MigrationLoader.migrations_module(app.label)[0] is None:
-            return False
-        if any(_may_add_columns(migration, app.label) for migration in self._pending):
+        if not self._is_predictable(app):
             return False
         if has_table:
             return not self._is_unlisted(field)
         # A library may define a model that the project never uses, or create its table itself.
-        return "site-packages" not in Path(app.path).parts
+        return not _is_library(app)
+
+    def _is_predictable(self, app: Any) -> bool:
+        if app is None or MigrationLoader.migrations_module(app.label)[0] is None:
+            return False
+        return not any(_may_change_columns(migration, app.label) for migration in self._pending)
 
     def _is_unlisted(self, field: Any) -> bool:
         """Return whether a column could exist although `SELECT *` does not list that name."""
@@ -114,6 +155,31 @@ class ModelCheck:
         is_truncated = limit is not None and len(field.column) > limit
         is_custom = not type(field).db_type.__module__.startswith("django.")
         return is_truncated or is_custom or '"' in field.column
+
+
+def _is_library(app: Any) -> bool:
+    return "site-packages" in Path(app.path).parts
+
+
+def _by_table(columns: dict[tuple[str, str], Any]) -> defaultdict[str, dict[str, Any]]:
+    tables: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+    for (table, column), field in columns.items():
+        tables[table][column.lower()] = field
+    return tables
+
+
+def _constraint_of(field: Any) -> Constraint | None:
+    """Return the constraint that Django creates for a field, which may be None."""
+    if field is None or field.null or field.generated or isinstance(field, AutoField):
+        return None
+    return "default" if field.has_db_default() else "required"
+
+
+def _conflict(field: Any, constraint: Constraint | None) -> GapKind | None:
+    """Return how a column's constraint rejects the rows of a model that has this field, or none."""
+    if field is None or field.generated:
+        return "omitted" if constraint == "required" else None
+    return "null" if constraint and field.null else None
 
 
 def _migrated_columns(state: ProjectState, alias: str) -> dict[tuple[str, str], Any]:
@@ -124,8 +190,8 @@ def _migrated_columns(state: ProjectState, alias: str) -> dict[tuple[str, str], 
     }
 
 
-def _may_add_columns(migration: Migration, app: str) -> bool:
-    """Return whether a migration may give an app columns that its historical models don't have."""
+def _may_change_columns(migration: Migration, app: str) -> bool:
+    """Return whether a migration may make an app's tables differ from its historical models."""
     if migration.app_label == app:
         return any(operation_class(item) not in RULES for item in migration.operations)
     operations = database_operations(migration.operations)

@@ -9,11 +9,13 @@ from functools import cache, partial
 from typing import TYPE_CHECKING
 
 from django.apps import apps
+from django.conf import settings
 from django.utils.functional import cached_property
 
 from raftdjango.migration_analysis.databases import catch_up, migrated_aliases, read_states
 from raftdjango.migration_analysis.gaps import ModelCheck
 from raftdjango.migration_analysis.history import MigrationHistory, key_of, load_files, read_catalog
+from raftdjango.migration_analysis.losses import list_creations
 from raftdjango.migration_analysis.reports import to_set
 from raftdjango.migration_analysis.schema import managed_tables, tables_of
 from raftdjango.migration_analysis.steps import Effects, new_step
@@ -24,7 +26,14 @@ if TYPE_CHECKING:
     from django.db.migrations.loader import MigrationLoader
     from django.db.migrations.state import ProjectState
 
-    from raftdjango.migration_analysis.reports import DatabaseState, Key, PendingReport, Step
+    from raftdjango.migration_analysis.reports import (
+        Creations,
+        DatabaseState,
+        Gap,
+        Key,
+        PendingReport,
+        Step,
+    )
 
 
 def read_and_analyze(listed: list[str], served_groups: list[str] | None) -> PendingReport:
@@ -44,7 +53,7 @@ def analyze(databases: dict[str, DatabaseState]) -> PendingReport:
         "tables": tables_of(apps),
         "steps": [],
         "gaps": [],
-        "warnings": [],
+        "creations": {},
     }
     pending_after = cache(partial(Pending, files))
     for alias, database in databases.items():
@@ -52,8 +61,15 @@ def analyze(databases: dict[str, DatabaseState]) -> PendingReport:
         report["steps"] += pending.steps(alias)
         check = ModelCheck(alias, database, pending.migrations, pending.before, pending.after)
         report["gaps"] += check.find_gaps()
-        report["warnings"] += check.find_abandoned_columns()
+        report["gaps"] += check.find_rejected_inserts()
+        report["creations"][alias] = pending.creations(alias)
     return report
+
+
+def find_gaps(databases: dict[str, DatabaseState]) -> list[Gap]:
+    """Return the project's gaps in those of the given databases that it has."""
+    own = {alias: state for alias, state in databases.items() if alias in settings.DATABASES}
+    return analyze(own)["gaps"]
 
 
 class Pending:
@@ -77,6 +93,14 @@ class Pending:
     @cached_property
     def _effects(self) -> Effects:
         return Effects(self.migrations, self.before, tables_of(self.before.apps))
+
+    def creations(self, alias: str) -> Creations:
+        """Return what the migrations create in one database."""
+        # An empty database has nothing to lose, and examining all migrations would be slow.
+        migrations = self.migrations if self._history.rows else []
+        return list_creations(
+            [effect for item in migrations for effect in self._effects.of(item, alias)]
+        )
 
     def steps(self, alias: str) -> list[Step]:
         """Return the steps for one database. Raise `MigrationProblem` if `migrate` would fail."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Literal, TypedDict
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -11,6 +11,12 @@ Key = tuple[str, str]
 """The app label and the name of a migration."""
 Keys = list[list[str]]
 """A list of keys in JSON."""
+Column = tuple[str, str]
+"""The name of a table and the name of one of its columns."""
+Constraint = Literal["required", "default"]
+"""Whether a `NOT NULL` column needs a value in every insert, or has a default in the database."""
+GapKind = Literal["missing", "null", "omitted"]
+"""Whether a column is missing, rejects a field's NULL, or requires a value that no field has."""
 Tables = dict[str, list[str]]
 """The names of the columns, by table."""
 
@@ -54,6 +60,8 @@ class DatabaseState(TypedDict):
     tables: Tables
     """The tables that exist, of those that the code to be deployed uses."""
     tables_with_rows: list[str]
+    not_null: dict[str, dict[str, Constraint]]
+    """The `NOT NULL` columns of those tables. They are only known for SQLite."""
 
 
 class Catalog(TypedDict):
@@ -67,8 +75,9 @@ class Catalog(TypedDict):
 
 
 class Gap(TypedDict):
-    """A table or column that a model needs, but that would not exist after `migrate`."""
+    """A column that would not fit its model after `migrate`."""
 
+    kind: GapKind
     alias: str
     app: str
     table: str
@@ -76,7 +85,16 @@ class Gap(TypedDict):
     label: str
     is_certain: bool
     has_migration: bool
-    """Whether a migration that is recorded as applied should have created it."""
+    """Whether the migrations fit the model, so that `makemigrations` would not help."""
+
+
+class Creations(TypedDict):
+    """What the pending migrations of one database create. All names are in lowercase."""
+
+    columns: list[list[str]]
+    models: list[str]
+    code: list[str]
+    """A text that identifies each `RunPython` and `RunSQL` operation."""
 
 
 class PendingReport(TypedDict):
@@ -87,8 +105,8 @@ class PendingReport(TypedDict):
     tables: Tables
     """The tables that the code's models use."""
     steps: list[Step]
+    creations: dict[str, Creations]
     gaps: list[Gap]
-    warnings: list[str]
 
 
 class ExtraReport(TypedDict):
@@ -100,7 +118,10 @@ class ExtraReport(TypedDict):
     restored: dict[str, list[list[str]]]
     """The table and the name of each column that the steps recreate, by alias."""
     tolerated: Keys
-    warnings: list[str]
+    losses: list[str]
+    """The data that the steps would drop, although the other code uses it."""
+    is_recreated: bool
+    """Whether a pending migration would create such a table or column for a second time."""
 
 
 def to_set(keys: Iterable[Sequence[str]]) -> set[Key]:

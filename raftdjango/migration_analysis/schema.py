@@ -10,7 +10,7 @@ from django.db import router
 if TYPE_CHECKING:
     from django.apps.registry import Apps
 
-    from raftdjango.migration_analysis.reports import Tables
+    from raftdjango.migration_analysis.reports import Column, Tables
 
 
 def tables_of(registry: Apps) -> Tables:
@@ -40,6 +40,21 @@ def columns_of(registry: Apps, alias: str) -> dict[tuple[str, str], Any]:
         if is_migrated(model, alias)
         for field in model._meta.local_concrete_fields
     }
+
+
+def stored_columns(model: Any) -> list[Column]:
+    """Return the columns of a model and of its automatic many-to-many tables, in lowercase."""
+    options = [model._meta]
+    for field in model._meta.local_many_to_many:
+        # In a historical model, an explicit `through` may still be a string.
+        meta = getattr(field.remote_field.through, "_meta", None)
+        if meta and meta.auto_created:
+            options.append(meta)
+    return [
+        (meta.db_table.lower(), field.column.lower())
+        for meta in options
+        for field in meta.local_concrete_fields
+    ]
 
 
 def is_migrated(model: Any, alias: str) -> bool:

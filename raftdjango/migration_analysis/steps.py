@@ -15,17 +15,23 @@ from django.db.migrations.operations import fields, models
 
 from raftdjango.migration_analysis.history import key_of
 from raftdjango.migration_analysis.reports import to_json
-from raftdjango.migration_analysis.schema import column_label, is_migrated, own_table, table_label
+from raftdjango.migration_analysis.schema import (
+    column_label,
+    is_migrated,
+    own_table,
+    stored_columns,
+    table_label,
+)
 from raftdjango.migration_analysis.tolerance import RULES, Change
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from django.db.migrations import Migration
     from django.db.migrations.state import ProjectState
 
     from raftdjango.migration_analysis.history import MigrationHistory
-    from raftdjango.migration_analysis.reports import Step, Tables
+    from raftdjango.migration_analysis.reports import Column, Step, Tables
 
 
 @dataclass
@@ -37,6 +43,10 @@ class Effect:
     creates: str | None = None
     drops: str | None = None
     dropped_field: Any = None
+    operation: Any = None
+    added: Sequence[Column] = ()
+    removed: Sequence[Column] = ()
+    """If the operation renames columns, these correspond to the columns in `added`."""
 
 
 class Effects:
@@ -88,7 +98,11 @@ class Effects:
         model = old_model or change.new_model
         if model._meta.swapped or not model._meta.managed:
             return Effect(lambda _alias: False, None)
-        effect = Effect(partial(is_migrated, model), RULES[operation_class(operation)](change))
+        effect = Effect(
+            partial(is_migrated, model),
+            RULES[operation_class(operation)](change),
+            operation=operation,
+        )
         if app in self._apps_out_of_sync and old_model and change.is_table_used:
             # SQLite rebuilds a table from the historical model, and drops any other columns.
             effect.hazard = effect.hazard or (
@@ -96,6 +110,7 @@ class Effects:
                 "effect on its table is unknown."
             )
         _note_data(effect, change)
+        _note_columns(effect, change)
         return effect
 
 
@@ -117,8 +132,12 @@ def database_operations(operations: Iterable[Any]) -> Iterator[Any]:
 def _unknown_effect(operation: Any, app: str) -> Effect:
     hazard = f"The effect of {type(operation).__name__} on older code is unknown."
     if type(operation) in {migrations.RunPython, migrations.RunSQL}:
-        return Effect(lambda alias: router.allow_migrate(alias, app, **operation.hints), hazard)
-    return Effect(lambda _alias: True, hazard)
+        return Effect(
+            lambda alias: router.allow_migrate(alias, app, **operation.hints),
+            hazard,
+            operation=operation,
+        )
+    return Effect(lambda _alias: True, hazard, operation=operation)
 
 
 def _model_names(operation: Any) -> tuple[str, str]:
@@ -149,6 +168,13 @@ def _note_data(effect: Effect, change: Change) -> None:
             effect.creates = f"the column {change.label}._order"
         elif not operation.order_with_respect_to:
             effect.drops = f"the column {change.label}._order"
+
+
+def _note_columns(effect: Effect, change: Change) -> None:
+    before = stored_columns(change.old_model) if change.old_model else []
+    after = stored_columns(change.new_model) if change.new_model else []
+    effect.added = [column for column in after if column not in before]
+    effect.removed = [column for column in before if column not in after]
 
 
 def _data_label(field: Any) -> str | None:

@@ -29,6 +29,7 @@ migration_plan.py decides which migrations to apply or reverse
 extra_migrations.py  finds the applied migrations that the code is missing
 release_analysis.py  runs `raftdjango.migration_analysis` in a machine's releases
 plan_text.py      lists the migrations of a plan
+gap_text.py       describes the model changes that have no migration
 rollout.py        migrates, prepares the proxies, and checks the result
 rollout_context.py  the inputs and queries that the steps of a rollout share
 joining.py        starts the missing raftnodes, and admits new machines

@@ -7,10 +7,12 @@ this code is missing, a retained release analyzes those. See `raftdjango/migrati
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy import extra_migrations
 from raftdjango.hosting.deploy.console import on_each
+from raftdjango.hosting.deploy.gap_text import describe_gaps
 from raftdjango.hosting.deploy.plan_text import describe_steps
 from raftdjango.hosting.deploy.release_analysis import Releases
 from raftdjango.hosting.deploy.remote import analysis
@@ -68,8 +70,8 @@ def make_plan(
 ) -> MigrationPlan:
     """Return the plan for a complete release, or for this computer's code if the id is None.
 
-    With `warn_only`, extra migrations stay applied unless they have removed a column that the code
-    needs. Unlike `keep_migrations`, this is not stored, so they can still be reversed later.
+    With `warn_only`, extra migrations stay applied unless their columns would make queries
+    fail. Unlike `keep_migrations`, this is not stored, so they can still be reversed later.
     """
     try:
         return _Planner(
@@ -108,7 +110,7 @@ class _Planner:
         self._kept_earlier = machine.call(analysis.read_record, analysis.KEPT)
         self._kept: dict[str, set[Key]] = {}
         self._gaps = self._target["gaps"]
-        self._plan = MigrationPlan(warnings=list(self._target["warnings"]))
+        self._plan = MigrationPlan()
 
     def run(self) -> MigrationPlan:
         plan = self._plan
@@ -146,6 +148,9 @@ class _Planner:
 
     def _add_report(self, release_id: str, report: ExtraReport) -> None:
         plan = self._plan
+        if report["is_recreated"]:
+            # Keeping the migrations is no safer. Adding a column again can reset its values.
+            raise MigrationProblem(self._describe_losses(report))
         kept = set().union(*self._kept.values())
         plan.tolerated += to_json(to_set(report["tolerated"]) - kept)
         if self._keep_migrations:
@@ -156,25 +161,34 @@ class _Planner:
 
     def _add_reversal(self, release_id: str, report: ExtraReport) -> None:
         plan = self._plan
-        gaps = [
-            gap
-            for gap in self._gaps
-            if [gap["table"], gap["column"]] not in report["restored"].get(gap["alias"], [])
-        ]
-        if self._warn_only and gaps == self._gaps:
-            names = format_keys((step["app"], step["name"]) for step in report["steps"])
+        closed = [gap for gap in self._gaps if _is_closed_by(report, gap)]
+        if self._warn_only and not self._new_gaps(closed):
             plan.warnings.append(
                 "These migrations stay applied, although the code does not have them and may not "
-                f"work with them: {names}."
+                f"work with them: {_names(report)}."
             )
             return
+        if report["losses"]:
+            raise MigrationProblem(self._describe_losses(report))
         plan.reversal_problem = report["problem"]
         if plan.steps:
             plan.reversal_problem = "No single release has all the migrations to reverse."
         plan.reversal = {"release": release_id, "commands": report["commands"]}
         plan.steps += report["steps"]
-        plan.warnings += report["warnings"]
-        self._gaps = gaps
+        self._gaps = [gap for gap in self._gaps if gap not in closed]
+
+    def _describe_losses(self, report: ExtraReport) -> str:
+        message = (
+            f"The databases have migrations that this code does not have: {_names(report)}. "
+            f"Reversing them would drop data that the code uses: {abbreviate(report['losses'])}. "
+            "Restore the migration files as they were deployed, delete the files that replaced "
+            "them, and run 'manage.py makemigrations'. If you have renamed an app or moved a "
+            "model, undo that first. For other options, see 'Rewriting migrations' in "
+            "docs/ref/cutover.md."
+        )
+        if report["is_recreated"] or self._gaps or self._target["steps"]:
+            return message
+        return f"{message} The code has all its columns, so you can also add --keep-migrations."
 
     def _note_unknown(self, alias: str, unknown: set[Key]) -> None:
         latest = extra_migrations.latest_of(unknown, self._target, alias) - self._kept[alias]
@@ -219,27 +233,31 @@ class _Planner:
         return None
 
     def _check_gaps(self) -> None:
-        if certain := [
-            gap for gap in self._gaps if gap["is_certain"] and not self._is_accepted(gap)
-        ]:
-            raise MigrationProblem(_describe_gaps(certain, "would"))
+        certain = [gap for gap in self._gaps if gap["is_certain"] and not self._is_accepted(gap)]
+        if new := self._new_gaps(certain):
+            raise MigrationProblem(describe_gaps(new, "would"))
         if self._gaps:
-            self._plan.warnings.append(_describe_gaps(self._gaps, "may"))
+            self._plan.warnings.append(describe_gaps(self._gaps, "may"))
+
+    def _new_gaps(self, gaps: list[Gap]) -> list[Gap]:
+        """Omit the gaps that the site already runs with, which must not block an urgent fix."""
+        if not gaps:
+            return []
+        identify = itemgetter("kind", "alias", "table", "column")
+        existing = set(map(identify, self._releases.find_running_gaps(self._target)))
+        return [gap for gap in gaps if identify(gap) not in existing]
 
     def _is_accepted(self, gap: Gap) -> bool:
         return gap["has_migration"] and bool(self._kept_for(gap))
 
 
-def _describe_gaps(gaps: list[Gap], verb: str) -> str:
-    labels = abbreviate(gap["label"] for gap in gaps)
-    problem = f"The code needs {labels}, which {verb} be missing after the deploy."
-    if apps := sorted({gap["app"] for gap in gaps if not gap["has_migration"]}):
-        return (
-            f"{problem} Run 'manage.py makemigrations {' '.join(apps)}', and add the migration "
-            "files to Git."
-        )
-    return (
-        f"{problem} The database does not match the code's applied migrations. If you have edited "
-        "or deleted a migration after deploying it, restore its file, and then run 'manage.py "
-        "makemigrations'."
-    )
+def _is_closed_by(report: ExtraReport, gap: Gap) -> bool:
+    """Return whether reversing the report's migrations would remove a gap."""
+    if gap["kind"] == "missing":
+        return [gap["table"], gap["column"]] in report["restored"].get(gap["alias"], [])
+    reversed_apps = {step["app"] for step in report["steps"] if step["alias"] == gap["alias"]}
+    return gap["has_migration"] and gap["app"] in reversed_apps
+
+
+def _names(report: ExtraReport) -> str:
+    return format_keys((step["app"], step["name"]) for step in report["steps"])

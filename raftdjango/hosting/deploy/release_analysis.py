@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.remote.installed import Code
-    from raftdjango.migration_analysis.reports import Catalog, PendingReport
+    from raftdjango.migration_analysis.reports import Catalog, Gap, PendingReport
 
 R = TypeVar("R")
 
@@ -61,6 +61,16 @@ class Releases:
         report = self.call(self.code[self._target_id], pending.read_and_analyze, listed, groups)
         self._store(self._target_id, report["catalog"])
         return report
+
+    def find_running_gaps(self, target: PendingReport) -> list[Gap]:
+        """Return the gaps that the web server's code has in the same databases."""
+        web = self._machine.call(installed.find_code, self._machine.site.web_unit)
+        if web is None:
+            return []
+        try:
+            return self.call(web, pending.find_gaps, target["databases"])
+        except (MigrationProblem, OperationAborted):
+            return []
 
     def catalogs(self, warn: Callable[[str], None]) -> dict[str, Catalog]:
         """Return the migrations of each release, starting with the release in service.

@@ -108,7 +108,8 @@ def test_kept_migrations_are_remembered_until_the_code_has_them_again(site):
     new = site.deploy(V3)
     old = site.build(V2)
     plan = site.plan(old, keep_migrations=True)
-    assert plan == MigrationPlan(kept={"default": [["shop", "0003"]]})
+    assert plan == MigrationPlan(kept={"default": [["shop", "0003"]]}, warnings=plan.warnings)
+    assert "no value for the column shop_order.paid" in plan.warnings[0]
     record_kept([site], plan)
     assert site.plan(old) == plan
     assert site.process_count == 1
@@ -118,15 +119,15 @@ def test_kept_migrations_are_remembered_until_the_code_has_them_again(site):
     assert summary(site.plan(old)) == ["-0003"]
 
 
-def test_legacy_site_stops_only_if_a_needed_column_is_missing(site):
-    site.deploy(V3)
+def test_legacy_site_stops_only_if_queries_would_fail(site):
     old = site.build(V2)
+    site.deploy(V2 | migration("shop.0003", "RunSQL('SELECT 1')", after=["shop.0002"]))
     plan = site.plan(old, warn_only=True)
     assert "shop.0003" in plan.warnings.pop()
     assert plan == MigrationPlan()
-    removal = migration("shop.0004", "RemoveField('order', 'note')", after=["shop.0003"])
-    site.deploy(V3 | removal)
-    assert summary(site.plan(old, warn_only=True)) == ["-0004", "-0003"]
+    site.sql("DELETE FROM django_migrations WHERE name = '0003'")
+    site.deploy(V3)
+    assert summary(site.plan(old, warn_only=True)) == ["-0003"]
 
 
 def test_removed_required_field_can_only_be_restored_in_an_empty_table(site):
@@ -157,13 +158,8 @@ def test_removed_required_field_can_only_be_restored_in_an_empty_table(site):
             V2 | migration("shop.0004", after=["shop.0002"]),
             "shop.0004, which the code still has",
         ),
-        (
-            V1 | migration("shop.0002", ADD_NOTE, ADD_PAID, after=["shop.0001"]),
-            V1 | model("shop.Order", TOTAL, NOTE),
-            "data that the code uses: the column shop.Order.note",
-        ),
     ],
-    ids=["irreversible", "merged", "squashed", "relinked", "used"],
+    ids=["irreversible", "merged", "squashed", "relinked"],
 )
 def test_impossible_reversal(site, deployed, target, problem):
     site.deploy(deployed)
@@ -236,8 +232,10 @@ def test_rollback_into_a_squash(site):
 def test_renamed_migration(site):
     site.deploy(V2)
     base = V1 | model("shop.Order", TOTAL, NOTE)
-    plan = site.plan(site.build(base | migration("shop.new", ADD_NOTE, after=["shop.0001"])))
-    assert "'replaces'" in plan.warnings[0]
+    renamed = site.build(base | migration("shop.new", ADD_NOTE, after=["shop.0001"]))
+    for options in ({}, {"keep_migrations": True}, {"warn_only": True}):
+        with pytest.raises(OperationAborted, match=r"code uses: the column shop\.Order\.note"):
+            site.plan(renamed, **options)
     fixed = migration("shop.new", ADD_NOTE, after=["shop.0001"], replaces=["shop.0002"])
     assert site.plan(site.build(base | fixed)) == MigrationPlan()
 
@@ -276,11 +274,12 @@ def test_edited_history_is_rejected(site):
 def test_uncertain_model_changes_only_cause_warnings(site):
     sql = migration("shop.0002", "RunSQL('ALTER TABLE shop_order ADD note')", after=["shop.0001"])
     release = site.build(V1 | sql | model("shop.Order", NOTE))
-    removed, missing = site.plan(release).warnings
-    assert "shop.Order.total was removed" in removed
-    assert "shop.Order.note, which may be missing" in missing
+    (warning,) = site.plan(release).warnings
+    assert "shop.Order.total, which the database may still require" in warning
+    assert "shop.Order.note, which may be missing" in warning
     site.manage(release, "migrate")
-    assert site.plan(release).warnings == [removed]
+    with pytest.raises(OperationAborted, match=r"^The code has no value for the column shop"):
+        site.plan(release)
 
 
 def test_implicit_rowid_is_not_reported_as_missing(site):

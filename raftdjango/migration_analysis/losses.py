@@ -1,0 +1,125 @@
+"""Find the data that a reversal would destroy, although the code to be deployed uses it.
+
+If migrations were reset or renamed, the deployed migrations appear to be obsolete and their
+replacements appear to be new. Reversing the former and applying the latter would give the right
+schema, but without the data. Comparing the schemas cannot reveal that, so this module follows each
+column through the operations.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+from django.db import migrations
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftdjango.migration_analysis.reports import Column, Creations
+    from raftdjango.migration_analysis.steps import Effect
+
+
+def list_creations(effects: Sequence[Effect]) -> Creations:
+    """Return what the pending operations of one database create."""
+    return {
+        "columns": [list(column) for effect in effects for column in effect.added],
+        "models": [name for effect in effects if (name := _created_model(effect))],
+        "code": [text for effect in effects if (text := _identify_code(effect.operation))],
+    }
+
+
+def _created_model(effect: Effect) -> str | None:
+    operation = effect.operation
+    return (
+        operation.name.lower()
+        if isinstance(operation, migrations.CreateModel) and effect.added
+        else None
+    )
+
+
+def _identify_code(operation: Any) -> str | None:
+    """Return a text by which custom code can be recognized in a file that has another name."""
+    if isinstance(operation, migrations.RunSQL):
+        return _normalize(operation.sql)
+    if isinstance(operation, migrations.RunPython) and hasattr(operation.code, "__code__"):
+        # The bytecode would depend on the version of Python.
+        code = operation.code.__code__
+        strings = sorted(value for value in code.co_consts if isinstance(value, str))
+        return ascii([code.co_name, sorted(code.co_names), strings])
+    return None
+
+
+def _normalize(sql: Any) -> str:
+    statements = sql if isinstance(sql, list | tuple) else [sql or ""]
+    text = "; ".join(
+        str(item[0] if isinstance(item, list | tuple) else item) for item in statements
+    )
+    return " ".join(re.sub(r"""["'`\[\]]|\bmain\.""", "", text.lower()).split())
+
+
+def _has_reverse_code(operation: Any) -> bool:
+    if isinstance(operation, migrations.RunPython):
+        return operation.reverse_code not in (None, migrations.RunPython.noop)
+    return isinstance(operation, migrations.RunSQL) and bool(operation.reverse_sql)
+
+
+def find_dropped_columns(effects: Sequence[Effect]) -> dict[Column, str]:
+    """Return a label for each column that is missing or empty after reversing the operations.
+
+    A column that was renamed is listed under both its first and its current name.
+    """
+    # The current name of the column whose data each changed column holds during the reversal.
+    sources: dict[Column, Column | None] = {}
+    dropped: dict[Column, str] = {}
+    for effect in reversed(effects):
+        if _has_reverse_code(effect.operation):
+            # The code is presumably there to fill the columns that have been recreated.
+            sources = {column: source or column for column, source in sources.items()}
+        dropped |= _reverse(effect, sources)
+    return {column: label for column, label in dropped.items() if not sources.get(column)}
+
+
+def _reverse(effect: Effect, sources: dict[Column, Column | None]) -> dict[Column, str]:
+    """Update `sources` for one operation, and return the columns whose data it drops."""
+    taken = {column: sources.pop(column, column) for column in effect.added}
+    if len(effect.added) == len(effect.removed):  # The operation renames the columns.
+        sources.update(zip(effect.removed, taken.values(), strict=True))
+        return {}
+    sources.update(dict.fromkeys(effect.removed))
+    return {
+        name: effect.creates or f"the column {'.'.join(column)}"
+        for column, source in taken.items()
+        if source
+        for name in (column, source)
+    }
+
+
+def find_other_losses(
+    effects: Sequence[Effect], needed: set[Column], creations: Creations
+) -> Iterator[str]:
+    """Yield a label for each moved model, and for the data that custom reverse code affects."""
+    scripts = []
+    tables = {table for table, _ in find_dropped_columns(effects)}
+    for effect in reversed(effects):
+        operation = effect.operation
+        if _created_model(effect) in creations["models"] and effect.added[0][0] in tables:
+            yield str(effect.creates)
+        if _has_reverse_code(operation) and _identify_code(operation) in creations["code"]:
+            yield f"the results of a {type(operation).__name__} operation that would run again"
+        if isinstance(operation, migrations.RunSQL):
+            scripts.append(_normalize(operation.reverse_sql))
+    yield from _find_sql_losses("; ".join(scripts), needed)
+
+
+def _find_sql_losses(sql: str, needed: set[Column]) -> Iterator[str]:
+    tables = {table for table, _ in needed}
+    for match in re.finditer(r"\bdrop (?:table|view) (?:if exists )?(\w+)", sql):
+        # SQLite's way to alter a table or a view is to replace it.
+        replacement = rf"\b(rename to|into|create view( if not exists)?) {match[1]}\b"
+        if match[1] in tables and not re.search(replacement, sql[match.end() :]):
+            yield f"the table {match[1]}"
+    for match in re.finditer(r"\balter table (\w+) drop (?:column )?(\w+)", sql):
+        replacement = rf"\brename (column )?\w+ to {match[2]}\b"
+        if match.groups() in needed and not re.search(replacement, sql[match.end() :]):
+            yield f"the column {match[1]}.{match[2]}"

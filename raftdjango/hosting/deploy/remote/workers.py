@@ -171,7 +171,9 @@ def _describe_work(processes: dict[str, int]) -> str:
 
 def start(site: Site) -> list[StartedUnit]:
     """Enable and start the units, without waiting for them."""
-    return [StartedUnit(unit) for unit in permanent_units(site)]
+    # The end of a cutover reloads all units once.
+    reload = not services.installed_unit(site.cutover_unit)
+    return [StartedUnit(unit, reload=reload) for unit in permanent_units(site)]
 
 
 def wait_until_working(site: Site, units: list[StartedUnit]) -> None:

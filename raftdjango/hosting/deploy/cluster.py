@@ -97,6 +97,11 @@ def has_replicas(statuses: Statuses) -> bool:
     return any(status["replicas"]["count"] for status in statuses.values() if "replicas" in status)
 
 
+def has_archive(statuses: Statuses) -> bool:
+    """Return whether any database is archived."""
+    return any(status.get("archive") for status in statuses.values())
+
+
 def restore_advice(statuses: Statuses) -> str | None:
     """Return the warning that the cluster is empty although the archive has a site's data."""
     for status in statuses.values():

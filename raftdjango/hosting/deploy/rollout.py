@@ -14,6 +14,7 @@ after the application processes of all machines.
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.remote.survey import MachineState
 
 NEW_DATABASE_TIMEOUT_S = 60
+ARCHIVE_SCAN_S = 10
+"""The time that a new cluster gets to notice that its archive has the data of an earlier site."""
 
 
 def check_has_safe_order(changes: Collection[DataChanges], skipped_nodes: Sequence[str]) -> None:
@@ -212,6 +215,9 @@ class Rollout(RolloutContext):
 
     def _check_is_restored(self, machine: Machine) -> None:
         with errors_of(machine.node):
+            is_new = not any(state["has_web_server"] for state in self.states.values())
+            if is_new and cluster.has_archive(self.wait_for_statuses(machine)):
+                time.sleep(ARCHIVE_SCAN_S)
             if advice := cluster.restore_advice(self.wait_for_statuses(machine)):
                 raise OperationAborted(
                     f"The web servers were not started or changed. {advice} Then deploy again."

@@ -218,6 +218,16 @@ def test_site_is_not_started_on_an_empty_cluster_if_the_archive_has_data(new_fle
     assert not any(WEB in host.starts for host in fleet.hosts.values())
 
 
+def test_new_cluster_gets_time_to_scan_its_archive(new_fleet, monkeypatch):
+    fleet = new_fleet(1)
+    problem = {"code": "archive_has_the_site", "text": "Restore the archive."}
+    clock = SimpleNamespace(sleep=lambda seconds: fleet.problems.append(problem))
+    monkeypatch.setattr("raftdjango.hosting.deploy.rollout.time", clock)
+    monkeypatch.setattr("raftdjango.hosting.deploy.cluster.has_archive", lambda statuses: True)
+    with pytest.raises(OperationAborted, match="Restore the archive"):
+        fleet.deploy(1)
+
+
 # -- Adding and removing databases -----------------------------------------------------------------
 
 

@@ -11,7 +11,7 @@ from django.apps import AppConfig, apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db.models.signals import post_save
 
-from raftdjango.conf import database_path, get_settings, replicated_aliases
+from raftdjango.conf import PAUSE_SIGNAL_VARIABLE, database_path, get_settings, replicated_aliases
 from raftdjango.fileio import temporary
 from raftdjango.management.isolation import isolation
 
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 class RaftDjangoConfig(AppConfig):
     """App configuration that registers raftdjango's system checks and signal receivers.
 
-    Loading the app does not start any threads or open any sockets. In the raftnode and in operator
-    commands, this class also guards the loading of other apps so that a broken app cannot prevent
-    the command from running.
+    Loading the app does not start any threads or open any sockets, except in a deployed worker (see
+    `client/worker_pause.py`). In the raftnode and in operator commands, this class also guards the
+    loading of other apps so that a broken app cannot prevent the command from running.
     """
 
     name = "raftdjango"
@@ -64,11 +64,7 @@ class RaftDjangoConfig(AppConfig):
             from raftdjango.patches.sessions import on_session_saved
 
             post_save.connect(on_session_saved, sender="sessions.Session")
-        # A project with another broker may not have installed the app `raftdjango.celery`.
-        if "NOTIFY_SOCKET" in os.environ and "celery" in sys.modules:
-            from raftdjango.celery.unit_status import connect_signals
-
-            connect_signals()
+        _set_up_worker()
         # Django would import the SQL compiler at the first query, possibly under the write lock.
         # If this version of Django is missing a name that it needs, a system check reports that.
         with suppress(ImportError, AttributeError):
@@ -78,6 +74,21 @@ class RaftDjangoConfig(AppConfig):
                 from raftdjango.cache.cachalot import postpone_invalidations
 
                 postpone_invalidations()
+
+
+def _set_up_worker() -> None:
+    """Do what the systemd unit of a worker or a scheduler asks for."""
+    report = None
+    # A project with another broker may not have installed the app `raftdjango.celery`.
+    if "NOTIFY_SOCKET" in os.environ and "celery" in sys.modules:
+        from raftdjango.celery import unit_status
+
+        unit_status.connect_signals()
+        report = unit_status.report
+    if os.environ.get(PAUSE_SIGNAL_VARIABLE):
+        from raftdjango.client.worker_pause import pause_while_outdated
+
+        pause_while_outdated(report)
 
 
 def _data_directories() -> list[Path]:

@@ -27,6 +27,8 @@ from raftdjango.wire import advice
 ENGINE = "raftdjango.backends.sqlite3"
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"
 SERVICE_VARIABLE = advice.SERVICE_VARIABLE
+PAUSE_SIGNAL_VARIABLE = "RAFTDJANGO_PAUSE_SIGNAL"
+"""The graceful stop signal of a worker that must pause if its machine misses a deploy."""
 RELEASE_VARIABLE = "RAFTDJANGO_RELEASE"
 """Holds the id of the release that `raftctl deploy` has installed for this process."""
 DRAIN_DIR_VARIABLE = "RAFTDJANGO_DRAIN_DIR"

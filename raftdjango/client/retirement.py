@@ -3,6 +3,10 @@
 Before a cutover migrates, it records all other releases as retired (see `hosting/cutover/`). A
 machine that missed the cutover applies that record before the migration, and its old code then
 neither writes nor serves pages. Only `raftctl deploy` gives a process a release.
+
+A deploy can also record that a node is *outdated*, because the deploy skipped that node. Its code
+still fits the database and may write, but it leaves visitors and tasks to the other machines. Such
+a record names both the node and a release, so it ends as soon as the node runs the new release.
 """
 
 from __future__ import annotations
@@ -13,7 +17,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.conf import RELEASE_VARIABLE, database_path, main_alias
+from raftdjango.conf import RELEASE_VARIABLE, database_path, get_settings, main_alias
 from raftdjango.exceptions import ClusterUnavailable
 
 if TYPE_CHECKING:
@@ -23,6 +27,7 @@ if TYPE_CHECKING:
 
 RETIRED_TABLE = "raft_retired_release"
 CUTOVER_TABLE = "raft_cutover"
+SKIPPED_PREFIX = "skipped:"
 CREATE_RETIRED_TABLE = (
     f"CREATE TABLE IF NOT EXISTS {RETIRED_TABLE} "
     "(id TEXT NOT NULL PRIMARY KEY, cutover TEXT NOT NULL)"
@@ -67,6 +72,16 @@ def is_retired(release: str) -> bool:
             return _is_listed(release, lambda *query: connection.execute(*query).fetchall())
     except sqlite3.Error:
         return False
+
+
+def skipped_id(node: str, release: str) -> str:
+    """Return the id in `RETIRED_TABLE` that makes a release outdated on one node."""
+    return f"{SKIPPED_PREFIX}{node}:{release}"
+
+
+def is_outdated(release: str) -> bool:
+    """Return whether a deploy has replaced the release, but has skipped this machine."""
+    return is_retired(skipped_id(get_settings().node_id, release))
 
 
 def _is_listed(release: str, query: Query) -> bool:

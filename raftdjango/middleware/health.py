@@ -20,7 +20,9 @@ The strict URL, `/raft/health/writable`, reports `not_ready` instead of `read_on
 probes a peer. A machine cannot tell a partition from dead peers, but a proxy that asks every
 machine can.
 
-Code that a cutover has retired reports `retired`, and sends visitors the maintenance page.
+Code that a cutover has retired reports `retired`, and sends visitors the maintenance page. A
+machine that another deploy has skipped reports `outdated` while a peer is ready. It still responds
+to visitors, because they reach it only if no other machine takes them.
 """
 
 from __future__ import annotations
@@ -88,6 +90,7 @@ class MachineStatus(StrEnum):
     NOT_READY = "not_ready"
     DRAINING = "draining"
     RETIRED = "retired"
+    OUTDATED = "outdated"
     MAINTENANCE = "maintenance"
     """Only the proxy reports this status."""
 
@@ -144,7 +147,14 @@ class HealthCheckMiddleware(Middleware):
         # A deploy waits for `draining` to learn that the machine can be put back into service.
         if status is not MachineStatus.NOT_READY and _is_draining():
             return MachineStatus.DRAINING
+        if status is MachineStatus.OK and self._defers_to_newer_release():
+            return MachineStatus.OUTDATED
         return status
+
+    def _defers_to_newer_release(self) -> bool:
+        if self._release is None or not retirement.is_outdated(self._release):
+            return False
+        return self._peers.any_peer_passes("ready", get_settings())
 
     def _urlconf_loads(self) -> bool:
         try:

@@ -20,6 +20,7 @@ from raftdjango.client.retirement import (
     CREATE_RETIRED_TABLE,
     CUTOVER_TABLE,
     RETIRED_TABLE,
+    skipped_id,
 )
 from raftdjango.conf import main_alias
 from raftdjango.transaction import atomic_retry
@@ -57,8 +58,14 @@ def retire(aliases: Iterable[str], releases: Iterable[str], *, cutover: str) -> 
 
 
 def reinstate(aliases: Iterable[str], release: str) -> None:
-    """Let a release write again."""
-    _delete_retired(aliases, "id = %s", release)
+    """Let a release write again, and end the pause of any skipped machine that runs it."""
+    _delete_retired(aliases, "id = %s OR id GLOB %s", release, skipped_id("*", release))
+
+
+def record_skipped(nodes: Sequence[str], outdated: Sequence[str], release: str) -> None:
+    """Record that the nodes have missed `release`, and must pause if they run an outdated one."""
+    ids = [skipped_id(node, other) for node in nodes for other in outdated]
+    retire([main_alias()], ids, cutover=release)
 
 
 def undo_retirements(aliases: Iterable[str], cutover: str) -> None:
@@ -66,10 +73,10 @@ def undo_retirements(aliases: Iterable[str], cutover: str) -> None:
     _delete_retired(aliases, "cutover = %s AND id != cutover", cutover)
 
 
-def _delete_retired(aliases: Iterable[str], condition: str, value: str) -> None:
+def _delete_retired(aliases: Iterable[str], condition: str, *values: str) -> None:
     for alias in aliases:
         if _has_table(alias, RETIRED_TABLE):
-            _write(alias, [(f"DELETE FROM {RETIRED_TABLE} WHERE {condition}", [value])])
+            _write(alias, [(f"DELETE FROM {RETIRED_TABLE} WHERE {condition}", list(values))])
 
 
 def _has_table(alias: str, table: str) -> bool:

@@ -38,6 +38,7 @@ switching.py      switches one machine at a time
 backup_locations.py  checks that backups and the archive can be stored
 background.py     checks that Celery works
 strategy.py       decides between a rolling deploy and a cutover
+skipping.py       pauses the machines that a deploy skips
 cutover.py        migrates while requests wait, and switches all machines at once
 retained.py       finds the release for a rollback
 dry_run.py        describes what a deploy would do

@@ -63,14 +63,19 @@ def record_upgrade(machines: Sequence[Machine]) -> None:
     on_each(machines, lambda machine: machine.call(cutover.add_upgraded_nodes, nodes))
 
 
-def make_job(
-    machines: Sequence[Machine], release_id: str, plan: MigrationPlan, commands: list[list[str]]
-) -> CutoverJob:
-    """Return the job of a new cutover to the given release."""
+def other_releases(machines: Sequence[Machine], release_id: str) -> list[str]:
+    """Return all other releases that a machine might run, even if it is not among `machines`."""
 
     def known_releases(machine: Machine) -> set[str]:
         return {*machine.call(releases.history), *machine.call(releases.by_importance)}
 
+    return sorted(set().union(*on_each(machines, known_releases).values()) - {release_id})
+
+
+def make_job(
+    machines: Sequence[Machine], release_id: str, plan: MigrationPlan, commands: list[list[str]]
+) -> CutoverJob:
+    """Return the job of a new cutover to the given release."""
     with errors_of(machines[0].node):
         build = machines[0].call(releases.find_build, release_id)
     assert build is not None
@@ -81,7 +86,7 @@ def make_job(
         "reversal": plan.reversal,
         "commands": commands,
         "aliases": list(build["layout"]["groups"]),
-        "retired": sorted(set().union(*on_each(machines, known_releases).values()) - {release_id}),
+        "retired": other_releases(machines, release_id),
     }
 
 

@@ -37,6 +37,7 @@ from raftdjango.hosting.deploy import (
     proxy_ports,
     restarts,
     retained,
+    skipping,
     source,
     staging,
     switching,
@@ -368,7 +369,8 @@ class _Deployment:
         rollout.add_databases()
         rollout.import_uploads()
         rollout.migrate()
-        switching.switch_machines(rollout)
+        with skipping.pausing_skipped(rollout):
+            switching.switch_machines(rollout)
         rollout.complete_proxies()
         rollout.verify()
         self._console.say(

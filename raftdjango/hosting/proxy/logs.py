@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.proxy.cutover import HOLD_PATH
+from raftdjango.hosting.deploy.remote.proxy_config import HOLD_PATH
 from raftdjango.hosting.proxy.handlers import JSON, route
 from raftdjango.hosting.proxy.routing import IDENTITY_PATH, PEER_PATH
 from raftdjango.middleware.health import HEALTH_PATH, WRITABLE_PATH

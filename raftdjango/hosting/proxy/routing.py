@@ -33,6 +33,7 @@ from raftdjango.hosting.proxy.handlers import (
     set_variables,
     subroute,
 )
+from raftdjango.hosting.proxy.static_files import static_routes
 from raftdjango.middleware.health import HEALTH_PATH, WRITABLE_PATH, MachineStatus
 
 if TYPE_CHECKING:
@@ -116,6 +117,8 @@ def peer_routes(proxy: Proxy, forwarding: Forwarding) -> list[JSON]:
         route(DISCONNECT, when=is_probe | cutover.is_in_maintenance(proxy)),
         route(respond(204), when={"path": [IDENTITY_PATH]}),
         *headers.from_peer(),
+        # A peer that has missed a deploy does not have the files that the new pages refer to.
+        *static_routes(proxy),
         *_local_routes(proxy),
     ]
 

@@ -54,6 +54,11 @@ def _find_problems(report: Report) -> list[str]:
     ]
     if report["maintenance"] is not None:
         problems.append(f"This machine is in maintenance. {report['maintenance']}".strip())
+    elif report["has_missed_deploy"]:
+        problems.append(
+            "This machine has missed a deploy, so it leaves visitors and tasks to other machines. "
+            "Deploy again without --skip."
+        )
     elif not report["is_in_service"]:
         problems.append("The web server is not serving visitors.")
     return problems

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.conf import settings
 
-from raftdjango.conf import DRAIN_DIR_VARIABLE, NODE_ID_VARIABLE
+from raftdjango.conf import DRAIN_DIR_VARIABLE, NODE_ID_VARIABLE, PAUSE_SIGNAL_VARIABLE
 from raftdjango.fileio import durable
 from raftdjango.hosting.deploy.remote.site import QUEUE_WORKER_COMMENT, ownership_line
 from raftdjango.hosting.systemd import proxy_units
@@ -214,7 +214,7 @@ def _render_unit(project: Project, service: str, kind: Service, command: list[st
         env_file=project.paths.env_file,
         command=format_command_line(command),
         stop_timeout_s=stop_timeout_s,
-        directives=directives,
+        directives=_pausing(project, service, command) + directives,
         protection=protection,
     )
 
@@ -224,8 +224,18 @@ def _queue_directives(command: list[str]) -> str:
     text = " ".join(command)
     if not is_worker_command(command) and not queue_workers.runs(text, *queue_workers.PROGRAMS):
         return ""
-    signal = queue_workers.graceful_signal(text, getattr(settings, "HUEY", None))
-    return f"{QUEUE_WORKER_COMMENT}KillSignal={signal}\n"
+    return f"{QUEUE_WORKER_COMMENT}KillSignal={_graceful_signal(command)}\n"
+
+
+def _graceful_signal(command: list[str]) -> str:
+    return queue_workers.graceful_signal(" ".join(command), getattr(settings, "HUEY", None))
+
+
+def _pausing(project: Project, service: str, command: list[str]) -> str:
+    """Return the directive that makes a worker pause after the machine has missed a deploy."""
+    if not project.pause_skipped or service in {"raftnode", "web"}:
+        return ""
+    return f"Environment={PAUSE_SIGNAL_VARIABLE}={_graceful_signal(command)}\n"
 
 
 def _draining(project: Project) -> str:

@@ -93,6 +93,8 @@ class Project:
     """How long the web server fails its health check before it is stopped."""
     request_timeout_s: int = 0
     """The minimum request timeout for the web server."""
+    pause_skipped: bool = False
+    """Whether the workers pause after the machine has missed a deploy."""
 
     @property
     def paths(self) -> SitePaths:
@@ -131,6 +133,7 @@ def inspect_project(
         data_directories=_data_directories(raft_settings),
         port=port,
         drain_s=drain_s,
+        pause_skipped=defaults.get("PAUSE_SKIPPED", Config.pause_skipped),
         request_timeout_s=_request_timeout_s(raft_settings),
     )
     project.commands["raftnode"] = [sys.executable, *manage_arguments, "raftnode"]

@@ -30,6 +30,7 @@ ACTIONS: dict[str, Callable[[Any], object]] = {
     "conclude": migrating.conclude,
     "catch_up": lambda _: migrating.catch_up(backed_up_aliases()),
     "reinstate": lambda release: records.reinstate(backed_up_aliases(), release),
+    "skip": lambda arguments: records.record_skipped(**arguments),
 }
 
 

@@ -13,6 +13,8 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 from django.utils import timezone
 
+from raftdjango.client import retirement, worker_pause
+from raftdjango.conf import raw_settings
 from raftdjango.locks import lock_database_alias
 from raftdjango.models import JobRun
 from raftdjango.ops.cron.job_process import run_program
@@ -70,6 +72,12 @@ class Command(BaseCommand):
                 returncode=EXIT_NOT_FOUND,
             )
         _check_database()
+        if _has_missed_deploy():
+            self.stdout.write(
+                f"The job {name!r} is left to the other machines, because this machine has missed "
+                "a deploy."
+            )
+            return
         if schedule := options["schedule"]:
             started_at = schedule.last_due(started_at, timezone.get_default_timezone())
             every = UNIT_SECONDS["m"]
@@ -106,6 +114,19 @@ def _parse_schedule(text: str) -> Schedule:
         return Schedule.parse(text)
     except ValueError as error:
         raise ArgumentTypeError(str(error)) from None
+
+
+def _has_missed_deploy() -> bool:
+    release = retirement.current_release()
+    if release is None or not (raw_settings().get("DEPLOY") or {}).get("PAUSE_SKIPPED"):
+        return False
+    if not worker_pause.catch_up():
+        raise CommandError(
+            "The job was not started on this machine, which has not caught up with the cluster. "
+            f"Check '{MANAGE} raftctl status'.",
+            returncode=NOT_RUN_EXIT_STATUS,
+        )
+    return retirement.is_outdated(release)
 
 
 def _check_database() -> None:

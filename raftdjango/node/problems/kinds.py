@@ -325,6 +325,11 @@ class ProblemKind(Enum):
         text="The release on {machine} does not fit the data, so its requests may fail.",
         next_step=_DETAIL_ONLY,
     )
+    OUTDATED_RELEASE = Row(
+        Severity.NOTE,
+        text="{machine} has missed a deploy, so it leaves visitors and tasks to other machines.",
+        next_step="Run 'raftctl deploy' on your computer, and include this machine.",
+    )
     UNTAKEN_TASKS = Row(
         Severity.NOTE,
         text=_DETAIL_ONLY,

@@ -34,6 +34,7 @@ SUBJECTS = {
     ProblemKind.CUTOVER.code: "A deploy is still showing the maintenance page on {node}",
     ProblemKind.WEB_SERVER.code: "The web server is not running on {node}",
     ProblemKind.UNFIT_RELEASE.code: "The release on {node} does not fit the data",
+    ProblemKind.OUTDATED_RELEASE.code: "{node} has missed a deploy",
     ProblemKind.UNTAKEN_TASKS.code: "No worker is taking tasks",
     ProblemKind.FAILED_JOB.code: "The job {job} has failed",
     ProblemKind.FAILED_REHEARSAL.code: "The restore rehearsal has failed",

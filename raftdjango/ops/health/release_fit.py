@@ -11,7 +11,7 @@ from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE, installed_release
+from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE, installed_release, skipped_id
 from raftdjango.conf import backed_up_aliases, database_path, get_settings
 from raftdjango.migration_analysis.databases import migrated_aliases
 from raftdjango.migration_analysis.history import MigrationHistory, load_files
@@ -111,7 +111,7 @@ def explain(differences: Differences) -> str:
 
 
 def find_release_problems() -> list[Problem]:
-    """Return a problem if this machine's release is retired, or needs unapplied migrations."""
+    """Return a problem if this machine's release is retired or outdated, or needs migrations."""
     release = installed_release()
     if release is None:
         return []
@@ -124,10 +124,12 @@ def find_release_problems() -> list[Problem]:
     is_retired = is_retired_in(records, release)
     # After a rollback, a release normally runs with migrations that it does not have.
     differences = compare(migrated, working={} if is_retired else migrated)
-    if not is_retired and not differences.missing:
-        return []
     node = get_settings().node_id
-    return [Problem.create(ProblemKind.UNFIT_RELEASE, explain(differences), machine=node)]
+    if is_retired or differences.missing:
+        return [Problem.create(ProblemKind.UNFIT_RELEASE, explain(differences), machine=node)]
+    if is_retired_in(records, skipped_id(node, release)):
+        return [Problem.create(ProblemKind.OUTDATED_RELEASE, machine=node)]
+    return []
 
 
 def is_retired_in(records: Mapping[str, DeployRecords], release: str) -> bool:

@@ -48,6 +48,7 @@ def prepare_for_release(files: Mapping[str, Path], *, is_new_cluster: bool = Fal
     if _migrations_match(differences) and _may_reinstate(release, restored, live):
         _reinstate(release, restored, working)
     for alias, records in restored.items():
+        _replace_skipped(records, live.get(alias))
         _write_records(files[alias], records)
     is_retired = is_retired_in(live | restored, release)
     return _describe(release, differences, was_retired=was_retired, is_retired=is_retired)
@@ -84,6 +85,16 @@ def _reinstate(release: str, restored: RecordsByAlias, working: RecordsByAlias) 
             records.retired.clear()
             records.retired.update(working[alias].retired)
             records.results.update(working[alias].results)
+
+
+def _replace_skipped(restored: DeployRecords, live: DeployRecords | None) -> None:
+    """Keep today's records of skipped machines, because a restore changes no machine's code."""
+    for key in list(restored.retired):
+        if key.startswith(retirement.SKIPPED_PREFIX):
+            del restored.retired[key]
+    for key, release in live.retired.items() if live else ():
+        if key.startswith(retirement.SKIPPED_PREFIX):
+            restored.retired[key] = release
 
 
 def _write_records(path: Path, records: DeployRecords) -> None:

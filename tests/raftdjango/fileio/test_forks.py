@@ -251,6 +251,7 @@ EXPLAINED = {
         "celery/broker/consumer_loop.py": 1,
         "celery/sender.py": 3,
         "celery/unit_status.py": 1,
+        "client/worker_pause.py": 1,
         "locks.py": 2,
         "management/migration_lease.py": 2,
     },

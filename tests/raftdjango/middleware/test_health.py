@@ -241,3 +241,13 @@ def test_middleware_does_not_import_the_raftnode_or_the_operations():
         "print([m for m in sys.modules if m.startswith(('raftdjango.node', 'raftdjango.ops'))])"
     )
     assert subprocess.check_output([sys.executable, "-c", script], cwd=ROOT, text=True) == "[]\n"
+
+
+def test_an_outdated_machine_steps_back_only_for_a_peer(test_mode, monkeypatch):
+    monkeypatch.setenv("RAFTDJANGO_RELEASE", "old")
+    monkeypatch.setattr(health.retirement, "is_retired", lambda key: key.startswith("skipped:"))
+    assert check() == OK
+    monkeypatch.setattr(peer_probes.PeerProbes, "any_peer_passes", lambda *arguments: True)
+    assert check() == check(path=WRITABLE) == (503, "outdated")
+    monkeypatch.setattr(health, "_is_draining", lambda: True)
+    assert check() == DRAINING

@@ -2,6 +2,7 @@
 
 import json
 import secrets
+import signal
 import subprocess
 import sys
 from unittest import mock
@@ -11,7 +12,7 @@ import pytest
 from raftdjango.hosting.deploy.remote.cutover_command import HAS_APPLIED_SCRIPT
 from raftdjango.hosting.deploy.remote.preloading import PreloadedProcess
 from tests.support.harness import STEADY, Cluster, WorkerError
-from tests.support.waiting import wait_until
+from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -140,6 +141,35 @@ def test_a_process_that_has_read_data_is_not_kept_for_later(shared):
     process = preload(shared, QUERY_ON_IMPORT="yes")
     assert not process.is_ready()
     assert "uses a database while it loads" in process.run("").stderr
+
+
+def test_a_skipped_machine_takes_no_work_after_it_boots(cluster, tmp_path, request):
+    old = secrets.token_hex(6)
+    skip = {"nodes": ["n3"], "outdated": [old], "release": "new"}
+    deploy = cluster.worker("n1")
+    cluster.stop("n3")
+    deploy.call("raftcutover", "skip", skip)
+    log = tmp_path / "log"
+    with log.open("w") as output:
+        script = "import django, signal; django.setup(); print('Working'); signal.pause()"
+        variables = {"RAFTDJANGO_RELEASE": old, "RAFTDJANGO_PAUSE_SIGNAL": "SIGUSR1"}
+        environment = cluster.environment("n3") | variables
+        process = subprocess.Popen(
+            [sys.executable, "-uc", script], env=environment, stdout=output, stderr=output
+        )
+    request.addfinalizer(process.kill)
+    cluster.start("n3")
+
+    wait_until(lambda: "Paused" in log.read_text(), "the worker's pause")
+    assert cluster.worker("n3", RAFTDJANGO_RELEASE=old).call("run_job") == []
+    assert cluster.worker("n2", RAFTDJANGO_RELEASE=old).call("run_job") == ["n2"]
+    assert_in_service(cluster, old)  # The old code remains the visitors' last resort.
+    assert "Working" not in log.read_text()
+
+    deploy.call("raftcutover", "reinstate", old)
+    wait_until(lambda: "Working" in log.read_text(), "the end of the pause")
+    deploy.call("raftcutover", "skip", skip)
+    assert process.wait(TIMEOUT_S) == -signal.SIGUSR1
 
 
 def test_concluding_waits_until_the_machine_has_applied_the_migrations(cluster):

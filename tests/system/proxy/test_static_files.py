@@ -6,6 +6,7 @@ from urllib.parse import quote
 
 import pytest
 
+from raftdjango.hosting.proxy.routing import TOKEN_HEADER
 from tests.system.proxy.conftest import both_versions
 
 pytestmark = pytest.mark.needs("caddy")
@@ -39,6 +40,18 @@ def test_the_first_directory_that_has_a_file_serves_it(start, directory, url):
     for name in ("", "css", "css/", "missing.css", "../secret", "%2e%2e/secret", "s%2A.css"):
         assert n1.echo(prefix + name)["path"] == prefix + name
     assert n1.echo(f"{prefix}site.css", body="")["method"] == "POST"
+
+
+def test_a_peer_serves_the_files_that_a_skipped_machine_does_not_have(start, directory):
+    n1, n2 = start(2, static_directories=[str(directory)])
+    (directory / "new.css").write_text("new")
+    response = n2.request(
+        "/static/new.css",
+        headers={TOKEN_HEADER: n1.proxy.forwarding.tokens[0]},
+        port=n2.proxy.forwarding.port,
+        authority=n1.proxy.forwarding.ca_file,
+    )
+    assert response.body == b"new"
 
 
 def test_a_file_stays_available_while_a_deploy_changes_the_links(start, directory):

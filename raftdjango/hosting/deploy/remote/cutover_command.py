@@ -144,6 +144,12 @@ def reinstate(site: Site, release_id: str) -> None:
     call(site, release_id, "reinstate", release_id, "The release could not be recorded")
 
 
+def record_skipped(site: Site, release_id: str, nodes: list[str], outdated: list[str]) -> None:
+    """Make the nodes pause for as long as they run any of the outdated releases."""
+    arguments = {"nodes": nodes, "outdated": outdated, "release": release_id}
+    call(site, release_id, "skip", arguments, "The skipped machines could not be recorded")
+
+
 def call(site: Site, release_id: str, action: str, argument: object, failure: str) -> Any:
     """Return the result of an action, or raise `StepFailed` with `failure` and the output."""
     process = _run(site, release_id, action, json.dumps(argument))

@@ -35,6 +35,7 @@ class Report(TypedDict):
     unit_states: dict[str, str]
     """The state of each unit that has failed, or that should be running and is not."""
     maintenance: str | None
+    has_missed_deploy: bool
     is_in_service: bool
 
 
@@ -75,6 +76,7 @@ def get_report(site: Site) -> Report:
             for unit, state in states.items()
             if state == "failed" or (unit in permanent and state != "active")
         },
+        "has_missed_deploy": probes.web_status(site) == "outdated",
         "maintenance": read_text(site.maintenance_file),
         "is_in_service": _is_in_service(site),
     }

@@ -126,4 +126,8 @@ def _units_to_restart(site: Site, units: list[str]) -> list[str]:
 
 def _web_problem(site: Site) -> str | None:
     status = probes.web_status(site)
-    return None if status in {"ok", "draining"} else f"{probes.WEB_HEALTH_PATH} reports: {status}"
+    return (
+        None
+        if status in {"ok", "draining", "outdated"}
+        else f"{probes.WEB_HEALTH_PATH} reports: {status}"
+    )

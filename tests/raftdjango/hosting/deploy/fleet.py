@@ -15,6 +15,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from types import SimpleNamespace
 
+from raftdjango.client.retirement import skipped_id
 from raftdjango.hosting.deploy import (
     console,
     dependencies,
@@ -95,6 +96,7 @@ REAL_CALLS = {
     cutover_command.catch_up,
     cutover_command.check_code_loads,
     cutover_command.migrate,
+    cutover_command.record_skipped,
     cutover_command.reinstate,
     installed.find_code,
     installed.find_other_sites,
@@ -529,6 +531,8 @@ class Host:
             return "retired"
         if self.site.drain_file.exists():
             return "draining"
+        if skipped_id(self.node, self.running[WEB]["release"]) in self.fleet.schema.retired:
+            return "outdated"
         return "ok" if self.fleet.has_majority() else "read_only"
 
     def web_port(self):

@@ -3,6 +3,9 @@
 A project's `schema` is the number of its migrations, and its code works only with that schema.
 """
 
+from itertools import product
+
+from raftdjango.client.retirement import skipped_id
 from raftdjango.hosting.cutover.migrating import choose_fit, find_partial_step
 from raftdjango.hosting.deploy.migration_plan import MigrationPlan
 from raftdjango.hosting.deploy.remote.system import StepFailed
@@ -62,6 +65,12 @@ class Schema:
 
     def _reinstate(self, release_id):
         self.retired.pop(release_id, None)
+        for node in self.fleet.hosts:
+            self.retired.pop(skipped_id(node, release_id), None)
+
+    def _skip(self, arguments):
+        for node, release in product(arguments["nodes"], arguments["outdated"]):
+            self.retired[skipped_id(node, release)] = arguments["release"]
 
     def _reverse(self, job):
         assert self.preloaded == (self.fleet.current.node, job["id"])

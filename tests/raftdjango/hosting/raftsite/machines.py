@@ -30,6 +30,7 @@ real_run = subprocess.run
 subprocess.run = lambda command, user, group, extra_groups, env, **rest: real_run(command, **rest)
 from remote import inspection, probes, survey
 inspection.PAGE_SIZE = 2
+probes.web_status = lambda site: "ok"
 probes.is_serving = lambda site: True
 probes.web_status = lambda site: "ok"
 probes.raftnode_problem = lambda site: system.read_text(root / "states/shop-raftnode.service")

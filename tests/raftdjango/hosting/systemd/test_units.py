@@ -85,6 +85,18 @@ def test_options_default_to_the_deploy_setting(write: Write, out: Path, settings
     assert "/run/other-web 0" in unit
 
 
+@pytest.mark.parametrize("pause", [False, True])
+def test_only_workers_pause_and_only_on_request(
+    write: Write, out: Path, settings: Any, pause: bool
+) -> None:
+    deploy = {"PAUSE_SKIPPED": pause, "PROCESSES": {"queue": "sleep 9"}}
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": deploy}
+    write()
+    line = "\nEnvironment=RAFTDJANGO_PAUSE_SIGNAL=SIGTERM\n"
+    units = [path.name for path in out.iterdir() if line in path.read_text()]
+    assert units == (["mysite-process-queue.service"] if pause else [])
+
+
 def test_raftnode_may_write_the_files_of_a_mailer(write: Write, out: Path, settings: Any) -> None:
     settings.MAILERS = {"default": {"OPTIONS": {"file_path": "/srv/mail"}}}
     write()

@@ -125,3 +125,13 @@ def test_unreadable_database_does_not_block_the_restore_of_another(site):
     site.write("default.backup", "12", {"A": "c"})
     assert site.restore() is None
     assert site.retired() == set()
+
+
+@pytest.mark.parametrize("migrations", ["12", "123"])
+def test_a_restore_neither_begins_nor_ends_the_pause_of_a_skipped_machine(site, migrations):
+    paused = retirement.skipped_id(release_fit.get_settings().node_id, "A")
+    site.write("default", "12", {paused: "B"})
+    site.write("default.backup", migrations, {retirement.skipped_id("other", "B"): "A"})
+    site.restore()
+    assert site.retired() == {paused}
+    assert [problem.code for problem in release_fit.find_release_problems()] == ["outdated_release"]

@@ -6,6 +6,7 @@ from contextlib import nullcontext, redirect_stdout
 from unittest import mock
 
 from asgiref.sync import async_to_sync
+from django.conf import settings
 from django.core.management import call_command
 from django.db import connections, transaction
 from django.http import HttpResponse
@@ -17,6 +18,7 @@ from raftdjango.client import retirement
 from raftdjango.client.socket import SocketClient
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.hosting.cutover import migrating, records
+from raftdjango.models import JobRun
 from tests.system.cluster.prices.models import Price
 
 urlpatterns = [path("", lambda request: HttpResponse("A page."))]
@@ -90,6 +92,12 @@ def add_price_while_being_retired():
 
     with mock.patch.object(retirement, "check_can_write", check_and_retire):
         add_price("default")
+
+
+def run_job():
+    with mock.patch.dict(settings.RAFTDJANGO, DEPLOY={"PAUSE_SKIPPED": True}):
+        call_command("raftonce", "--name=job", "--every=1d", "true", stdout=io.StringIO())
+    return list(JobRun.objects.values_list("machine", flat=True))
 
 
 def prices():

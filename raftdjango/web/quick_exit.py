@@ -1,4 +1,4 @@
-"""End a server's process without freeing its objects one by one.
+"""End a process without freeing its objects one by one.
 
 That teardown copies most of the memory that a forked worker shares with its parent. For four
 workers, it takes about as much CPU time as starting the server, and a cutover's visitors wait for

@@ -42,5 +42,5 @@ def load_migrations() -> None:
             raise OperationAborted(
                 "The project uses a database while it loads, so it cannot be loaded in advance."
             )
-    # This shortens the garbage collections during the migrations and at the exit.
+    # This shortens the garbage collections during the migrations.
     freeze_heap()

@@ -11,12 +11,14 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import BaseCommand, CommandError
+from django.db import connections
 
 from raftdjango.conf import backed_up_aliases
 from raftdjango.exceptions import ReplicationError
 from raftdjango.hosting.cutover import loading, migrating, records
 from raftdjango.hosting.deploy.remote.preloading import READY_LINE
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.web.quick_exit import exit_if_safe
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -59,3 +61,6 @@ class Command(BaseCommand):
         except (OperationAborted, ReplicationError) as error:
             raise CommandError(str(error)) from error
         self.stdout.write(f"\n{json.dumps({'result': result})}")
+        if preload:
+            connections.close_all()
+            exit_if_safe()

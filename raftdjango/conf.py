@@ -27,6 +27,8 @@ from raftdjango.wire import advice
 ENGINE = "raftdjango.backends.sqlite3"
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"
 SERVICE_VARIABLE = advice.SERVICE_VARIABLE
+UP_TO_DATE_FILE_VARIABLE = "RAFTDJANGO_UP_TO_DATE_FILE"
+"""The file with which the web server tells a new proxy that it has missed no deploy."""
 PAUSE_SIGNAL_VARIABLE = "RAFTDJANGO_PAUSE_SIGNAL"
 """The graceful stop signal of a worker that must pause if its machine misses a deploy."""
 RELEASE_VARIABLE = "RAFTDJANGO_RELEASE"

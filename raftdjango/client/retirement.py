@@ -84,6 +84,11 @@ def is_outdated(release: str) -> bool:
     return is_retired(skipped_id(get_settings().node_id, release))
 
 
+def is_replaced(release: str) -> bool:
+    """Return whether the release is either outdated on this machine or retired."""
+    return is_outdated(release) or is_retired(release)
+
+
 def _is_listed(release: str, query: Query) -> bool:
     try:
         return bool(query(f"SELECT 1 FROM main.{RETIRED_TABLE} WHERE id = ?", [release]))  # noqa: S608

@@ -85,7 +85,7 @@ def _wait_for_records() -> None:
 
 def _must_pause(release: str) -> bool:
     with _reading:
-        return retirement.is_outdated(release) or retirement.is_retired(release)
+        return retirement.is_replaced(release)
 
 
 def _stop_when_outdated(release: str, stop_signal: signal.Signals) -> None:

@@ -30,8 +30,9 @@ from __future__ import annotations
 import logging
 import os
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from enum import StrEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
@@ -47,9 +48,11 @@ from raftdjango.client.peer_probes import PeerProbes
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import (
     DRAIN_DIR_VARIABLE,
+    UP_TO_DATE_FILE_VARIABLE,
     database_path,
     get_settings,
     group_of,
+    main_alias,
     raw_settings,
     replicated_aliases,
 )
@@ -57,6 +60,7 @@ from raftdjango.data_dir.boot_marker import must_reapply_log
 from raftdjango.data_dir.corruption_report import is_corruption_reported
 from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.data_dir.known_addresses import clone_reason
+from raftdjango.fileio import durable
 from raftdjango.fileio.forks import PerProcess
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.maintenance_page import MAINTENANCE_HEADERS, MAINTENANCE_PAGE
@@ -78,6 +82,7 @@ WRITABLE_PATH = "/raft/health/writable"
 METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 STATUS_TIMEOUT_S = 2.0
 """Time after which the raftnode is not asked for the status of any further database."""
+CATCH_UP_TIMEOUT_S = 1.0
 RETIREMENT_CACHE_S = 1.0
 """How long pages are served without checking again. The backend checks every write."""
 
@@ -125,6 +130,8 @@ class HealthCheckMiddleware(Middleware):
 
     def _respond(self, request: HttpRequest) -> HttpResponseBase:
         status = self._machine_status(needs_writes=request.path_info == WRITABLE_PATH)
+        if status is MachineStatus.OK:
+            self._mark_up_to_date()
         is_in_service = status in {MachineStatus.OK, MachineStatus.READ_ONLY}
         response = JsonResponse(
             {"status": status},
@@ -155,6 +162,19 @@ class HealthCheckMiddleware(Middleware):
         if self._release is None or not retirement.is_outdated(self._release):
             return False
         return self._peers.any_peer_passes("ready", get_settings())
+
+    def _mark_up_to_date(self) -> None:
+        """Let a proxy that has just started send visitors here, unless a deploy was missed."""
+        marker = os.environ.get(UP_TO_DATE_FILE_VARIABLE)
+        # After an error, the next health check tries again.
+        with suppress(DatabaseError, OSError):
+            if not marker or Path(marker).exists():
+                return
+            # A raftnode counts as ready while it is a few entries behind.
+            with closing(SocketClient(main_alias(), pooled=True)) as client:
+                client.refresh(timeout_s=CATCH_UP_TIMEOUT_S)
+            if self._release is None or not retirement.is_replaced(self._release):
+                durable.create_file(Path(marker), b"", 0o600)
 
     def _urlconf_loads(self) -> bool:
         try:

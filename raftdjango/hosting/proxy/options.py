@@ -59,6 +59,7 @@ class Proxy(SitePaths):
     allowed_host: str = "localhost"
     static_url: str = "/static/"
     static_directories: list[str] = field(default_factory=list)
+    pause_skipped: bool = False
     hold_s: int = Config.hold_s
     loopback_address: str = "127.0.0.1"
     http_port: int = 80
@@ -109,6 +110,7 @@ def read_proxy(
         forwarding=forwarding,
         max_upload_mb=deploy.get("MAX_UPLOAD_MB", default_limit),
         access_log=deploy.get("ACCESS_LOG", Config.access_log),
+        pause_skipped=deploy.get("PAUSE_SKIPPED", Config.pause_skipped),
         hold_s=deploy.get("HOLD_S", Config.hold_s),
         ssl_header=_ssl_header(),
         allowed_host=_allowed_host(),

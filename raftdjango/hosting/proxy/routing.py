@@ -100,9 +100,12 @@ def visitor_routes(proxy: Proxy, node: str) -> list[JSON]:
     first_choice = route(
         attempt(if_healthy, route(RERAISE, unless=FAILED_HEALTH_CHECK)), unless=_is_switching(proxy)
     )
+    # Caddy trusts a server until a check has failed. After a boot, visitors would therefore wait
+    # in the socket for code that may have missed a deploy.
+    is_up_to_date = file_exists(proxy.up_to_date_file) if proxy.pause_skipped else None
     return [
         cutover.hold_route(proxy),
-        route(subroute(first_choice), unless=cutover.is_in_maintenance(proxy)),
+        route(subroute(first_choice), when=is_up_to_date, unless=cutover.is_in_maintenance(proxy)),
         *_with_peer(proxy, node, forward),
         *last_resort,
     ]

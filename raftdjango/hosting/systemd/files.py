@@ -8,7 +8,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.conf import settings
 
-from raftdjango.conf import DRAIN_DIR_VARIABLE, NODE_ID_VARIABLE, PAUSE_SIGNAL_VARIABLE
+from raftdjango.conf import (
+    DRAIN_DIR_VARIABLE,
+    NODE_ID_VARIABLE,
+    PAUSE_SIGNAL_VARIABLE,
+    UP_TO_DATE_FILE_VARIABLE,
+)
 from raftdjango.fileio import durable
 from raftdjango.hosting.deploy.remote.site import QUEUE_WORKER_COMMENT, ownership_line
 from raftdjango.hosting.systemd import proxy_units
@@ -232,9 +237,12 @@ def _graceful_signal(command: list[str]) -> str:
 
 
 def _pausing(project: Project, service: str, command: list[str]) -> str:
-    """Return the directive that makes a worker pause after the machine has missed a deploy."""
-    if not project.pause_skipped or service in {"raftnode", "web"}:
+    """Return the directive that makes a service pause after the machine has missed a deploy."""
+    if not project.pause_skipped or service == "raftnode":
         return ""
+    if service == "web":
+        marker = project.paths.up_to_date_file
+        return f"Environment={UP_TO_DATE_FILE_VARIABLE}={marker}\n" if project.proxy else ""
     return f"Environment={PAUSE_SIGNAL_VARIABLE}={_graceful_signal(command)}\n"
 
 

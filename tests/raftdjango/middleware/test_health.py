@@ -251,3 +251,16 @@ def test_an_outdated_machine_steps_back_only_for_a_peer(test_mode, monkeypatch):
     assert check() == check(path=WRITABLE) == (503, "outdated")
     monkeypatch.setattr(health, "_is_draining", lambda: True)
     assert check() == DRAINING
+
+
+@pytest.mark.parametrize("is_skipped", [False, True])
+def test_the_proxy_is_told_only_after_catching_up(test_mode, monkeypatch, tmp_path, is_skipped):
+    client = mock.Mock()
+    monkeypatch.setenv("RAFTDJANGO_RELEASE", "old")
+    monkeypatch.setenv("RAFTDJANGO_UP_TO_DATE_FILE", str(tmp_path / "marker"))
+    monkeypatch.setattr(health, "SocketClient", mock.Mock(return_value=client))
+    monkeypatch.setattr(
+        health.retirement, "is_outdated", lambda release: is_skipped and client.refresh.called
+    )
+    assert check() == OK
+    assert (tmp_path / "marker").exists() != is_skipped

@@ -120,6 +120,11 @@ class SitePaths:
         return Path(self.runtime_root, f"{self.name}-proxy", "admin.sock")
 
     @property
+    def up_to_date_file(self) -> Path:
+        """Shows that the web server has missed no deploy. It is deleted when the proxy stops."""
+        return self.admin_socket.with_name("up-to-date")
+
+    @property
     def proxy_state(self) -> Path:
         """The directory in which Caddy stores its data."""
         return Path(self.state_root, f"{self.name}-proxy")

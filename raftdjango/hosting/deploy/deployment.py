@@ -138,9 +138,9 @@ class _Deployment:
         with missing_files.named_on_failure(self._unbuilt, self._console.warn):
             changes = self._stage(machines, release_by_node)
         self._report_missing(missing_files.after_build(self._unbuilt, machines, release_by_node))
+        preflight.decide_restarts(machines, release_by_node, self._request)
         # Usually, only the built release shows whether the raftnodes must restart.
         self._check_skipped_machines(machines, states, release_by_node)
-        preflight.announce_restarts(machines, release["id"])
         if self._request.new_certificates:
             tls.check_can_replace(machines, release["id"])
         rollout = Rollout(

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.remote.releases import Release
     from raftdjango.hosting.deploy.remote.survey import MachineState
+    from raftdjango.hosting.deploy.request import DeployRequest
 
 USER_IDS = range(500, 900)
 """The part of Debian's range for system users that its packages are least likely to reach."""
@@ -93,14 +94,22 @@ def skip_problem(
     return None
 
 
-def announce_restarts(machines: Sequence[Machine], release_id: str) -> None:
-    """Say which raftnodes the built release will restart, and why."""
+def decide_restarts(
+    machines: Sequence[Machine], release_by_node: Mapping[str, Release], request: DeployRequest
+) -> None:
+    """Decide which raftnodes the built release will restart, and say why."""
+    # A single server lets its requests wait, whereas either of two servers has the deciding vote.
+    can_spare = not request.skipped_nodes and len(machines) != 2
 
-    def announce(machine: Machine) -> None:
-        if reason := machine.call(raftnode.restart_reason, release_id):
+    def decide(machine: Machine) -> None:
+        release = release_by_node[machine.node]
+        machine.call(
+            raftnode.examine, release, is_requested=request.restart_raftnodes, can_spare=can_spare
+        )
+        if reason := machine.call(raftnode.restart_reason, release["id"]):
             machine.say(f"The raftnode must restart. {reason}")
 
-    on_each(machines, announce)
+    on_each(machines, decide)
 
 
 def lock_and_survey(config: Config, machines: Sequence[Machine]) -> dict[str, MachineState]:

@@ -30,6 +30,7 @@ class DeployRequest:
     warn_only: bool = False
     """Whether migrations that might break the code only cause a warning. See `legacy.py`."""
     new_certificates: bool = False
+    restart_raftnodes: bool = False
     release: str | None = None
     """The retained release to deploy instead of the checkout."""
 
@@ -43,6 +44,8 @@ class DeployRequest:
                 "--new-certificates cannot be combined with --skip, because the other machines "
                 "would no longer trust the skipped machine. Repair or remove that machine first."
             )
+        if self.restart_raftnodes and self.raftnodes_only:
+            raise UsageError("--restart-raftnodes cannot be combined with --raftnodes-only.")
         self._check_release()
 
     def _check_release(self) -> None:

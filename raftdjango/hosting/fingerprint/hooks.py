@@ -18,7 +18,7 @@ from django.db.models import signals
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from django.db.models import Field, Model
+    from django.db.models import Field
 
     from raftdjango.hosting.fingerprint.sources import Sources
 
@@ -40,7 +40,7 @@ def find_all(sources: Sources) -> Iterator[object]:
     yield from _logging_objects()
     yield from _library_attributes(sources)
     if apps.is_installed("django.contrib.auth"):
-        yield from _login_objects(sources)
+        yield from _login_objects()
 
 
 def user_fields() -> list[Field[Any, Any]]:
@@ -50,7 +50,7 @@ def user_fields() -> list[Field[Any, Any]]:
     return list(get_user_model()._meta.concrete_fields)
 
 
-def _login_objects(sources: Sources) -> Iterator[object]:
+def _login_objects() -> Iterator[object]:
     user_model = get_user_model()
     yield user_model
     yield user_model._default_manager
@@ -59,16 +59,21 @@ def _login_objects(sources: Sources) -> Iterator[object]:
     # A login saves the user if the password's hash is outdated.
     for signal in (signals.pre_init, signals.post_init, signals.pre_save, signals.post_save):
         yield from _receivers(signal, user_model)
-    # Code can reach a related model without importing it, as in `user.profile`.
-    if any(map(sources.files_of, settings.AUTHENTICATION_BACKENDS)):
-        yield from apps.get_models()
-    elif sources.file_of_definition(user_model):
-        yield from _single_relations(user_model)
 
 
-def _single_relations(model: type[Model]) -> list[object]:
-    fields = model._meta.get_fields()
-    return [field.related_model for field in fields if field.one_to_one or field.many_to_one]
+def related_models(sources: Sources) -> list[object]:
+    """Return the models that the sources can reach without importing them, as in `user.profile`."""
+    if sources.mentions("get_model") or any(
+        map(sources.files_of, settings.AUTHENTICATION_BACKENDS)
+    ):
+        return list(apps.get_models())
+    if not apps.is_installed("django.contrib.auth"):
+        return []
+    return [
+        field.related_model
+        for field in get_user_model()._meta.get_fields()
+        if field.is_relation and sources.mentions(getattr(field, "accessor_name", field.name))
+    ]
 
 
 def _receivers(signal: Any, sender: object = None) -> list[object]:

@@ -5,11 +5,9 @@ from __future__ import annotations
 import hashlib
 import multiprocessing
 import os
-import sqlite3
-import ssl
 import sys
 import threading
-import zoneinfo
+from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,15 +17,22 @@ from django.conf import settings
 from raftdjango.hosting.fingerprint import hooks
 from raftdjango.hosting.fingerprint.settings import SettingsReader
 from raftdjango.hosting.fingerprint.sources import MustRestart, Sources
+from raftdjango.node.database.stale_indexes import software_versions
 
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.remote.releases import Fingerprint
+
+CREDENTIAL_VARIABLES = (
+    "AWS_CONFIG_FILE",
+    "AWS_SHARED_CREDENTIALS_FILE",
+    "GOOGLE_APPLICATION_CREDENTIALS",
+)
 
 
 def compute(root: Path, command: type) -> Fingerprint:
     """Return the fingerprint of the release in `root`. `command` is the raftnode's command."""
     try:
-        inputs = _collect(Sources(root), command)
+        inputs = _collect(Sources(root, settings.SETTINGS_MODULE or ""), command)
     except MustRestart as error:
         return {"digests": {}, "restart_reason": str(error)}
     digests = {
@@ -42,16 +47,17 @@ def _collect(sources: Sources, command: type) -> dict[str, object]:
     for hook in (command, *hooks.find_all(sources)):
         sources.add_definition(hook)
     setting_values = SettingsReader(sources).read()
+    for model in hooks.related_models(sources):
+        sources.add_definition(model)
     sources.check_no_sql_extensions()
     return {
+        **software_versions(),
         "Python": sys.version,
-        "SQLite": sqlite3.sqlite_version,
-        "OpenSSL": ssl.OPENSSL_VERSION,
-        "the time zone data": _time_zone_data(),
+        **_credential_files(),
         **_packages(),
         **{f"the variable {name}": value for name, value in os.environ.items()},
         **setting_values,
-        "a call in the settings": sources.calls_in(settings.SETTINGS_MODULE or ""),
+        "a call in the settings": sources.calls_in_settings(),
         "the user table": [(field.name, field.column) for field in hooks.user_fields()],
         "manage.py": Path(sys.argv[0]).read_bytes(),
         **sources.contents(),
@@ -66,9 +72,14 @@ def _check_nothing_runs() -> None:
         raise MustRestart(f"Loading the project starts the thread or process {names[0]!r}.")
 
 
-def _time_zone_data() -> list[bytes]:
-    paths = [Path(directory, "tzdata.zi") for directory in zoneinfo.TZPATH]
-    return [path.read_bytes() for path in paths if path.exists()]
+def _credential_files() -> dict[str, object]:
+    """Return the files outside the release from which a bucket's client loads its key once."""
+    named = [os.environ[name] for name in CREDENTIAL_VARIABLES if name in os.environ]
+    contents: dict[str, object] = {}
+    for name in (*named, "~/.aws/credentials", "~/.aws/config"):
+        with suppress(OSError):
+            contents[f"the file {Path(name).name}"] = Path(name).expanduser().read_bytes()
+    return contents
 
 
 def _packages() -> dict[str, object]:

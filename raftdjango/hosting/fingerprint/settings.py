@@ -27,7 +27,7 @@ UNUSED = re.compile(
     | INTERNAL_IPS | LANGUAGES | LOG(IN|OUT)_\w*URL | MIDDLEWARE | MIGRATION_MODULES | ROOT_URLCONF
     | SETTINGS_MODULE | TASKS | TEMPLATES | TEST_RUNNER | X_FRAME_OPTIONS | \w+_APPS
     | (CSRF|MESSAGE|SECURE|SESSION|STATICFILES)_\w+
-    | CHANNEL_LAYERS | HUEY | Q_CLUSTER | REST_FRAMEWORK
+    | CHANNEL_LAYERS | HUEY | Q_CLUSTER | REST_FRAMEWORK | (SOCIAL)?ACCOUNT_FORMS
     | (CELERY|COMPRESS|CORS|CRISPY|WAGTAIL|WHITENOISE)\w+
     """,
     re.VERBOSE,
@@ -45,9 +45,8 @@ class SettingsReader:
         values = self._values()
         names = [name for name in values if not UNUSED.fullmatch(name)]
         described = {name: self._describe_setting(name, values[name]) for name in names}
-        code = b"\n".join(self._sources.contents().values())
         for name in sorted(values.keys() - names):
-            if re.search(rb"\b%b\b" % re.escape(name).encode(), code):
+            if self._sources.mentions(name):
                 described[name] = self._describe_setting(name, values[name])
         # The project's own apps count only through their hooks.
         app_names = [config.name for config in apps.get_app_configs()]
@@ -58,7 +57,7 @@ class SettingsReader:
 
     def _values(self) -> dict[str, object]:
         # `settings` itself would warn about deprecated names, and reject an empty secret key.
-        holder = settings._wrapped
+        holder = vars(settings)["_wrapped"]
         values = {name: getattr(holder, name) for name in dir(holder) if name.isupper()}
         for key, value in (values.pop("RAFTDJANGO", None) or {}).items():
             if key != "DEPLOY":

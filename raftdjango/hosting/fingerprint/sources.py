@@ -15,10 +15,10 @@ from types import FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
 
 HIDDEN_DEPENDENCY = re.compile(
-    rb"\b(?:__file__|BASE_DIR|importlib|pkgutil|import_string|__import__|get_models?(?=\())\b"
+    rb"\b(?:__file__|BASE_DIR|importlib(?!\.metadata)|pkgutil|import_string|__import__)\b"
 )
 """Ways in which a module can use code or files that its import statements don't name."""
 SQL_EXTENSION = re.compile(
@@ -26,6 +26,8 @@ SQL_EXTENSION = re.compile(
     rb"|register_functions|_functions)\b"
 )
 """Ways to add or replace SQL functions. Django defines its own in the module `_functions`."""
+UNRELATED_STATEMENT = re.compile(r"[A-Z][A-Z0-9_]*\b|configure(_production)?\(")
+"""A statement that only computes settings, whose values are compared instead."""
 
 
 class MustRestart(Exception):
@@ -35,8 +37,11 @@ class MustRestart(Exception):
 class Sources:
     """The files of a release that its raftnode has been found to use."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, settings_module: str) -> None:
         self._root = root
+        # This omits the top-level `__init__.py`, which usually imports the Celery app.
+        package = self.files_of(settings_module.split(".")[0]) if "." in settings_module else []
+        self._settings = self._with_imports(self.files_of(settings_module), excluded=package)
         self._code: set[Path] = set()
         self._data: set[Path] = set()
 
@@ -57,7 +62,9 @@ class Sources:
 
     def _add_code(self, files: Iterable[Path]) -> None:
         for path in sorted(self._with_imports(files) - self._code):
-            if match := HIDDEN_DEPENDENCY.search(path.read_bytes()):
+            # Settings use these names to compute their values, and those values are compared.
+            match = HIDDEN_DEPENDENCY.search(path.read_bytes())
+            if match and path not in self._settings:
                 raise MustRestart(
                     f"It may call {self._label(path)}, which could load any part of the project "
                     f"through {match[0].decode()}."
@@ -68,6 +75,11 @@ class Sources:
         """Return the contents of the added files, by their path in the release."""
         return {self._label(path): path.read_bytes() for path in sorted(self._code | self._data)}
 
+    def mentions(self, name: str) -> bool:
+        """Return whether the added code uses an attribute with this name."""
+        pattern = re.compile(rb"""[."']%b\b""" % re.escape(name).encode())
+        return any(pattern.search(path.read_bytes()) for path in self._code)
+
     def check_no_sql_extensions(self) -> None:
         """Raise `MustRestart` if the project may affect how SQL runs, so nodes could diverge."""
         loaded = filter(None, map(self.file_of_module, list(sys.modules.values())))
@@ -75,17 +87,19 @@ class Sources:
             if SQL_EXTENSION.search(path.read_bytes()):
                 raise MustRestart(f"{self._label(path)} may register SQL functions or collations.")
 
-    def calls_in(self, module_name: str) -> list[str]:
-        """Return the statements that configure a library directly, such as `sentry_sdk.init()`."""
+    def calls_in_settings(self) -> list[str]:
+        """Return the statements that configure a library directly, such as `sentry_sdk.init()`.
+
+        This includes the functions and the variables that such a statement may be given.
+        """
         statements = [
             ast.unparse(node)
-            for path in sorted(self._with_imports(self.files_of(module_name)))
+            for path in sorted(self._settings)
             for node in ast.walk(_parse(path))
-            if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call)
+            if isinstance(node, ast.Assign | ast.FunctionDef)
+            or (isinstance(node, ast.Expr) and isinstance(node.value, ast.Call))
         ]
-        # These statements only compute settings, whose values are compared.
-        computes_setting = re.compile(r"[A-Z_]+\b|configure(_production)?\(")
-        return [text for text in statements if not computes_setting.match(text)]
+        return [text for text in statements if not UNRELATED_STATEMENT.match(text)]
 
     # -- Finding files -----------------------------------------------------------------------------
 
@@ -112,18 +126,18 @@ class Sources:
             spec = find_spec(parts[0])
         except ValueError:  # The module was created at run time.
             return []
-        if spec is None:
+        if spec is None or spec.origin in {"built-in", "frozen"}:
             return []
-        locations = spec.submodule_search_locations or [spec.origin if spec.has_location else None]
+        locations = spec.submodule_search_locations or [spec.origin or ""]
         paths = filter(None, (_in_project(self._root, location) for location in locations))
         return [file for path in paths for file in _files_below(path.parent, parts)]
 
-    def _with_imports(self, files: Iterable[Path]) -> set[Path]:
+    def _with_imports(self, files: Iterable[Path], excluded: Collection[Path] = ()) -> set[Path]:
         found: set[Path] = set()
         pending = list(files)
         while pending:
             path = pending.pop()
-            if path not in found:
+            if path not in found and path not in excluded:
                 found.add(path)
                 pending += self._imported_by(path)
         return found

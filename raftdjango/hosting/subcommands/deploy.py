@@ -98,6 +98,11 @@ class Deploy(Operation):
             help="Leave the migrations that the code does not have applied, even if it may fail.",
         ),
         Argument(
+            "--restart-raftnodes",
+            action="store_true",
+            help="Restart the raftnodes one at a time, even if nothing that they use has changed.",
+        ),
+        Argument(
             "--new-certificates",
             action="store_true",
             help="Replace the nodes' certificates, and stop trusting the earlier certificates.",
@@ -144,6 +149,7 @@ class Deploy(Operation):
             reverse_migrations=options.reverse_migrations,
             keep_migrations=options.keep_migrations,
             new_certificates=options.new_certificates,
+            restart_raftnodes=options.restart_raftnodes,
             release=options.release,
         )
         self.dialog.report(deploy(request, self.dialog))

@@ -14,6 +14,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
+from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.node.errors import StartupError
 
@@ -72,6 +73,8 @@ class Command(OperatorCommand):
         if root := options.get("fingerprint"):
             from raftdjango.hosting.fingerprint.inputs import compute
 
+            if isolation.apps_without_models:
+                raise CommandError("Some apps could not be loaded, so there is no fingerprint.")
             return self._write_line(f"\n{json.dumps(compute(root.resolve(), type(self)))}")
         return super().execute(*args, **options)
 

@@ -43,12 +43,12 @@ ModelBackend.user_can_authenticate = patches.can_authenticate
 USED = {
     "manage.py": "from django.core import management; management.execute_from_command_line()",
     "key.json": "{}",
-    "users/__init__.py": "",
+    "users/__init__.py": "from importlib.metadata import version",
     "users/models.py": (
         "from django.contrib.auth.models import AbstractUser\n"
         "class User(AbstractUser):\n"
         "    def check_password(self, password):\n"
-        "        from .rules import check"
+        "        from .rules import check; self.profile"
     ),
     "users/rules.py": "import namespace.helpers",
     "namespace/helpers.py": "from django.conf import settings; settings.INTERNAL_IPS",
@@ -138,6 +138,11 @@ def test_settings_packages_and_the_user_table_count(changes):
         "the package tool",
         "the user table",
     }
+
+
+def test_functions_in_the_settings_count(changes):
+    assert changes({"settings.py": "def scrub(event): pass"}) == {"a call in the settings"}
+    assert changes({"settings.py": "FILTER = lambda record: True"}) == {"FILTER", "settings.py"}
 
 
 def test_own_authentication_backend_may_use_any_model(changes):

@@ -199,7 +199,8 @@ def activate(
             if worker_start == WorkerStart.AFTER_PAUSE:
                 server.notify(RESUME_EVENT)
             # The deploy has not checked that the cluster can do without a raftnode that was kept.
-            keep_raftnode = keep_raftnode and probes.raftnode_problem(site) is None
+            if services.running_release(site, site.raftnode_unit) == release_id:
+                keep_raftnode = keep_raftnode and probes.raftnode_problem(site) is None
             outcome = _roll_back(site, previous_files, diversion, keep_raftnode=keep_raftnode)
             raise StepFailed(f"{error}\n{outcome}") from None
     releases.set_current(site, release_id)

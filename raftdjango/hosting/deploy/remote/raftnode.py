@@ -7,15 +7,66 @@ release whenever it next starts. Until then, `releases.prune()` keeps the releas
 
 from __future__ import annotations
 
+import re
+import time
 from typing import TYPE_CHECKING
 
-from . import releases, services
+from . import probes, releases, services
+from .system import read_text
 
 if TYPE_CHECKING:
-    from .releases import Build
+    from pathlib import Path
+
+    from .releases import Build, Release
     from .site import Site
 
 CHANGES_NAMED_MAX = 5
+ELECTION_S = 10
+"""How long a working raftnode may fail its readiness check."""
+REPLACED_LIBRARY = re.compile(r" (/usr/(?:lib|bin)/\S+) \(deleted\)$", re.MULTILINE)
+
+_findings: dict[tuple[Path, str], str | None] = {}
+"""The result of `examine()`, by site and run of the unit. A restart therefore clears a finding."""
+
+
+def examine(site: Site, release: Release, *, is_requested: bool, can_spare: bool) -> None:
+    """Look for a reason to restart the raftnode in the state of its process.
+
+    A deploy does this only once, so that no reason can appear after it has checked the majority.
+    """
+    key = _finding_key(site)
+    _findings[key] = None
+    if is_requested and services.is_active(site.raftnode_unit):
+        _findings[key] = "You passed --restart-raftnodes."
+    elif site.current_link.resolve().name != release["id"] and fits(site, release["id"]):
+        _findings[key] = _process_problem(site, release, can_spare=can_spare)
+
+
+def _finding_key(site: Site) -> tuple[Path, str]:
+    return site.records, services.get_property(site.raftnode_unit, "InvocationID")
+
+
+def _process_problem(site: Site, release: Release, *, can_spare: bool) -> str | None:
+    if services.running_release(site, site.raftnode_unit) == release["id"]:
+        return None  # An interrupted deploy has started it, and it may still be joining.
+    deadline = time.monotonic() + ELECTION_S
+    while problem := probes.raftnode_problem(site):
+        if time.monotonic() > deadline:
+            return f"It is not ready ({problem.rstrip('.')})."
+        time.sleep(1)
+    assignments = _read_process_file(site, "environ").split("\0")
+    variables = dict(item.split("=", 1) for item in assignments if "=" in item)
+    for name, value in release["environment"].items():
+        if variables.get(name, value) != value:
+            return f"It was started with another value for {name}."
+    # A system update must not block a hotfix while a machine is down.
+    if can_spare and (match := REPLACED_LIBRARY.search(_read_process_file(site, "maps"))):
+        return f"A system update has replaced {match[1]}."
+    return None
+
+
+def _read_process_file(site: Site, name: str) -> str:
+    return read_text(f"/proc/{services.get_property(site.raftnode_unit, 'MainPID')}/{name}") or ""
 
 
 def fits(site: Site, release_id: str) -> bool:
@@ -32,6 +83,8 @@ def restart_reason(site: Site, release_id: str) -> str | None:
 
 
 def _find_difference(site: Site, release_id: str) -> str | None:
+    if any(_findings.values()) and (finding := _findings.get(_finding_key(site))):
+        return finding
     running_id = services.running_release(site, site.raftnode_unit)
     if running_id == release_id:
         return None

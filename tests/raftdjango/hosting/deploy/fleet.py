@@ -104,6 +104,7 @@ REAL_CALLS = {
     pausing.resume_workers,
     ports.check_are_free,
     proxy.reload_if_outdated,
+    raftnode.examine,
     raftnode.restart_reason,
     releases.current_packages,
     releases.by_importance,
@@ -181,6 +182,8 @@ class Host:
         self.running = {}
         """The project that each running unit was started with."""
         self.environments = {}
+        self.proc_files = {}
+        """The raftnode's files in /proc."""
         self.starts = []
         self.cluster = None
         self.is_up = True
@@ -858,6 +861,11 @@ class Fleet:
             },
             restarts: {"time": clock},
             rollout_context: {"time": clock},
+            raftnode: {
+                "time": clock,
+                "_findings": {},
+                "_read_process_file": lambda site, name: self.current.proc_files.get(name, ""),
+            },
             bundle: {"pack": lambda script: b""},
             cutover: {"try_run": run, "progress": self._progress},
             cutover_command: {"call": self.schema.call, "progress": self._progress},

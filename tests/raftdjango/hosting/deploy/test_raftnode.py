@@ -58,3 +58,26 @@ def test_restart_with_a_machine_down_needs_permission(fleet):
     assert set(fleet.hosts["n1"].versions().values()) == {1}
     fleet.deploy(2, skipped_nodes=["n3"], allow_downtime=True)
     assert set(fleet.hosts["n1"].versions().values()) == {2}
+
+
+def test_restart_can_be_requested_without_a_change(fleet):
+    fleet.require_availability()
+    fleet.deploy(1, restart_raftnodes=True)
+    fleet.deploy(2)
+    assert raftnode_starts(fleet) == [2, 2, 2]
+
+
+def test_raftnode_that_is_stuck_or_has_edited_variables_restarts(fleet):
+    stuck = fleet.hosts["n1"]
+    stuck.raftnode_problem = lambda: "stuck" if stuck.starts.count(RAFTNODE) == 1 else None
+    fleet.hosts["n2"].proc_files["environ"] = "A=1\0RAFTDJANGO_SECRET=edited\0"
+    fleet.deploy(2)
+    assert raftnode_starts(fleet) == [2, 2, 1]
+
+
+def test_system_update_restarts_a_raftnode_but_blocks_no_hotfix(fleet):
+    fleet.hosts["n1"].proc_files["maps"] = "0-1 r-xp 0 fe:00 7  /usr/lib/libssl.so.3 (deleted)\n"
+    fleet.deploy(2)
+    fleet.hosts["n3"].power_off()
+    fleet.deploy(3, skipped_nodes=["n3"])
+    assert raftnode_starts(fleet) == [2, 1, 1]

@@ -60,7 +60,7 @@ from raftdjango.data_dir.boot_marker import must_reapply_log
 from raftdjango.data_dir.corruption_report import is_corruption_reported
 from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.data_dir.known_addresses import clone_reason
-from raftdjango.fileio import durable
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.forks import PerProcess
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.maintenance_page import MAINTENANCE_HEADERS, MAINTENANCE_PAGE
@@ -174,7 +174,7 @@ class HealthCheckMiddleware(Middleware):
             with closing(SocketClient(main_alias(), pooled=True)) as client:
                 client.refresh(timeout_s=CATCH_UP_TIMEOUT_S)
             if self._release is None or not retirement.is_replaced(self._release):
-                durable.create_file(Path(marker), b"", 0o600)
+                unsynced.touch(Path(marker))
 
     def _urlconf_loads(self) -> bool:
         try:

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 GENERATED_VARIABLES = (SECRET_VARIABLE, "MONITORING_TOKEN", "SECRET_KEY")
 PUBLIC_VARIABLES = (NODE_ID_VARIABLE, SERVICE_VARIABLE, ENVIRONMENT_VARIABLE)
+HEADER = "# To change a variable on all machines, run 'manage.py raftctl deploy --env NAME'."
 ENV_FILE_LINE = re.compile(
     r"""
     [ \t]*
@@ -82,7 +83,9 @@ def read_saved(
     except (OSError, UnicodeError) as error:
         raise OperationAborted(f"{path} cannot be read ({error}). Correct --env-file.") from None
     ignored = {*PUBLIC_VARIABLES, *removed}
-    variables = dotenv_files.parse(text, path, warn)
+    # A machine's own file was never meant for python-dotenv.
+    is_saved = text.startswith(HEADER)
+    variables = dotenv_files.parse(text, path, (lambda message: None) if is_saved else warn)
     return {name: value for name, value in variables.items() if name not in ignored}
 
 
@@ -105,8 +108,7 @@ def check_keeps_secrets(
 def format_env_file(variables: Mapping[str, str]) -> str:
     """Return the text of an environment file."""
     lines = [format_assignment(name, value) for name, value in variables.items()]
-    header = "# To change a variable on all machines, run 'manage.py raftctl deploy --env NAME'."
-    return "\n".join([header, *lines, ""])
+    return "\n".join([HEADER, *lines, ""])
 
 
 def secret_values(variables: Mapping[str, str]) -> list[str]:

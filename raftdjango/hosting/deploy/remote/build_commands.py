@@ -57,9 +57,15 @@ def _run(site: Site, release: Release, command: str, later_commands: list[str]) 
     words = shlex.split(command)
     if arguments := _management_arguments(command):
         words = ["python", "manage.py", *arguments]
+    if includes([command], "compilemessages"):
+        # Unpacking gives an outdated .mo file the same time as its source, so Django would skip it.
+        sources = ["find", str(root), "-name", ".venv", "-prune", "-o", "-name", "*.po"]
+        try_run([*sources, "-exec", "touch", "-c", "{}", "+"], user=site.name)
+    # Uploading static files to a bucket can take any amount of time.
+    timeout_s = 0 if includes([command], "collectstatic") else TIMEOUT_S
     variables = release["environment"]
     result = try_run(
-        ["/usr/bin/timeout", "--kill-after=10", str(TIMEOUT_S), *words],
+        ["/usr/bin/timeout", "--kill-after=10", str(timeout_s), *words],
         user=site.name,
         cwd=root / release["project_directory"],
         environment={

@@ -68,6 +68,10 @@ def test_command_that_does_not_finish_is_stopped(build, monkeypatch):
         build("tail -f manage.py")
 
 
+def test_uploaded_translation_counts_as_outdated(build):
+    build("touch -d 2020-01-01 a.mo a.po", "manage.py compilemessages", "test a.po -nt a.mo")
+
+
 def test_compilemessages_gets_gettext():
     assert "gettext" in Config("shop", {}, build=["manage.py compilemessages"]).all_packages
 

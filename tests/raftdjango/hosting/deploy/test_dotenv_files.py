@@ -40,6 +40,12 @@ def test_malformed_line_is_rejected(line):
         dotenv_files.parse(f"B=1\n{line}\n", ".env", pytest.fail)
 
 
+def test_saved_file_causes_no_warning(tmp_path):
+    path = tmp_path / "saved.env"
+    path.write_text(format_env_file({"A": "${B}"}))
+    assert read_saved(str(path), (), pytest.fail) == {"A": "${B}"}
+
+
 @given(VALUES)
 def test_saved_secret_is_restored_exactly(value):
     assert dotenv_files.parse(format_env_file({"A": value}), ".env", print) == {"A": value}

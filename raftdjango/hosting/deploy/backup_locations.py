@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.live_data import DataChanges
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.deploy.remote.releases import Installation, Release
+    from raftdjango.hosting.deploy.remote.records import Installation, Release
 
 SETTINGS = ("RAFTDJANGO['BACKUPS']", "RAFTDJANGO['ARCHIVE']")
 NEW_LOCATION_TIMEOUT_S = 120

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.migration_plan import MigrationPlan
     from raftdjango.hosting.deploy.remote.cutover_command import CutoverJob, CutoverResult
-    from raftdjango.hosting.deploy.remote.releases import Release
+    from raftdjango.hosting.deploy.remote.records import Release
 
 
 def end_interrupted(machines: Sequence[Machine], console: Console, *, is_required: bool) -> bool:

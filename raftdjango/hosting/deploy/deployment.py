@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.environment import Environment
     from raftdjango.hosting.deploy.live_data import DataChanges
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.deploy.remote.releases import Release
+    from raftdjango.hosting.deploy.remote.records import Release
     from raftdjango.hosting.deploy.remote.survey import MachineState
     from raftdjango.ops.dialog import Dialog
 

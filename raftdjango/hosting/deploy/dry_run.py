@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.deploy.remote.releases import Release
+    from raftdjango.hosting.deploy.remote.records import Release
     from raftdjango.hosting.deploy.remote.survey import MachineState
     from raftdjango.hosting.deploy.request import DeployRequest
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.deploy.remote.releases import Release
+    from raftdjango.hosting.deploy.remote.records import Release
     from raftdjango.hosting.deploy.source import Checkout
     from raftdjango.hosting.deploy.used_files import Use
 

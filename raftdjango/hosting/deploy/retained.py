@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.environment import Environment
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.deploy.remote.releases import Build, Release
+    from raftdjango.hosting.deploy.remote.records import Build, Release
 
 PREVIOUS = "previous"
 _LIST_ADVICE = "Run 'raftsite releases', and name the release that you want."

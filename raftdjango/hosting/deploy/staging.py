@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.remote.caddy_download import Source
-    from raftdjango.hosting.deploy.remote.releases import Build, Installation, Release
+    from raftdjango.hosting.deploy.remote.records import Build, Installation, Release
     from raftdjango.hosting.deploy.remote.survey import MachineState
 
 CHUNK_BYTES = 1024 * 1024

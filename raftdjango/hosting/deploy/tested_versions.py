@@ -21,7 +21,7 @@ from raftdjango.ops.packages.requirements_files import listed
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.hosting.deploy.remote.releases import Release
+    from raftdjango.hosting.deploy.remote.records import Release
     from raftdjango.ops.packages.requirements_files import RequirementsFile
 
 LOCATION = re.compile(r"(?:-e|--editable|[^-])[^\[]*(\[[\w\s,.-]*\])?")

@@ -20,7 +20,7 @@ from raftdjango.hosting.fingerprint.sources import MustRestart, Sources
 from raftdjango.node.database.stale_indexes import software_versions
 
 if TYPE_CHECKING:
-    from raftdjango.hosting.deploy.remote.releases import Fingerprint
+    from raftdjango.hosting.deploy.remote.records import Fingerprint
 
 CREDENTIAL_VARIABLES = (
     "AWS_CONFIG_FILE",

@@ -41,7 +41,7 @@ from .visitors import Diversion
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from .releases import Release
+    from .records import Release
     from .services import Files
     from .site import Site
 

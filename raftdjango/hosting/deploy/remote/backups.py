@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from .system import StepFailed, quote_output, try_run
 
 if TYPE_CHECKING:
-    from .releases import Release
+    from .records import Release
     from .site import Site
 
 ACCESS_TIMEOUT_S = 10

@@ -14,7 +14,7 @@ from .system import PATH, StepFailed, progress, quote_output, try_run
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from .releases import Release
+    from .records import Release
     from .site import Site
 
 TIMEOUT_S = 3600

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from .caddy_download import Source
-    from .releases import Release
+    from .records import Release
     from .site import Site
 
 OLDEST_CURRENT = (2, 11)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftdjango.migration_analysis.reports import Step
 
     from .cutover_command import CutoverJob, CutoverResult
-    from .releases import Release
+    from .records import Release
     from .site import Site
 
 PARTIAL_STEP_RECORD = "partial-migration"

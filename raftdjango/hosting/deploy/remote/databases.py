@@ -14,7 +14,7 @@ from .system import try_run
 
 if TYPE_CHECKING:
     from .layout import Layout
-    from .releases import Release
+    from .records import Release
     from .site import Site
 
 FIND_RETIREMENT_SCRIPT = """

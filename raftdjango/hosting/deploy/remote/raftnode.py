@@ -17,7 +17,7 @@ from .system import read_text
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from .releases import Build, Release
+    from .records import Build, Release
     from .site import Site
 
 CHANGES_NAMED_MAX = 5

@@ -19,7 +19,7 @@ import shutil
 import tempfile
 from importlib.resources import files as package_files
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from . import (
     build_commands,
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from subprocess import CompletedProcess
 
     from .layout import Layout
+    from .records import Build, Fingerprint, Installation, Release
     from .services import Files
     from .site import Site
 
@@ -65,63 +66,6 @@ exec {python} manage.py "$@"
 
 _virtualenvs: dict[Path, Virtualenv] = {}
 """The environment of each release between `unpack()` and `install()`."""
-
-
-class Release(TypedDict):
-    """The input from which a release is built on one machine."""
-
-    id: str
-    description: str
-    """The commit, for display. It does not affect the id."""
-    version: str
-    """The version of raftdjango that runs the deploy."""
-    project_directory: str
-    """The directory of manage.py, relative to the root of the repository."""
-    dependencies: toolchain.Dependencies
-    environment: dict[str, str]
-    env_file: str
-    """The same variables in the format of systemd's environment files."""
-    systemd_options: list[str]
-    has_static_files: bool
-    build: NotRequired[list[str]]
-    """The build commands. This key is missing from the records of release 0.6."""
-
-
-class Installation(TypedDict):
-    """The result of installing a release's code and requirements on one machine."""
-
-    packages: str
-    """The versions of the installed packages, in the format of a pip constraints file."""
-    layout: Layout
-    """The records of release 0.5 have neither this key nor the following keys."""
-    tools: list[str]
-    """The directories in `site.toolchain` that the release uses."""
-    reuse_key: str
-
-
-class Fingerprint(TypedDict):
-    """Everything in a release that its raftnode uses."""
-
-    digests: dict[str, str]
-    """A digest of each input, by a name that can be shown to the user."""
-    restart_reason: str | None
-    """A sentence that says why the digests cannot be relied on, or None if they can."""
-
-
-class Build(Installation):
-    """The result of building a release on one machine."""
-
-    files: Files
-    paths: dict[str, Any]
-    """The paths that the settings name on this machine, from `raftctl systemd --json`."""
-    warnings: NotRequired[list[str]]
-    """The warnings of `raftctl systemd`. This key is missing before release 0.7."""
-    release: NotRequired[Release]
-    """The input of the build. This key is missing from the records of release 0.5."""
-    static_key: NotRequired[str | None]
-    """Identifies the collected static files, if possible. Releases 0.5 and 0.6 have no such key."""
-    fingerprint: NotRequired[Fingerprint]
-    """This key is missing from the records of releases 0.5 and 0.6."""
 
 
 def find_build(site: Site, release_id: str) -> Build | None:
@@ -246,7 +190,7 @@ def build(
     _create_directories(site, sorted(set(map(Path, paths["writable"])) - skipped))
     if release["has_static_files"] and paths["static_root"]:
         create_directory(site, Path(paths["static_root"]))
-    return {
+    result = {
         **installation,
         "files": files,
         "paths": paths,
@@ -254,6 +198,7 @@ def build(
         "release": release,
         "static_key": static_reuse.compute_key(site, release, installation, report),
     }
+    return cast("Build", result)
 
 
 def log_directories(layout: Layout) -> list[Path]:

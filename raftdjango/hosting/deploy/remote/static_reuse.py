@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from .system import progress, run
 
 if TYPE_CHECKING:
-    from .releases import Build, Installation, Release
+    from .records import Build, Installation, Release
     from .site import Site
 
 

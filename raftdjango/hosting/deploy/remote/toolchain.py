@@ -20,7 +20,7 @@ from .system import progress, run, try_run
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from .releases import Release
+    from .records import Release
     from .site import Site
 
 SYSTEM_PYTHON = Path("/usr/bin/python3")

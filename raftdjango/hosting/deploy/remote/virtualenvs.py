@@ -23,7 +23,7 @@ from .system import run
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from .releases import Release
+    from .records import Release
     from .site import Site
     from .toolchain import Tools
 

@@ -118,6 +118,8 @@ class ArchiveStatus(TypedDict):
     lag_s: float
     deferred_entries: NotRequired[int]
     """The number of heartbeat entries that are waiting. Releases before 0.7 omit this key."""
+    scanned: NotRequired[bool]
+    """Whether the node has looked for another site's data. Releases before 0.7 omit this key."""
     oldest_time: float | None
     complete_since: float | None
     clock_ahead_s: int

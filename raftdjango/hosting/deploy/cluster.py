@@ -97,9 +97,12 @@ def has_replicas(statuses: Statuses) -> bool:
     return any(status["replicas"]["count"] for status in statuses.values() if "replicas" in status)
 
 
-def has_archive(statuses: Statuses) -> bool:
-    """Return whether any database is archived."""
-    return any(status.get("archive") for status in statuses.values())
+def archive_scan_problem(statuses: Statuses) -> str | None:
+    """Return the reason why `restore_advice()` cannot be relied on yet, or None if it can."""
+    archives = [status.get("archive") for status in statuses.values()]
+    if all(archive.get("scanned", True) for archive in archives if archive):
+        return None
+    return "The raftnode has not yet found out whether the archive has an earlier site's data."
 
 
 def restore_advice(statuses: Statuses) -> str | None:

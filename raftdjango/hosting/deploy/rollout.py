@@ -14,7 +14,6 @@ after the application processes of all machines.
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -50,7 +49,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.remote.survey import MachineState
 
 NEW_DATABASE_TIMEOUT_S = 60
-ARCHIVE_SCAN_S = 10
+ARCHIVE_SCAN_TIMEOUT_S = 120
 """The time that a new cluster gets to notice that its archive has the data of an earlier site."""
 
 
@@ -215,13 +214,23 @@ class Rollout(RolloutContext):
 
     def _check_is_restored(self, machine: Machine) -> None:
         with errors_of(machine.node):
-            is_new = not any(state["has_web_server"] for state in self.states.values())
-            if is_new and cluster.has_archive(self.wait_for_statuses(machine)):
-                time.sleep(ARCHIVE_SCAN_S)
+            if not any(state["has_web_server"] for state in self.states.values()):
+                self._wait_for_archive_scan(machine)
             if advice := cluster.restore_advice(self.wait_for_statuses(machine)):
                 raise OperationAborted(
                     f"The web servers were not started or changed. {advice} Then deploy again."
                 )
+
+    def _wait_for_archive_scan(self, machine: Machine) -> None:
+        try:
+            wait_until(
+                lambda: cluster.archive_scan_problem(self.wait_for_statuses(machine)),
+                "If you meant to restore a site, run 'raftsite status' before you use it.",
+                ARCHIVE_SCAN_TIMEOUT_S,
+            )
+        except OperationAborted as error:
+            # The scan follows the first base backup, which takes long only if there is data.
+            self.console.warn(str(error))
 
     def _find_ready_machine(self) -> Machine:
         ready: list[Machine] = []

@@ -318,6 +318,7 @@ class Archiver(Component):
             "writer": writer_name,
             "lag_s": round(lag_s, 1),
             "deferred_entries": self._count_deferred_entries(),
+            "scanned": bool(self._other_timelines and self._other_timelines.is_scanned),
             "oldest_time": spans[0].first_ms / 1000 if spans else None,
             "complete_since": spans[-1].first_ms / 1000 if spans and has_base else None,
             "clock_ahead_s": round(self._feed.clock.ahead_ms() / 1000),

@@ -43,6 +43,8 @@ class OtherTimelines:
         """Names of the timelines that other clusters are writing to."""
         self.empty_cluster_problem = ""
         """The warning shown if this cluster is empty but another timeline has data, or ""."""
+        self.is_scanned = False
+        """Whether an empty `empty_cluster_problem` means that there is no such problem."""
 
     @property
     def shared_archive_problem(self) -> str:
@@ -67,6 +69,10 @@ class OtherTimelines:
         own = archive.timeline(own_name)
         self.active_names = [other.name for other in others if _is_active(other, own, now_ms)]
         self.empty_cluster_problem = self._describe_empty_cluster(own, others) if others else ""
+        # Only this cluster's own segments show whether its tables have data.
+        is_undecided = others and not own.segments and archive.group == DEFAULT_DB_ALIAS
+        if self.empty_cluster_problem or not is_undecided:
+            self.is_scanned = True
 
     def _describe_empty_cluster(self, own: Timeline, others: list[Timeline]) -> str:
         has_tables = has_project_tables(self._database)

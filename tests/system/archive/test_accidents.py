@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 import pytest
 
 from raftdjango.archive.writing import write_segment
+from raftdjango.hosting.deploy.cluster import restore_advice
 from raftdjango.node.problems import ProblemKind
 from tests.raftdjango.ops.databases import rows
 from tests.support.advice import await_health, await_problem, carries_out
@@ -47,6 +48,8 @@ def test_advice_resolves_empty_cluster_and_shared_archive_problems(tmp_path):
         own = archived(site, "n1", directory)
 
         new.start()
+        wait_until(lambda: new.await_status("n1")["archive"]["scanned"], "the archive's scan")
+        assert restore_advice({"default": new.await_status("n1")})
         advice = await_problem(ProblemKind.ARCHIVE_HAS_THE_SITE, lambda: new.status("n1"))
         new.raftctl("n1", *re.search(r"raftctl (restore .*?)'", advice)[1].split(), "--yes")
         assert not problem(new, "has no data"), "it advises a second restore"

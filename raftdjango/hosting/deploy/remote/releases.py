@@ -52,6 +52,7 @@ HISTORY_LENGTH = 200
 RELEASE_VARIABLE = "RAFTDJANGO_RELEASE"
 RELEASE_ID_PATTERN = re.compile(r"[0-9a-f]{12}")
 RETRY_ADVICE = "Fix the cause, and deploy again."
+UNKNOWN_FINGERPRINT: Fingerprint = {"digests": {}, "restart_reason": "What it uses is unknown."}
 STATUS_ARGUMENTS = ["raftctl", "status", "--all", "--json", "--skip-checks", "--timeout", "10"]
 MANAGE_SCRIPT = """\
 #!/bin/sh
@@ -196,6 +197,7 @@ def build(
         "paths": paths,
         "warnings": report["warnings"],
         "release": release,
+        "fingerprint": UNKNOWN_FINGERPRINT,
         "static_key": static_reuse.compute_key(site, release, installation, report),
     }
     return cast("Build", result)
@@ -325,9 +327,7 @@ def _fingerprint(site: Site, release: Release) -> Fingerprint:
     except StepFailed as error:
         return {"digests": {}, "restart_reason": f"What it uses is unknown. {error}"}
     report = parse_json(output)
-    if "digests" not in report:
-        return {"digests": {}, "restart_reason": "It did not report what it uses."}
-    return cast("Fingerprint", report)
+    return cast("Fingerprint", report) if "digests" in report else UNKNOWN_FINGERPRINT
 
 
 def write_record(site: Site, release_id: str, result: Build) -> None:

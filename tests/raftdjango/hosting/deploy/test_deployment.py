@@ -221,9 +221,15 @@ def test_site_is_not_started_on_an_empty_cluster_if_the_archive_has_data(new_fle
 def test_new_cluster_gets_time_to_scan_its_archive(new_fleet, monkeypatch):
     fleet = new_fleet(1)
     problem = {"code": "archive_has_the_site", "text": "Restore the archive."}
-    clock = SimpleNamespace(sleep=lambda seconds: fleet.problems.append(problem))
-    monkeypatch.setattr("raftdjango.hosting.deploy.rollout.time", clock)
-    monkeypatch.setattr("raftdjango.hosting.deploy.cluster.has_archive", lambda statuses: True)
+    host = fleet.hosts["n1"]
+    get_statuses = host.get_statuses
+
+    def scan_slowly(release):
+        fleet.problems = [problem] if fleet.now > 60 else []
+        archive = {"scanned": bool(fleet.problems)}
+        return {"default": get_statuses(release)["default"] | {"archive": archive}}
+
+    monkeypatch.setattr(host, "get_statuses", scan_slowly)
     with pytest.raises(OperationAborted, match="Restore the archive"):
         fleet.deploy(1)
 

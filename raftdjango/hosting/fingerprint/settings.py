@@ -1,7 +1,7 @@
 """Describe the settings that a raftnode may read, in a form that is the same in every process.
 
 An authentication backend or a storage can read any setting. A setting therefore counts unless it is
-known to concern only pages, tasks or the deploy.
+known to concern only pages, tasks, the deploy, or project code that the raftnode does not call.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from types import BuiltinFunctionType, FunctionType
 from typing import TYPE_CHECKING
 
 from django.apps import apps
-from django.conf import settings
+from django.conf import global_settings, settings
 
 from raftdjango.hosting.fingerprint.sources import MustRestart
 
@@ -43,17 +43,30 @@ class SettingsReader:
     def read(self) -> dict[str, object]:
         """Return a description of each setting that counts, by its name."""
         values = self._values()
-        names = [name for name in values if not UNUSED.fullmatch(name)]
+        names = [name for name in values if self._may_be_read(name, values[name])]
         described = {name: self._describe_setting(name, values[name]) for name in names}
         for name in sorted(values.keys() - names):
             if self._sources.mentions(name):
                 described[name] = self._describe_setting(name, values[name])
         # The project's own apps count only through their hooks.
-        app_names = [config.name for config in apps.get_app_configs()]
-        described["the installed apps"] = [
-            name for name in app_names if not self._sources.files_of(name)
-        ]
+        described["the installed apps"] = self._library_apps()
         return described
+
+    def _may_be_read(self, name: str, value: object) -> bool:
+        """Return whether Django or a library may read a setting in a raftnode."""
+        if UNUSED.fullmatch(name):
+            return False
+        if hasattr(global_settings, name) or not isinstance(value, str):
+            return True
+        # A setting such as `PAYMENT_CLIENT = "shop.payments.Client"` is the project's own if the
+        # project loads the class itself, and the setting does not have a library's prefix.
+        return not self._sources.loads_setting(name, value) or any(
+            name.split("_")[0].lower() in app for app in self._library_apps()
+        )
+
+    def _library_apps(self) -> list[str]:
+        names = [config.name for config in apps.get_app_configs()]
+        return [name for name in names if not self._sources.files_of(name)]
 
     def _values(self) -> dict[str, object]:
         # `settings` itself would warn about deprecated names, and reject an empty secret key.

@@ -80,6 +80,13 @@ class Sources:
         pattern = re.compile(rb"""[."']%b\b""" % re.escape(name).encode())
         return any(pattern.search(path.read_bytes()) for path in self._code)
 
+    def loads_setting(self, name: str, value: str) -> bool:
+        """Return whether code beside the module that a setting names imports the setting's value."""
+        pattern = re.compile(rb"import_string\(\s*settings\.%b\b" % re.escape(name).encode())
+        directories = {path.parent for path in self.files_of(value)}
+        files = (path for directory in directories for path in directory.glob("*.py"))
+        return any(pattern.search(path.read_bytes()) for path in files)
+
     def check_no_sql_extensions(self) -> None:
         """Raise `MustRestart` if the project may affect how SQL runs, so nodes could diverge."""
         loaded = filter(None, map(self.file_of_module, list(sys.modules.values())))

@@ -23,6 +23,8 @@ DATABASES = {"default": {"ENGINE": "raftdjango.backends.sqlite3", "NAME": BASE_D
 DATABASE_ROUTERS = ["shop.routers.Router"]
 RAFTDJANGO = {"ARCHIVE": "archive", "DEPLOY": {"NAME": "shop"}}
 STORAGES = {"archive": {"BACKEND": "shop.bucket.Bucket", "OPTIONS": {"key": BASE_DIR / "key.json"}}}
+PAYMENT_CLIENT = "shop.payments.Client"
+AUTH_ADAPTER = "shop.adapters.Adapter"
 OBJECTS = [set("abcdef"), re.compile("a"), timedelta(1), sys.stdout, object()]
 LAZY = [gettext_lazy("Home"), reverse_lazy("missing")]
 """
@@ -58,6 +60,7 @@ USED = {
         "    user = models.OneToOneField('users.User', models.CASCADE)"
     ),
     "shop/__init__.py": "",
+    "shop/adapters.py": "class Adapter: pass",
     "shop/bucket.py": "class Bucket: pass",
     "shop/routers.py": "class Router: pass",
     "shop/logs.py": "import logging\nclass Handler(logging.NullHandler): pass",
@@ -68,6 +71,8 @@ UNUSED = {
     "settings.py": SETTINGS,
     "shop/models.py": SHOP_MODELS,
     "shop/on_order.py": "def saved(**kwargs): pass",
+    "shop/payments.py": "import_string(settings.PAYMENT_CLIENT)",
+    "shop/login.py": "import_string(settings.AUTH_ADAPTER)",
     "shop/views.py": "",
     "shop/templates/page.html": "",
     "users/tasks.py": "",

@@ -1,59 +1,67 @@
-"""Time the deploy of a one-line change with release 0.5 and with the current code, and a cutover.
+"""Compare the deploys of release 0.6 and the current code: a one-line change, and a cutover.
 
     sudo --preserve-env=PATH .venv/bin/python -m benchmarks deploys
 
 All deploys go to the same three hosts of `make test-hosts`, behind HAProxy, with the same settings.
+The output of each deploy is saved in artifacts/logs, with the time of each line.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import re
 import sys
 import tempfile
-import time
 from contextlib import closing
 from pathlib import Path
 
+from benchmarks.common.tables import comparison
 from tests import LOGS
 from tests.system.hosts import image, sandbox
 from tests.system.hosts.deployment import EarlierSite
 from tests.system.hosts.lab import Lab
+from tests.system.hosts.plugin import reported_hold_s, slowest_request_s
 
-EARLIER_RELEASE = "0.5"
+EARLIER_RELEASE = "0.6"
 
 
-def time_deploy(site: EarlierSite, label: str) -> None:
+def measure_deploy(site: EarlierSite, label: str) -> dict[str, str]:
     site.commit_new_version()
-    started_at = time.monotonic()
-    result = site.checkout.deploy()
-    duration_s = time.monotonic() - started_at
-    assert result.status == 0, result.output
+    term = site.status()["term"]
+    site.deploy()
     site.clients.assert_no_failures()
-    held = re.findall(r"Requests were held.*", result.output)
-    print(f"{label}: {duration_s:.0f} seconds.", *held, flush=True)
-    site.wait_until_healthy()
+    site.assert_no_write_is_lost()
+    command = site.checkout.commands[-1]
+    figures = {
+        "time (s)": f"{command.duration_s:.0f}",
+        "elections": str(site.status()["term"] - term),
+        "slowest request (s)": f"{slowest_request_s(command, site.clients):.1f}",
+    }
+    if held_s := reported_hold_s(command):
+        figures["reported hold (s)"] = f"{held_s:.1f}"
+    print(f"{label}: {figures}, in {command.log}", flush=True)
+    return {f"{label}: {name}": value for name, value in figures.items()}
 
 
-def measure(site: EarlierSite) -> None:
+def measure_release(site: EarlierSite) -> dict[str, str]:
+    figures = measure_deploy(site, "One line")
+    field = f"    flag_{site.version} = models.BooleanField(default=False)"
+    site.checkout.append("notes/models.py", field)
+    site.checkout.run("python manage.py makemigrations notes")
+    return figures | measure_deploy(site, "Cutover")
+
+
+def measure(site: EarlierSite) -> dict[str, dict[str, str]]:
     checkout = site.checkout
     site.install()
     checkout.run("git restore --source=earlier .")
-    checkout.append("mysite/production.py", 'RAFTDJANGO["DEPLOY"].pop("DRAIN_S", None)')
     checkout.raftdjango = checkout.laptop.home / EARLIER_RELEASE
-    time_deploy(site, f"One line, release {EARLIER_RELEASE}")
+    earlier = measure_release(site)
 
     checkout.raftdjango = None
     checkout.run("git restore --source=earlier~ requirements.txt")
-    checkout.append("requirements.txt", "whitenoise")
-    checkout.append("mysite/production.py", 'RAFTDJANGO["DEPLOY"]["READMIT_S"] = 5')
-    time_deploy(site, "The upgrade")
-    time_deploy(site, "One line")
-
-    checkout.append("notes/models.py", "    is_pinned = models.BooleanField(default=False)")
-    checkout.run("python manage.py makemigrations notes")
-    time_deploy(site, "A new required field")
+    measure_deploy(site, "Upgrade")
+    return {EARLIER_RELEASE: earlier, "current": measure_release(site)}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -67,8 +75,5 @@ def main(options: argparse.Namespace) -> None:
     os.umask(0o022)
     LOGS.mkdir(parents=True, exist_ok=True)
     logs = Path(tempfile.mkdtemp(prefix="deploys-", dir=LOGS))
-    with (
-        closing(Lab(logs, "/raft/health")) as lab,
-        closing(EarlierSite(lab, EARLIER_RELEASE)) as site,
-    ):
-        measure(site)
+    with closing(Lab(logs)) as lab, closing(EarlierSite(lab, EARLIER_RELEASE)) as site:
+        print(comparison("Deploy", measure(site)))

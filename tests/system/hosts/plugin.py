@@ -12,18 +12,28 @@ from tests.system.hosts.command import Command
 from tests.system.hosts.deployment import Site
 
 
-def describe(command: Command, clients: Clients) -> str:
-    """Return how long a command took, and how long it made visitors wait."""
-    figures = [f"{command.duration_s:.0f} s"]
-    if held := re.search(r"Requests were held for ([\d.]+)", command.output):
-        figures.append(f"requests held for {held[1]} s")
+def reported_hold_s(command: Command) -> float | None:
+    held = re.search(r"Requests were held for ([\d.]+)", command.output)
+    return float(held[1]) if held else None
+
+
+def slowest_request_s(command: Command, clients: Clients) -> float | None:
+    """Return the duration of the slowest request that began while the command was running."""
     durations = [
         duration
         for start, duration in clients.durations
         if 0 <= start - command.started_at <= command.duration_s
     ]
-    if durations:
-        figures.append(f"slowest request {max(durations):.1f} s")
+    return max(durations, default=None)
+
+
+def describe(command: Command, clients: Clients) -> str:
+    """Return how long a command took, and how long it made visitors wait."""
+    figures = [f"{command.duration_s:.0f} s"]
+    if held_s := reported_hold_s(command):
+        figures.append(f"requests held for {held_s} s")
+    if slowest_s := slowest_request_s(command, clients):
+        figures.append(f"slowest request {slowest_s:.1f} s")
     return ", ".join(figures)
 
 

@@ -1,9 +1,10 @@
-"""A real S3 server on loopback: SeaweedFS, whose `weed` program must be on the `PATH`."""
+"""A real S3 server on this computer: SeaweedFS, whose `weed` program must be on the `PATH`."""
 
 from __future__ import annotations
 
 import json
 import os
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +22,10 @@ PORTS = ("master", "volume", "filer", "s3")
 class S3Server(Server):
     """A SeaweedFS server, which keeps its files across restarts."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, address: str = "127.0.0.1") -> None:
+        self._address = address
         directory.mkdir()
-        os.environ.update(ENVIRONMENT)
+        os.environ.update(ENVIRONMENT, NO_PROXY=address)
         identity = {
             "name": KEY,
             "credentials": [{"accessKey": KEY, "secretKey": SECRET}],
@@ -34,7 +36,7 @@ class S3Server(Server):
         ports = dict(zip(names, free_ports(len(names)), strict=True))
         command = [
             *("weed", "server", "-s3", f"-dir={directory}", f"-s3.config={config}"),
-            *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"),
+            *(f"-ip={address}", f"-ip.bind={address}", "-master.telemetry=false"),
             *("-master.peers=none", "-master.volumeSizeLimitMB=256", "-volume.max=32"),
             "-s3.port.iceberg=0",
             *(f"-{part}.localSocket={directory / part}.sock" for part in ("filer", "s3")),
@@ -42,6 +44,10 @@ class S3Server(Server):
         ]
         super().__init__(command, port=ports["s3.port"], log=directory / "weed.log", cwd=directory)
         self._ports = list(ports.values())
+
+    def answers(self) -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex((self._address, self.port)) == 0
 
     def signal(self, number: int) -> None:
         assert self._process
@@ -57,7 +63,7 @@ class S3Server(Server):
     def options(self) -> dict[str, Any]:
         """The `OPTIONS` of django-storages' `S3Storage`."""
         return {
-            "endpoint_url": f"http://127.0.0.1:{self.port}",
+            "endpoint_url": f"http://{self._address}:{self.port}",
             "access_key": KEY,
             "secret_key": SECRET,
             "region_name": "us-east-1",

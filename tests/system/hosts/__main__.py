@@ -27,6 +27,7 @@ from tests.system.hosts.deployment import (
     EarlierSite,
     Site,
 )
+from tests.system.hosts.growing_shop import GrowingShop
 from tests.system.hosts.host import QUICK_SERVER, SMALL_SERVER, Server
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.plugin import SitePlugin
@@ -44,9 +45,16 @@ PROGRAMS = [
     "pebble",
     "python3.14",
     "ssh",
+    "weed",
     needs.CURRENT_CADDY,
 ]
-SITES = {"dns": DnsSite, "balancer": BalancedSite, "migrations": ShopSite, "procedures": ManualSite}
+SITES = {
+    "dns": DnsSite,
+    "balancer": BalancedSite,
+    "migrations": ShopSite,
+    "growth": GrowingShop,
+    "procedures": ManualSite,
+}
 ALL_SCENARIOS = [
     *(f"--scenario={name}" for name in SITES),
     *(f"--upgrade={release}" for release in releases.SUPPORTED),

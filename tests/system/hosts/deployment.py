@@ -28,6 +28,7 @@ PROJECT = Path(__file__).with_name("project")
 SERVICES = [f"mysite-{name}.service" for name in ("raftnode", "web", "celery", "beat", "alerts")]
 BACKUP_TIMER = "mysite-backup.timer"
 PROXY = "mysite-proxy.service"
+RAFTNODE = "mysite-raftnode.service"
 CUTOVER_PLAN = "Plan: a cutover."
 SECRET_NAMES = ["API_KEY", "MONITORING_TOKEN", "RAFTDJANGO_SECRET", "SECRET_KEY"]
 DNS_SETTINGS = f"""
@@ -307,6 +308,13 @@ def nothing_restarts(site: Site) -> Iterator[None]:
     before = [(current_release(host), invocations(host)) for host in site.hosts]
     yield
     assert [(current_release(host), invocations(host)) for host in site.hosts] == before
+
+
+@contextmanager
+def raftnodes_keep_running(hosts: list[Host]) -> Iterator[None]:
+    before = [invocations(host)[RAFTNODE] for host in hosts]
+    yield
+    assert [invocations(host)[RAFTNODE] for host in hosts] == before, "A raftnode has restarted."
 
 
 @contextmanager

@@ -36,7 +36,13 @@ DEBIAN_12 = Debian("bookworm", "3.11")
 DEBIAN_13 = Debian("trixie", "3.13")
 CACHE = sources.CACHE / "hosts"
 NEWER_PYTHON_VERSION = python_mirror.VERSION
-NEWER_PACKAGES = ["django~=6.1.0", "django-allauth", "django-environ", "psycopg[binary]"]
+NEWER_PACKAGES = [
+    "django~=6.1.0",
+    "django-allauth",
+    "django-environ",
+    "django-storages[s3]",
+    "psycopg[binary]",
+]
 """The packages for the newer Python, in addition to the packages for the hosts' own Python."""
 OTHER_PLATFORMS_PACKAGES = ["colorama", "typing-extensions", "tzdata"]
 """`uv lock` also resolves the dependencies for Windows and for other versions of Python."""

@@ -31,6 +31,8 @@ SCENARIOS = {
         "background_work",
         "daily_work",
     ],
+    # The same project, which starts on one server and keeps its backups in a bucket.
+    "growth": ["growth"],
     # The manual's procedures, with the commands that its pages print.
     "procedures": ["repairs", "restores", "disasters", "rotation", "other_sites", "membership"],
 }

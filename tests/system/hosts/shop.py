@@ -34,8 +34,7 @@ VARIABLES = {
 }
 INIT_OPTIONS = (
     f"--yes --broker-is-empty --name mysite --domain {network.SITE_NAME} --ssh-user admin "
-    "--machines 10.0.0.1 10.0.0.2 10.0.0.3 --backups /mnt/nas --alerts ops@mysite.test "
-    "--mail smtp://mail.mysite.test:25"
+    "--alerts ops@mysite.test --mail smtp://mail.mysite.test:25"
 )
 BASE_SETTINGS = """
 INSTALLED_APPS += ["shop.orders"]
@@ -62,7 +61,7 @@ class Migration(migrations.Migration):
 """
 
 
-def create_project(checkout: Checkout) -> None:
+def create_project(checkout: Checkout, variables: dict[str, str] = VARIABLES) -> None:
     """Write a project that does not use raftdjango yet."""
     python = image.NEWER_PYTHON_VERSION
     cookiecutter.write_project(checkout.directory, PACKAGES, f"=={python}.*")
@@ -74,7 +73,7 @@ def create_project(checkout: Checkout) -> None:
     checkout.append("config/urls.py", 'urlpatterns += [path("", include("shop.orders.urls"))]')
     checkout.append(".gitignore", "__pycache__/")
     checkout.append(".python-version", python)
-    create_environment(checkout, VARIABLES)
+    create_environment(checkout, variables)
     checkout.run("python manage.py makemigrations users orders")
 
 
@@ -87,9 +86,17 @@ def create_environment(checkout: Checkout, variables: dict[str, str]) -> None:
         checkout.prelude += f"; export {name}={shlex.quote(value)}"
 
 
-def run_init(checkout: Checkout, wheel: Path, extra_settings: str = "") -> None:
+def run_init(
+    checkout: Checkout,
+    wheel: Path,
+    extra_settings: str = "",
+    *,
+    machines: str = "10.0.0.1 10.0.0.2 10.0.0.3",
+    backups: str = "/mnt/nas",
+) -> None:
     """Prepare a project for its first deploy, as the manual describes."""
-    script = f"uv pip install {wheel}; python -m raftdjango init {INIT_OPTIONS}"
+    options = f"{INIT_OPTIONS} --machines {machines} --backups {shlex.quote(backups)}"
+    script = f"uv pip install {wheel}; python -m raftdjango init {options}"
     with checkout.start(script, "init") as command:
         result = command.wait()
     assert result.status == 0, result.output
@@ -132,14 +139,17 @@ class Customers(Clients):
 class ShopSite(DnsSite):
     """A WSGI site with a uv.lock, and with separate databases for its cache and its uploads."""
 
+    variables = VARIABLES
+    clients_class = Customers
+
     def _create_project(self) -> None:
         create_project(self.checkout)
         run_init(self.checkout, self.lab.wheel, self.lab.caddy_setting)
 
     def install(self) -> None:
         if self.clients is None:
-            self.deploy(*(f"--env={name}" for name in VARIABLES))
-            self.clients = Customers(self.addresses(self.hosts))
+            self.deploy(*(f"--env={name}" for name in self.variables))
+            self.clients = self.clients_class(self.addresses(self.hosts))
 
     def migrations(self) -> list[str]:
         """Return the names of the app's migrations in the checkout."""

@@ -60,7 +60,8 @@ def order_list(request):
     if key.startswith("0"):
         default_storage.save(key, ContentFile(key.encode()))
     Order.objects.create(key=key, price=euros * UNITS_PER_EURO, comment=key)
-    getattr(tasks, request.POST["task"]).delay(key, euros)
+    task = getattr(tasks, request.POST["task"])
+    task.delay(key, euros)
     return HttpResponse(status=201)
 
 

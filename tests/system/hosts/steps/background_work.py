@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.system.hosts import faults
 from tests.system.hosts.clients import new_session
-from tests.system.hosts.deployment import CUTOVER_PLAN, nothing_restarts
+from tests.system.hosts.deployment import CUTOVER_PLAN
 from tests.system.hosts.host import NAS
 from tests.system.hosts.shop import SETTINGS_FILE, ShopSite
 from tests.system.hosts.waiting import wait_until
@@ -81,17 +81,15 @@ def test_task_that_exceeds_the_timeout_cancels_the_cutover_and_finishes(site: Sh
     site.deploy()
 
 
-def test_read_only_backup_directory_stops_a_one_line_change(site: ShopSite) -> None:
+def test_read_only_backup_directory_only_causes_a_warning(site: ShopSite) -> None:
     site.commit_new_version()
     backups = NAS / "backups"
     mode = backups.stat().st_mode
     backups.chmod(0o500)
 
-    with nothing_restarts(site):
-        result = site.checkout.deploy()
+    result = site.checkout.deploy()
 
     backups.chmod(mode)
-    assert result.status == 1, result.output
-    assert "cannot write to /mnt/nas/backups" in result.output
-
-    site.deploy()
+    site.assert_deployed(result)
+    assert "/mnt/nas/backups" in result.output
+    assert "does not accept a file" in result.output

@@ -91,9 +91,8 @@ def test_skipped_machine_neither_serves_nor_writes_with_its_old_code(site: ShopS
     site.change_unit(2)
     site.commit_new_version()
 
-    # While one of the two remaining raftnodes restarts, the cluster has no majority.
-    with site.expecting_loss_of(skipped), site.clients.tolerating_failures():
-        result = site.checkout.deploy("--skip", skipped.name, "--allow-downtime")
+    result = site.checkout.deploy("--skip", skipped.name)
+
     assert result.status == 0, result.output
 
     skipped.power_on()

@@ -1,0 +1,103 @@
+"""A site starts on one server, grows to three, and is then updated while its database runs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import requests
+
+from tests.system.hosts.deployment import CUTOVER_PLAN, raftnodes_keep_running
+from tests.system.hosts.growing_shop import GrowingShop
+from tests.system.hosts.waiting import wait_until
+
+
+def test_one_server_backs_up_to_the_bucket_and_reports_its_risk(site: GrowingShop) -> None:
+    site.clients.wait_for_writes(3)
+
+    site.hosts[0].run("systemctl start mysite-backup")
+
+    keys = [file.key for file in site.bucket.storage().bucket.objects.all()]
+    assert {"archive", "backups"} <= {key.split("/")[0] for key in keys}
+    status = site.checkout.raftsite("status")
+    assert status.status == 0, status.output
+    assert site.status()["health"]["survives"] == 0
+
+
+def test_one_server_is_updated(site: GrowingShop) -> None:
+    site.add_task("pay_in_cash")
+    site.commit_new_version()
+
+    with raftnodes_keep_running(site.hosts):
+        site.deploy()
+
+
+def test_two_servers_are_added(site: GrowingShop) -> None:
+    checkout = site.checkout
+    machines = '"10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"'
+    checkout.replace(checkout.settings_file, '"10.0.0.1"', machines)
+    checkout.commit("Add two servers")
+    site.hosts = site.lab.hosts
+
+    result = checkout.deploy()
+    site.publish_records()
+
+    site.assert_deployed(result)
+    assert site.status()["health"]["survives"] == 1
+
+
+def test_new_task_is_sent_during_the_rollout(site: GrowingShop) -> None:
+    site.add_task("pay_by_card")
+    site.commit_new_version()
+
+    with raftnodes_keep_running(site.hosts):
+        assert CUTOVER_PLAN not in site.deploy()
+
+
+def test_required_field_is_added(site: GrowingShop) -> None:
+    checkout = site.checkout
+    checkout.append("shop/orders/models.py", "    is_gift = models.BooleanField(default=False)")
+    checkout.run("python manage.py makemigrations orders")
+    site.commit_new_version()
+
+    with raftnodes_keep_running(site.hosts):
+        assert CUTOVER_PLAN in site.deploy()
+
+    assert "is_gift" in site.about()["columns"]
+
+
+def test_hotfix_skips_a_server_that_never_runs_its_old_code_again(site: GrowingShop) -> None:
+    *running, skipped = site.hosts
+    # A task without `acks_late` would be lost with its worker.
+    with site.clients.not_ordering():
+        site.assert_no_write_is_lost()
+        site.route_to(running)
+        with site.clients.tolerating_failures():
+            skipped.power_off()
+            wait_until(lambda: site.leader() in running, "a running leader")
+    site.add_task("pay_by_invoice")
+    site.commit_new_version()
+
+    with raftnodes_keep_running(running):
+        result = site.checkout.deploy("--skip", skipped.name)
+        assert result.status == 0, result.output
+
+    def served_version() -> int | None:
+        with suppress(requests.ConnectionError):
+            if response := site.request(skipped, "/about/"):
+                return response.json()["version"]
+        return None
+
+    skipped.power_on()
+    assert wait_until(served_version, f"the first page from {skipped}") == site.version
+    site.clients.use(site.addresses(site.hosts))
+    skipped.wait_until_booted()
+    for _ in range(30):
+        site.clients.wait_for_writes(2)
+        assert served_version() == site.version
+
+
+def test_next_deploy_brings_the_skipped_server_up_to_date(site: GrowingShop) -> None:
+    with raftnodes_keep_running(site.hosts):
+        site.deploy()
+
+    site.assert_tasks_run()

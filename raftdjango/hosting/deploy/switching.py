@@ -10,7 +10,7 @@ may take tasks once any new code can send them, and that includes a new worker:
    only while those workers start.
 4. Each other machine replaces its paused workers when it is switched.
 
-The paused workers resume however the deploy ends (see `remote/pausing.py`).
+The paused workers resume even if the deploy fails or is interrupted (see `remote/pausing.py`).
 """
 
 from __future__ import annotations
@@ -115,8 +115,8 @@ def _prepare_workers(
             machines, lambda item: item.call(pausing.pause_without_waiting, outdated[item.node])
         )
 
-    if len(pending) < len(context.machines):
-        pause(pending)  # Another machine runs the release already.
+    if _switched_earlier(context, pending):
+        pause(pending)
         return WorkerStart.AT_ONCE
     if not any(outdated[machine.node] for machine in others):
         return WorkerStart.AFTER_CHECK
@@ -125,6 +125,16 @@ def _prepare_workers(
         activation.RESUME_EVENT: lambda: _resume_workers(others),
     }
     return WorkerStart.AFTER_PAUSE
+
+
+def _switched_earlier(context: RolloutContext, pending: Sequence[Machine]) -> list[Machine]:
+    """Return the machines whose application processes run the release already."""
+    # While a database is being removed, a new machine is neither pending nor switched.
+    return [
+        machine
+        for machine in context.machines
+        if machine not in pending and context.states[machine.node]["has_web_server"]
+    ]
 
 
 def _resume_workers(machines: Sequence[Machine]) -> None:
@@ -155,7 +165,8 @@ def _activate(
 
 def _describe_rest(context: RolloutContext, pending: Sequence[Machine], position: int) -> str:
     sentences = []
-    done = [machine.node for machine in context.machines if machine not in pending[position:]]
+    switched = [*_switched_earlier(context, pending), *pending[:position]]
+    done = [machine.node for machine in context.machines if machine in switched]
     if done:
         sentences.append(f"The new release is running on {', '.join(done)}.")
     if untouched := [machine.node for machine in pending[position + 1 :]]:

@@ -297,7 +297,7 @@ def _roll_back(site: Site, files: Files, diversion: Diversion, *, keep_raftnode:
             services.sync_enabled_units()
         return "This machine has no previous release to return to, so it serves no visitors."
     progress("Returning to the previous release.")
-    services.started_units.clear()  # The previous release did not cause any crash so far.
+    services.started_units.clear()  # The new release's crashes must not fail the rollback.
     try:
         _stop_applications(site, diversion)
         _start(site, files, diversion, keep_raftnode=keep_raftnode)
@@ -347,7 +347,7 @@ def _start(
     wait_for_raftnode(site)
     started_workers = _start_applications(site, files, diversion, worker_start)
     if worker_start == WorkerStart.AFTER_PAUSE:
-        # If the workers failed, the previous code would get the tasks that visitors have caused.
+        # Visitors return last, because a rollback would leave their new tasks to the old workers.
         workers.wait_until_working(site, started_workers)
         _return_to_service(site, diversion)
     else:

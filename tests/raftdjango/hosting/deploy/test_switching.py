@@ -82,6 +82,18 @@ def test_code_that_cannot_serve_a_page_does_not_affect_tasks(fleet):
     assert seen == {(1, 1, 1), (None, 1, 1)}
 
 
+def test_new_machine_is_not_mistaken_for_a_switched_machine(fleet):
+    fleet.config.migrate.append("files")
+    fleet.deploy(2)
+    fleet.config.migrate.remove("files")
+    fleet.add_host("n4")
+    seen = set()
+    fleet.on_step = lambda kind: seen.add(tuple(versions(fleet, CELERY)))
+    with pytest.raises(OperationAborted, match="HTTP 500"):
+        fleet.deploy(3, page=500)
+    assert seen == {(2, 2, 2, None), (None, 2, 2, None)}
+
+
 def test_broken_worker_gets_no_visitors_and_the_others_resume_before_the_rollback(fleet):
     def check(kind):
         host = fleet.hosts["n1"]

@@ -169,14 +169,14 @@ def _by_table(columns: dict[tuple[str, str], Any]) -> defaultdict[str, dict[str,
 
 
 def _constraint_of(field: Any) -> Constraint | None:
-    """Return the constraint that Django creates for a field, which may be None."""
+    """Return the constraint that Django creates for a field, if an insert can violate it."""
     if field is None or field.null or field.generated or isinstance(field, AutoField):
         return None
     return "default" if field.has_db_default() else "required"
 
 
 def _conflict(field: Any, constraint: Constraint | None) -> GapKind | None:
-    """Return how a column's constraint rejects the rows of a model that has this field, or none."""
+    """Return why a constraint would reject inserts. `field` is None if it has been removed."""
     if field is None or field.generated:
         return "omitted" if constraint == "required" else None
     return "null" if constraint and field.null else None

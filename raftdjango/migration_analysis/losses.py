@@ -16,17 +16,29 @@ from django.db import migrations
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftdjango.migration_analysis.reports import Column, Creations
+    from raftdjango.migration_analysis.reports import Column, Creations, Tables
     from raftdjango.migration_analysis.steps import Effect
 
 
-def list_creations(effects: Sequence[Effect]) -> Creations:
+def list_creations(effects: Sequence[Effect], existing: Tables) -> Creations:
     """Return what the pending operations of one database create."""
     return {
         "columns": [list(column) for effect in effects for column in effect.added],
         "models": [name for effect in effects if (name := _created_model(effect))],
         "code": [text for effect in effects if (text := _identify_code(effect.operation))],
+        "duplicates": list(_find_duplicates(effects, existing)),
     }
+
+
+def _find_duplicates(effects: Sequence[Effect], existing: Tables) -> Iterator[str]:
+    columns = {(table.lower(), column) for table in existing for column in existing[table]}
+    for effect in effects:
+        if isinstance(effect.operation, migrations.RunSQL):
+            return  # The statements may drop any column.
+        is_new_field = isinstance(effect.operation, migrations.AddField)
+        if is_new_field and effect.creates and not columns.isdisjoint(effect.added):
+            yield effect.creates
+        columns.difference_update(effect.removed)
 
 
 def _created_model(effect: Effect) -> str | None:
@@ -69,7 +81,7 @@ def find_dropped_columns(effects: Sequence[Effect]) -> dict[Column, str]:
 
     A column that was renamed is listed under both its first and its current name.
     """
-    # The current name of the column whose data each changed column holds during the reversal.
+    # Maps each changed column to the live column that its data came from, or to None if empty.
     sources: dict[Column, Column | None] = {}
     dropped: dict[Column, str] = {}
     for effect in reversed(effects):

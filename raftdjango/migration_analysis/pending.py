@@ -33,6 +33,7 @@ if TYPE_CHECKING:
         Key,
         PendingReport,
         Step,
+        Tables,
     )
 
 
@@ -62,7 +63,7 @@ def analyze(databases: dict[str, DatabaseState]) -> PendingReport:
         check = ModelCheck(alias, database, pending.migrations, pending.before, pending.after)
         report["gaps"] += check.find_gaps()
         report["gaps"] += check.find_rejected_inserts()
-        report["creations"][alias] = pending.creations(alias)
+        report["creations"][alias] = pending.creations(alias, database["tables"])
     return report
 
 
@@ -94,12 +95,12 @@ class Pending:
     def _effects(self) -> Effects:
         return Effects(self.migrations, self.before, tables_of(self.before.apps))
 
-    def creations(self, alias: str) -> Creations:
-        """Return what the migrations create in one database."""
+    def creations(self, alias: str, existing: Tables) -> Creations:
+        """Return what the migrations create in a database that has the given tables."""
         # An empty database has nothing to lose, and examining all migrations would be slow.
         migrations = self.migrations if self._history.rows else []
         return list_creations(
-            [effect for item in migrations for effect in self._effects.of(item, alias)]
+            [effect for item in migrations for effect in self._effects.of(item, alias)], existing
         )
 
     def steps(self, alias: str) -> list[Step]:

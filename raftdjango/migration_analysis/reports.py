@@ -89,12 +89,14 @@ class Gap(TypedDict):
 
 
 class Creations(TypedDict):
-    """What the pending migrations of one database create. All names are in lowercase."""
+    """What the pending migrations of one database create. Columns and models are in lowercase."""
 
     columns: list[list[str]]
     models: list[str]
     code: list[str]
     """A text that identifies each `RunPython` and `RunSQL` operation."""
+    duplicates: list[str]
+    """A label for each added field whose column or table already exists."""
 
 
 class PendingReport(TypedDict):
@@ -121,7 +123,7 @@ class ExtraReport(TypedDict):
     losses: list[str]
     """The data that the steps would drop, although the other code uses it."""
     is_recreated: bool
-    """Whether a pending migration would create such a table or column for a second time."""
+    """Whether a pending migration would create a table or column that the steps drop."""
 
 
 def to_set(keys: Iterable[Sequence[str]]) -> set[Key]:

@@ -1,8 +1,8 @@
 """Decide whether a site is a legacy site, which is still hosted as in release 0.5.
 
 Release 0.6 introduced the proxy, uv and cutovers without requiring a new setting. The same settings
-can therefore describe either kind of site, and an upgrade must change neither. The first of these
-that gives an answer decides:
+can therefore describe either kind of site, and an upgrade must change neither. The decision is
+based on the following, in order of precedence:
 
 1. The settings, if they have `LEGACY` or a key that configures the proxy.
 2. The releases on the machines. A new machine follows the others.
@@ -99,7 +99,7 @@ def adapt_config(config: Config) -> Config:
 
 
 def adapt_request(request: DeployRequest) -> DeployRequest:
-    """Let migrations only cause warnings, except with options that release 0.5 did not have."""
+    """Reduce migration hazards to warnings, unless the request is a rollback or a reversal."""
     if request.reverse_migrations or request.release:
         return request
     return replace(request, rolling=True, warn_only=True)

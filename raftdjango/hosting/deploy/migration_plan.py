@@ -136,6 +136,17 @@ class _Planner:
                 self._add_report(release_id, self._analyze_extra(release_id, known))
         for alias, unknown in extra.items():
             self._note_unknown(alias, unknown)
+            self._check_duplicates(alias)
+
+    def _check_duplicates(self, alias: str) -> None:
+        """Protect the columns of extra migrations that were kept, or could not be analyzed."""
+        if labels := self._target["creations"][alias]["duplicates"]:
+            raise MigrationProblem(
+                f"The new migrations add {abbreviate(labels)}, which the database {alias!r} "
+                "already has. They would either fail or overwrite the existing values. Restore the "
+                "migration files as they were deployed, and delete the files that replaced them. "
+                "For other options, see 'Rewriting migrations' in docs/ref/cutover.md."
+            )
 
     def _analyze_extra(self, release_id: str, extra: dict[str, Keys]) -> ExtraReport:
         code = self._releases.code[release_id]
@@ -188,7 +199,7 @@ class _Planner:
         )
         if report["is_recreated"] or self._gaps or self._target["steps"]:
             return message
-        return f"{message} The code has all its columns, so you can also add --keep-migrations."
+        return f"{message} No column is missing, so you can also add --keep-migrations."
 
     def _note_unknown(self, alias: str, unknown: set[Key]) -> None:
         latest = extra_migrations.latest_of(unknown, self._target, alias) - self._kept[alias]

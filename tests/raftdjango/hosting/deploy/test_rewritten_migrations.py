@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftdjango.hosting.deploy.migration_plan import MigrationPlan, record_kept
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.hosting.deploy.test_migration_plan import (
     ADD_NOTE,
@@ -94,3 +95,19 @@ def test_rollback_may_drop_a_column_after_copying_its_data_back(site):
     site.sql("INSERT INTO shop_order (total, note) VALUES (5, 'gift')")
     reverse(site, site.plan(site.build(V2)))
     assert site.sql("SELECT note FROM shop_order") == [("gift",)]
+
+
+def test_column_of_a_kept_migration_is_not_added_again(site):
+    site.deploy(second("shop.a", ADD_PAID))
+    site.sql("INSERT INTO shop_order (total, paid) VALUES (5, 1)")
+    record_kept([site], MigrationPlan(kept={"default": [["shop", "a"]]}))
+    release = site.build(second("shop.b", ADD_PAID, ADD_NOTE) | MODELS_3)
+    with pytest.raises(OperationAborted, match=r"add the column shop\.Order\.paid, which"):
+        site.plan(release)
+
+    drop = "RunSQL('ALTER TABLE shop_order DROP COLUMN paid')"
+    assert site.plan(site.build(second("shop.b", drop, ADD_PAID, ADD_NOTE) | MODELS_3)).steps
+
+    # This is the loss that the error prevents.
+    site.manage(release, "migrate")
+    assert site.sql("SELECT paid FROM shop_order") == [(0,)]

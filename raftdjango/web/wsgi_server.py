@@ -1,4 +1,4 @@
-"""Run gunicorn with its own arguments. Without `--workers`, the machine's size decides."""
+"""Run gunicorn. Without `--workers`, the number of workers depends on the machine's size."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Application(WSGIApplication):  # type: ignore[misc]
 
 
 def main() -> None:
-    """Run the server. Each worker also leaves through this function."""
+    """Run the server. Each worker also exits through this function."""
     # Projects and monitoring tools recognize the server by its program name.
     sys.argv[0] = f"{gunicorn.__path__[0]}/__main__.py"
     application_class = WSGIApplication

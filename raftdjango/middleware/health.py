@@ -21,7 +21,7 @@ probes a peer. A machine cannot tell a partition from dead peers, but a proxy th
 machine can.
 
 Code that a cutover has retired reports `retired`, and sends visitors the maintenance page. A
-machine that another deploy has skipped reports `outdated` while a peer is ready. It still responds
+machine that a deploy has skipped reports `outdated` while a peer is ready. It still responds
 to visitors, because they reach it only if no other machine takes them.
 """
 
@@ -130,8 +130,6 @@ class HealthCheckMiddleware(Middleware):
 
     def _respond(self, request: HttpRequest) -> HttpResponseBase:
         status = self._machine_status(needs_writes=request.path_info == WRITABLE_PATH)
-        if status is MachineStatus.OK:
-            self._mark_up_to_date()
         is_in_service = status in {MachineStatus.OK, MachineStatus.READ_ONLY}
         response = JsonResponse(
             {"status": status},
@@ -148,6 +146,8 @@ class HealthCheckMiddleware(Middleware):
         if not self._urlconf_loads():
             return MachineStatus.NOT_READY
         status = self._database_status(needs_writes=needs_writes)
+        if status is MachineStatus.OK:
+            self._mark_up_to_date()
         # Check this last, because a raftnode that has just caught up may have applied a cutover.
         if self._is_retired():
             return MachineStatus.RETIRED

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 def pausing_skipped(rollout: RolloutContext) -> Iterator[None]:
     """Pause the skipped machines around a block that switches the other machines.
 
-    They should pause before the new code sends its first task. But unless the other machines can
-    cover for each other, the site may need the skipped machines until the block has succeeded.
+    The pause should begin before the new code sends its first task. But if fewer than two other
+    machines are serving, the site may need the skipped machines until the block has succeeded.
     """
     if not (rollout.request.skipped_nodes and rollout.config.pause_skipped):
         yield

@@ -262,5 +262,6 @@ def test_the_proxy_is_told_only_after_catching_up(test_mode, monkeypatch, tmp_pa
     monkeypatch.setattr(
         health.retirement, "is_outdated", lambda release: is_skipped and client.refresh.called
     )
-    assert check() == OK
+    monkeypatch.setattr(peer_probes.PeerProbes, "any_peer_passes", lambda *arguments: True)
+    assert check() == ((503, "outdated") if is_skipped else OK)
     assert (tmp_path / "marker").exists() != is_skipped

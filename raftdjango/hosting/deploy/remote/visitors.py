@@ -26,7 +26,7 @@ NOTICE_S = 2
 IN_FLIGHT_S = 0.3
 """The time in which a request that a proxy has already routed reaches the web server."""
 HOLD_IN_FLIGHT_S = 0.05
-"""The same while all visitors wait. A slower request stays in the socket for the next server."""
+"""The wait in a cutover. A slower request stays in the socket for the next web server."""
 
 
 def must_drain(site: Site, release_id: str | None) -> bool:

@@ -28,10 +28,12 @@ if TYPE_CHECKING:
 COMPRESS_TAG = re.compile(rb"\{%-?\s*compress\s")
 FILE_TAG = re.compile(rb"\{%-?\s*compress\s(?![^%]*\binline\b)")
 """Matches a tag whose output is a file."""
+TEMPLATE_COMMENT = re.compile(rb"\{#[^\n]*?#\}|\{%\s*comment\b.*?endcomment\s*%\}", re.DOTALL)
 BUILD_COMMANDS = ["manage.py collectstatic", "manage.py compress"]
 HINT = (
-    'Set COMPRESS_OFFLINE = True and COMPRESS_CSS_HASHING_METHOD = "content", and add these '
-    f"commands to RAFTDJANGO['DEPLOY']['BUILD']: {BUILD_COMMANDS}"
+    "Set COMPRESS_ENABLED and COMPRESS_OFFLINE to True, and COMPRESS_CSS_HASHING_METHOD to "
+    f"'content'. Then add these commands to RAFTDJANGO['DEPLOY']['BUILD']: {BUILD_COMMANDS}. "
+    "If the site never renders a template with the tag, you can silence this check."
 )
 
 
@@ -103,7 +105,7 @@ def _report(problem: str, tag: re.Pattern[bytes], *, is_certain: bool) -> Iterat
         path
         for directory in sorted(get_template_directories())
         for path in directory.rglob("*.html")
-        if path.is_file() and tag.search(path.read_bytes())
+        if path.is_file() and tag.search(TEMPLATE_COMMENT.sub(b"", path.read_bytes()))
     ]
     # The site may never render a package's template.
     own_templates = [path for path in templates if "site-packages" not in path.parts]

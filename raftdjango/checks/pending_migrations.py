@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from django.core.checks import CheckMessage
 
 DEPLOYING_VARIABLE = "RAFTDJANGO_DEPLOYING"
-"""Set by `raftctl deploy` while it runs the checks, because it handles such migrations itself."""
+"""Set by `raftctl deploy` for build commands and checks, because it handles migrations itself."""
 
 
 @register("raftdjango", deploy=True)

@@ -10,13 +10,16 @@ If another app subclasses Django's command, `patches/commands.py` inserts that a
 
 from __future__ import annotations
 
+import os
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
+from django.core.management import CommandError
 from django.core.management.commands import migrate
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
 from raftdjango.conf import extra_aliases, is_shard
 from raftdjango.exceptions import ReplicationError
 from raftdjango.management.database_migration import DatabaseMigration
@@ -58,6 +61,12 @@ class Command(migrate.Command):
 
     def execute(self, *args: Any, **options: Any) -> Any:
         """Run the command, and raise an actionable error if a cache table is missing."""
+        if os.environ.get(DEPLOYING_VARIABLE):
+            # Build scripts that were written for other hosting services often end with `migrate`.
+            raise CommandError(
+                "A build command cannot run 'migrate', because the previous code is still serving. "
+                "Remove 'migrate' from your build script. The deploy applies the migrations itself."
+            )
         with explain_missing_cache_table():
             return super().execute(*args, **options)
 

@@ -32,8 +32,8 @@ def check_accepts_file(site: Site, setting: str, directory: str, timeout_s: int)
     if result.returncode:
         raise StepFailed(
             f"{directory}, the directory of {setting}, does not accept a file:\n"
-            f"{quote_output(result.stderr)}\nMake sure that it is mounted, has free space and is "
-            f"writable by the user {site.name}."
+            f"{quote_output(result.stderr)}\nMake sure that it is mounted, exists, has free space "
+            f"and is writable by the user {site.name}."
         )
 
 

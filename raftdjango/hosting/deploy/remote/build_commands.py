@@ -32,7 +32,9 @@ ADDED_OPTIONS = {
 def _management_arguments(command: str) -> list[str]:
     """Return the arguments for manage.py, or an empty list if the command runs another program."""
     match shlex.split(command):
-        case ["manage.py" | "./manage.py", name, *rest] | ["python", "manage.py", name, *rest]:
+        case ["python" | "python3", *words]:
+            return _management_arguments(shlex.join(words))
+        case ["manage.py" | "./manage.py", name, *rest]:
             return [name, *ADDED_OPTIONS.get(name, []), *rest]
     return []
 

@@ -1,4 +1,4 @@
-"""Copy the collected static files of the previous release, if collecting would give the same."""
+"""Copy the previous release's static files if `collectstatic` would produce the same files."""
 
 from __future__ import annotations
 

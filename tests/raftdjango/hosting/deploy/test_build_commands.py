@@ -7,7 +7,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from django.core.management import CommandError, call_command
 
+from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.remote import build_commands
 from raftdjango.hosting.deploy.remote.system import StepFailed
@@ -48,6 +50,18 @@ def test_collectstatic_runs_last_by_default(build):
 def test_collectstatic_runs_where_it_is_listed(build):
     log = build("python manage.py collectstatic -i '*.scss'", "manage.py compress")
     assert log == [f"{COLLECT} -i *.scss", "compress"]
+
+
+@pytest.mark.parametrize("prefix", ["python3 manage.py", "python ./manage.py"])
+def test_other_spellings_of_a_management_command(prefix):
+    assert build_commands.includes([f"{prefix} compilemessages"], "compilemessages")
+
+
+def test_script_cannot_migrate_the_live_database(build, monkeypatch):
+    value = build(f"sh -c 'python manage.py ${DEPLOYING_VARIABLE}'")[0]
+    monkeypatch.setenv(DEPLOYING_VARIABLE, value)
+    with pytest.raises(CommandError, match="applies the migrations itself"):
+        call_command("migrate")
 
 
 def test_command_has_the_user_and_the_environment_of_the_site(build):

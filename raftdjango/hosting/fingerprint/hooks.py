@@ -38,7 +38,7 @@ def find_all(sources: Sources) -> Iterator[object]:
     """Yield the objects that a raftnode may call. Most of them are not the project's."""
     yield from _receivers(connection_created)
     yield from _logging_objects()
-    yield from _library_attributes(sources)
+    yield from filter(sources.defines, _library_attributes(sources))
     if apps.is_installed("django.contrib.auth"):
         yield from _login_objects()
 

@@ -46,9 +46,11 @@ def _collect(sources: Sources, command: type) -> dict[str, object]:
     _check_nothing_runs()
     for hook in (command, *hooks.find_all(sources)):
         sources.add_definition(hook)
-    setting_values = SettingsReader(sources).read()
+    reader = SettingsReader(sources)
+    reader.read()  # The code that the settings name may use related models too.
     for model in hooks.related_models(sources):
         sources.add_definition(model)
+    setting_values = reader.read()
     sources.check_no_sql_extensions()
     return {
         **software_versions(),

@@ -1,7 +1,7 @@
 """Describe the settings that a raftnode may read, in a form that is the same in every process.
 
-An authentication backend or a storage can read any setting. A setting therefore counts unless it is
-known to concern only pages, tasks, the deploy, or project code that the raftnode does not call.
+A setting counts if Django, or any other code that the raftnode may call, could read it. Settings
+that concern only pages and tasks are excepted.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from raftdjango.hosting.fingerprint.sources import MustRestart
 if TYPE_CHECKING:
     from raftdjango.hosting.fingerprint.sources import Sources
 
+USED_PREFIXES = {"RAFTDJANGO", "MAILERS", "AWS", "AZURE", "GS"}
+"""This includes the settings of django-storages, on which other storage packages build."""
 UNUSED = re.compile(
     r"""
     ALLOWED_HOSTS | APPEND_SLASH | [AW]SGI_APPLICATION | AUTH_PASSWORD_VALIDATORS | FORM_RENDERER
@@ -43,26 +45,23 @@ class SettingsReader:
     def read(self) -> dict[str, object]:
         """Return a description of each setting that counts, by its name."""
         values = self._values()
-        names = [name for name in values if self._may_be_read(name, values[name])]
-        described = {name: self._describe_setting(name, values[name]) for name in names}
-        for name in sorted(values.keys() - names):
-            if self._sources.mentions(name):
-                described[name] = self._describe_setting(name, values[name])
+        described: dict[str, object] = {}
+        # A setting can name more code, which can read more settings.
+        while names := self._find_used(values.keys() - described.keys()):
+            described |= {name: self._describe_setting(name, values[name]) for name in names}
         # The project's own apps count only through their hooks.
         described["the installed apps"] = self._library_apps()
         return described
 
-    def _may_be_read(self, name: str, value: object) -> bool:
-        """Return whether Django or a library may read a setting in a raftnode."""
-        if UNUSED.fullmatch(name):
-            return False
-        if hasattr(global_settings, name) or not isinstance(value, str):
-            return True
-        # A setting such as `PAYMENT_CLIENT = "shop.payments.Client"` is the project's own if the
-        # project loads the class itself, and the setting does not have a library's prefix.
-        return not self._sources.loads_setting(name, value) or any(
-            name.split("_")[0].lower() in app for app in self._library_apps()
-        )
+    def _find_used(self, names: set[str]) -> list[str]:
+        prefixes = USED_PREFIXES | self._sources.setting_prefixes()
+
+        def is_used(name: str) -> bool:
+            if UNUSED.fullmatch(name):
+                return self._sources.mentions(name)
+            return hasattr(global_settings, name) or re.split(r"[_\[]", name)[0] in prefixes
+
+        return sorted(filter(is_used, names))
 
     def _library_apps(self) -> list[str]:
         names = [config.name for config in apps.get_app_configs()]

@@ -14,6 +14,8 @@ from pathlib import Path
 from types import FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING
 
+from raftdjango.hosting.fingerprint import libraries
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
@@ -26,6 +28,7 @@ SQL_EXTENSION = re.compile(
     rb"|register_functions|_functions)\b"
 )
 """Ways to add or replace SQL functions. Django defines its own in the module `_functions`."""
+IMPORTED_PACKAGE = re.compile(rb"^ *(?:from|import) (\w+)", re.MULTILINE)
 UNRELATED_STATEMENT = re.compile(r"[A-Z][A-Z0-9_]*\b|configure(_production)?\(")
 """A statement that only computes settings, whose values are compared instead."""
 
@@ -44,17 +47,23 @@ class Sources:
         self._settings = self._with_imports(self.files_of(settings_module), excluded=package)
         self._code: set[Path] = set()
         self._data: set[Path] = set()
+        self._packages: set[str] = set()
 
     def add_definition(self, value: object) -> None:
         """Add the files that define a function, a class and its bases, or an object's class."""
         value = _unwrap(value)
         definitions = value.__mro__ if isinstance(value, type) else [value]
-        if files := list(filter(None, map(self.file_of_definition, definitions))):
-            self._add_code(files)
+        self._packages.update(str(item.__module__).partition(".")[0] for item in definitions)
+        self._add_code(filter(None, map(self.file_of_definition, definitions)))
+
+    def defines(self, value: object) -> bool:
+        """Return whether the project defines a function, a class, or an object's class."""
+        return self.file_of_definition(_unwrap(value)) is not None
 
     def add_named(self, text: str) -> None:
         """Add the code or the file that a setting's value names, if it names any."""
-        if "." in text:
+        if "." in text and all(map(str.isidentifier, text.split("."))):
+            self._packages.add(text.partition(".")[0])
             self._add_code(self.files_of(text))
         with suppress(OSError, ValueError):  # Most strings are not paths.
             if Path(text).is_file() and (path := _in_project(self._root, text)):
@@ -80,12 +89,18 @@ class Sources:
         pattern = re.compile(rb"""[."']%b\b""" % re.escape(name).encode())
         return any(pattern.search(path.read_bytes()) for path in self._code)
 
-    def loads_setting(self, name: str, value: str) -> bool:
-        """Return whether code beside the module that a setting names imports the setting's value."""
-        pattern = re.compile(rb"import_string\(\s*settings\.%b\b" % re.escape(name).encode())
-        directories = {path.parent for path in self.files_of(value)}
-        files = (path for directory in directories for path in directory.glob("*.py"))
-        return any(pattern.search(path.read_bytes()) for path in files)
+    def setting_prefixes(self) -> set[str]:
+        """Return the first word of each setting that the added code and libraries may read."""
+        prefixes: set[str] = set()
+        packages = set(self._packages)
+        for path in self._code:
+            source = path.read_bytes()
+            prefixes |= libraries.prefixes_in(source)
+            packages.update(name.decode() for name in IMPORTED_PACKAGE.findall(source))
+        for package in packages:
+            if not self._locations_of(package):
+                prefixes |= libraries.prefixes_of(package)
+        return prefixes
 
     def check_no_sql_extensions(self) -> None:
         """Raise `MustRestart` if the project may affect how SQL runs, so nodes could diverge."""
@@ -129,15 +144,19 @@ class Sources:
         parts = dotted_name.split(".")
         if not all(map(str.isidentifier, parts)):
             return []
+        locations = self._locations_of(parts[0])
+        return [file for path in locations for file in _files_below(path.parent, parts)]
+
+    def _locations_of(self, package: str) -> list[Path]:
+        """Return the project's directories or file for a top-level name."""
         try:
-            spec = find_spec(parts[0])
+            spec = find_spec(package)
         except ValueError:  # The module was created at run time.
             return []
         if spec is None or spec.origin in {"built-in", "frozen"}:
             return []
         locations = spec.submodule_search_locations or [spec.origin or ""]
-        paths = filter(None, (_in_project(self._root, location) for location in locations))
-        return [file for path in paths for file in _files_below(path.parent, parts)]
+        return list(filter(None, (_in_project(self._root, location) for location in locations)))
 
     def _with_imports(self, files: Iterable[Path], excluded: Collection[Path] = ()) -> set[Path]:
         found: set[Path] = set()

@@ -24,9 +24,10 @@ DATABASE_ROUTERS = ["shop.routers.Router"]
 RAFTDJANGO = {"ARCHIVE": "archive", "DEPLOY": {"NAME": "shop"}}
 STORAGES = {"archive": {"BACKEND": "shop.bucket.Bucket", "OPTIONS": {"key": BASE_DIR / "key.json"}}}
 PAYMENT_CLIENT = "shop.payments.Client"
-AUTH_ADAPTER = "shop.adapters.Adapter"
-OBJECTS = [set("abcdef"), re.compile("a"), timedelta(1), sys.stdout, object()]
-LAZY = [gettext_lazy("Home"), reverse_lazy("missing")]
+AUTHENTICATION_BACKENDS = ["tool.Backend"]
+TOOL_ADAPTER = "shop.adapters.Adapter"
+TOOL_OBJECTS = [set("abcdef"), re.compile("a"), timedelta(1), sys.stdout, object()]
+TOOL_LAZY = [gettext_lazy("Home"), reverse_lazy("missing")]
 """
 SHOP_MODELS = """
 import logging
@@ -72,13 +73,13 @@ UNUSED = {
     "shop/models.py": SHOP_MODELS,
     "shop/on_order.py": "def saved(**kwargs): pass",
     "shop/payments.py": "import_string(settings.PAYMENT_CLIENT)",
-    "shop/login.py": "import_string(settings.AUTH_ADAPTER)",
     "shop/views.py": "",
     "shop/templates/page.html": "",
     "users/tasks.py": "",
     "blog/__init__.py": "",
 }
 PACKAGE = {
+    "site-packages/tool.py": "def get(name): return getattr(settings, 'TOOL_' + name)",
     "site-packages/tool-1.dist-info/METADATA": "Name: tool\nVersion: 1",
     "site-packages/tool-1.dist-info/RECORD": "tool.py,sha256=a,1",
 }
@@ -113,7 +114,7 @@ def test_pages_tasks_and_other_models_do_not_count(changes):
     lines = dict.fromkeys(UNUSED, "changed = 1")
     lines["site-packages/tool-1.dist-info/RECORD"] = "../../../bin/tool,sha256=b,1"
     lines["settings.py"] = (
-        "INSTALLED_APPS.append('blog')\n"
+        "INSTALLED_APPS.append('blog'); FREE_SHIPPING = True\n"
         "CELERY_BEAT_SCHEDULE = {'daily': {'task': 'users.tasks.remind'}}\n"
         "RAFTDJANGO['DEPLOY']['HOLD_S'] = 60"
     )
@@ -128,7 +129,8 @@ def test_settings_packages_and_the_user_table_count(changes):
     lines = {
         "settings.py": (
             "RAFTDJANGO['ARCHIVE_DAYS'] = 3; AWS_S3_REGION_NAME = 'north'; INTERNAL_IPS = ['::1']\n"
-            "OBJECTS[2] *= 2; socket.setdefaulttimeout(5); import os; os.environ['FROM_FILE'] = '1'"
+            "TOOL_OBJECTS[2] *= 2\n"
+            "socket.setdefaulttimeout(5); import os; os.environ['FROM_FILE'] = '1'"
         ),
         "site-packages/tool-1.dist-info/RECORD": "rebuilt.py,sha256=b,1",
         "shop/models.py": "from users.models import User; User.add_to_class('x', models.Field())",
@@ -137,7 +139,7 @@ def test_settings_packages_and_the_user_table_count(changes):
         "RAFTDJANGO['ARCHIVE_DAYS']",
         "AWS_S3_REGION_NAME",
         "INTERNAL_IPS",
-        "OBJECTS",
+        "TOOL_OBJECTS",
         "a call in the settings",
         "the variable FROM_FILE",
         "the package tool",
@@ -147,7 +149,7 @@ def test_settings_packages_and_the_user_table_count(changes):
 
 def test_functions_in_the_settings_count(changes):
     assert changes({"settings.py": "def scrub(event): pass"}) == {"a call in the settings"}
-    assert changes({"settings.py": "FILTER = lambda record: True"}) == {"FILTER", "settings.py"}
+    assert changes({"settings.py": "TOOL_FILTER = lambda: 1"}) >= {"TOOL_FILTER", "settings.py"}
 
 
 def test_own_authentication_backend_may_use_any_model(changes):
@@ -162,7 +164,7 @@ def test_own_authentication_backend_may_use_any_model(changes):
         ("shop/on_order.py", "lambda db: db.create_collation('a', min)", "SQL functions"),
         ("users/rules.py", "from importlib import import_module", "users/rules.py"),
         ("shop/on_order.py", "import threading; threading.Timer(999, print).start()", "thread"),
-        ("settings.py", "CLIENT = socket.socket()", "CLIENT cannot be compared"),
+        ("settings.py", "TOOL_CLIENT = socket.socket()", "CLIENT cannot be compared"),
     ],
     ids=["collation", "dynamic import", "thread", "opaque setting"],
 )

@@ -2,21 +2,20 @@
 
 A new location that does not work stops the deploy, because the settings are probably wrong. A
 location that the site already uses causes only a warning, because stopping would repair nothing and
-could block an urgent fix.
+could block an urgent fix. The exception is a bucket that fails only with the new release.
 """
 
 from __future__ import annotations
 
 import secrets
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.deploy.console import on_each
+from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import backups, provisioning
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.live_data import DataChanges
@@ -61,8 +60,10 @@ class BackupLocations:
             if errors:
                 raise OperationAborted("\n".join(errors))
 
-        with self._reporting(is_fatal=False):
+        try:
             on_each(self._machines, write)
+        except OperationAborted as error:
+            self._warn(error)
         if paths := sorted(self.unavailable):
             on_each(self._machines, lambda machine: machine.call(backups.check_do_not_block, paths))
 
@@ -101,27 +102,33 @@ class BackupLocations:
         }
         if buckets:
             is_new = not any(buckets <= names for names in self._in_use.values())
-            timeout_s = NEW_LOCATION_TIMEOUT_S if is_new else BUCKET_TIMEOUT_S
-            release = release_by_node[first.node]
-            with self._reporting(is_fatal=is_new):
-                on_each([first], lambda item: item.call(backups.check_bucket, release, timeout_s))
+            self._check_buckets(first, release_by_node[first.node], is_new=is_new)
+
+    def _check_buckets(self, machine: Machine, release: Release, *, is_new: bool) -> None:
+        timeout_s = NEW_LOCATION_TIMEOUT_S if is_new else BUCKET_TIMEOUT_S
+        try:
+            with errors_of(machine.node):
+                machine.call(backups.check_bucket, release, timeout_s)
+        except OperationAborted as error:
+            if is_new:
+                raise
+            if machine.call(backups.current_release_can_write, timeout_s):
+                raise OperationAborted(
+                    f"{error}\nThe running release can write there, so check the new credentials "
+                    "and settings. The site was not changed."
+                ) from None
+            self._warn(error)
 
     def _directories(self, machine: Machine, *, in_use: bool) -> dict[str, str]:
         locations = self._locations[machine.node]
         settings = [key for key in SETTINGS if (key in self._in_use[machine.node]) == in_use]
         return {key: locations[key] for key in settings if locations.get(key, "").startswith("/")}
 
-    @contextmanager
-    def _reporting(self, *, is_fatal: bool) -> Iterator[None]:
-        try:
-            yield
-        except OperationAborted as error:
-            if is_fatal:
-                raise
-            self._console.warn(
-                f"{error}\nThe deploy continues, because the site already uses this location. "
-                "Until you repair it, new data may not be backed up."
-            )
+    def _warn(self, error: OperationAborted) -> None:
+        self._console.warn(
+            f"{error}\nThe deploy continues, because the site already uses this location. "
+            "Until you repair it, new data may not be backed up."
+        )
 
 
 def _nodes_that_do_not_share(machines: Sequence[Machine], directory: str) -> list[str]:

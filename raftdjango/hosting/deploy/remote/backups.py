@@ -49,6 +49,12 @@ def check_do_not_block(site: Site, directories: list[str]) -> None:
             )
 
 
+def current_release_can_write(site: Site, timeout_s: int) -> bool:
+    """Return whether the installed release passes the test of `check_bucket()`."""
+    command = [*_time_limit(timeout_s), str(site.manage_script), *TEST_ARGUMENTS]
+    return try_run(command, user=site.name).returncode == 0
+
+
 def check_bucket(site: Site, release: Release, timeout_s: int) -> None:
     """Have a built release store a small file in each location. Raise `StepFailed` on failure."""
     root = site.releases / release["id"]

@@ -20,8 +20,10 @@ if TYPE_CHECKING:
     from .site import Site
 
 WORKER_CRASH_PATTERN = re.compile(
+    r"^[^/\n]*?(?:"  # The log also has the paths that visitors request, which can be any text.
     r"Worker \(pid:(\d+)\) (?:exited with code|was sent (?!SIGTERM|SIGHUP))"  # gunicorn
-    r"|Worker (\d+) exited with status (?!0)"  # raftdjango.web.asgi_server
+    r"|Worker (\d+) exited with status (?!0))",  # raftdjango.web.asgi_server
+    re.MULTILINE,
 )
 WORKER_CRASHES_MAX = 2
 """A single request can kill a worker of a good release, for example by using too much memory."""

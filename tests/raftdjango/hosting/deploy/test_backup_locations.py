@@ -13,9 +13,10 @@ def use_backups(fleet, location):
     fleet.layout = {"others": others}
 
 
-def set_outcome(fleet, error):
+def set_outcome(fleet, error, *, worked_before=False):
     for host in fleet.hosts.values():
         host.check_bucket = host.check_accepts_file = mock.Mock(side_effect=error)
+        host.current_release_can_write = mock.Mock(return_value=worked_before)
         host.check_do_not_block = mock.Mock()
 
 
@@ -35,6 +36,13 @@ def test_only_a_new_location_stops_the_deploy(fleet, location):
     fleet.deploy(3)
     fleet.assert_runs(3)
     assert "".join(fleet.dialog.messages).count("Access denied") == 1
+
+
+def test_release_that_would_break_a_working_bucket_is_stopped(fleet):
+    set_outcome(fleet, StepFailed("Access denied."), worked_before=True)
+    with pytest.raises(OperationAborted, match="check the new credentials"):
+        fleet.deploy(2)
+    fleet.assert_runs(1)
 
 
 def test_directory_must_accept_a_file(tmp_path, monkeypatch):

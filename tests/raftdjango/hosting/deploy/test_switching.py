@@ -149,6 +149,7 @@ def test_extra_process_may_exit_on_purpose(new_fleet, monkeypatch):
         ("[WARNING] Worker (pid:{}) was sent SIGSEGV!", 3, True),
         ("Worker {} exited with status -9.", 3, True),
         ("[ERROR] Worker (pid:{}) exited with code 1.", 2, False),
+        ("Not Found: /Worker {} exited with status 1", 3, False),
         ("[INFO] Worker (pid:{}) was sent SIGTERM!", 3, False),
     ],
 )

@@ -25,6 +25,8 @@ def {name}(key, euros):
 class BrowsingCustomers(shop.Customers):
     """These customers also load the home page and its stylesheets."""
 
+    pause_s = 3
+
     def _run_round(self, session: requests.Session) -> None:
         super()._run_round(session)
         if page := self._request(session, "GET", "/", 200):

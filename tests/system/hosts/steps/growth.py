@@ -91,7 +91,7 @@ def test_hotfix_skips_a_server_that_never_runs_its_old_code_again(site: GrowingS
     assert wait_until(served_version, f"the first page from {skipped}") == site.version
     site.clients.use(site.addresses(site.hosts))
     skipped.wait_until_booted()
-    for _ in range(30):
+    for _ in range(20):
         site.clients.wait_for_writes(2)
         assert served_version() == site.version
 

@@ -148,7 +148,9 @@ class UsedFiles:
         if setting in {"STATICFILES_DIRS", "TEMPLATES"}:
             return
         purpose = f"named by {setting}"
-        for key, path in _paths_in(setting, getattr(settings, setting)):
+        # `settings` itself would warn about deprecated names, and reject an empty secret key.
+        value = getattr(vars(settings)["_wrapped"], setting)
+        for key, path in _paths_in(setting, value):
             if MANIFEST_KEY.fullmatch(key):
                 yield Use(path, purpose)
             elif os.path.isfile(path) and _is_content(path.name):  # noqa: PTH113

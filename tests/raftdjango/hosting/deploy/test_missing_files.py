@@ -91,6 +91,12 @@ def test_fresh_clone(project, settings, tmp_path):
     assert project.find() == dict.fromkeys(["static/dist/app.css", "stats.json", "web/dist"], True)
 
 
+def test_secret_key_may_exist_only_on_the_machines(project, settings):
+    settings.SECRET_KEY = ""
+    project.write("static/generated.css")
+    assert project.find() == {"static/generated.css": True}
+
+
 def test_links(project, tmp_path):
     project.write("dist/app.css")
     (tmp_path / "static/theme").symlink_to("../dist")

@@ -65,6 +65,10 @@ class RaftDjangoConfig(AppConfig):
 
             post_save.connect(on_session_saved, sender="sessions.Session")
         _set_up_worker()
+        if sys.argv[1:3] in (["check", "--deploy"], ["raftctl", "alerts"]):
+            from raftdjango.fileio.allocator import skip_final_collection
+
+            skip_final_collection()  # A deploy waits for these commands to exit.
         # Django would import the SQL compiler at the first query, possibly under the write lock.
         # If this version of Django is missing a name that it needs, a system check reports that.
         with suppress(ImportError, AttributeError):

@@ -10,6 +10,7 @@ These functions do nothing with other C libraries.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import time
@@ -45,6 +46,15 @@ def freeze_heap() -> None:
     gc.collect()
     gc.freeze()
     release_free_memory()
+
+
+def skip_final_collection() -> None:
+    """Omit the garbage collection at exit, which takes a quarter of a short command's CPU time.
+
+    A file that only garbage refers to is then not flushed, so don't use this in a process in which
+    the project may write files.
+    """
+    atexit.register(gc.freeze)
 
 
 class PeriodicRelease:

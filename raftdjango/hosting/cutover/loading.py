@@ -10,13 +10,14 @@ from django.db import DatabaseError, connections
 from django.urls import get_resolver
 from django.utils.module_loading import import_string
 
-from raftdjango.fileio.allocator import freeze_heap
+from raftdjango.fileio.allocator import freeze_heap, skip_final_collection
 from raftdjango.migration_analysis.history import load_files
 from raftdjango.ops.errors import OperationAborted
 
 
 def load_project(celery_app: str) -> None:
     """Raise an exception if the application, its views or the app's tasks cannot be imported."""
+    skip_final_collection()
     application = getattr(settings, "ASGI_APPLICATION", None) or settings.WSGI_APPLICATION
     # Code that queries the database while it loads may need the pending migrations.
     with suppress(DatabaseError):

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from django.conf import settings
 
+from raftdjango.fileio.allocator import skip_final_collection
 from raftdjango.hosting.fingerprint import hooks
 from raftdjango.hosting.fingerprint.settings import SettingsReader
 from raftdjango.hosting.fingerprint.sources import MustRestart, Sources
@@ -31,6 +32,7 @@ CREDENTIAL_VARIABLES = (
 
 def compute(root: Path, command: type) -> Fingerprint:
     """Return the fingerprint of the release in `root`. `command` is the raftnode's command."""
+    skip_final_collection()
     try:
         inputs = _collect(Sources(root, settings.SETTINGS_MODULE or ""), command)
     except MustRestart as error:

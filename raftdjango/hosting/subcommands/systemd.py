@@ -6,6 +6,7 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftdjango.fileio.allocator import skip_final_collection
 from raftdjango.hosting.systemd import static_inputs
 from raftdjango.hosting.systemd.files import write_files
 from raftdjango.hosting.systemd.project import (
@@ -111,6 +112,7 @@ class Systemd(Operation):
     needs_settings = False
 
     def run(self) -> None:
+        skip_final_collection()
         options = self.options
         directory = options.folder
         project = inspect_project(

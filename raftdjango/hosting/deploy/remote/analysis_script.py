@@ -6,6 +6,7 @@ therefore includes the source code of the version that runs the deploy.
 
 from __future__ import annotations
 
+import gc
 import json
 import runpy
 import sys
@@ -49,6 +50,7 @@ def _respond(request: dict[str, Any]) -> None:
     except import_module(f"{PACKAGE}.reports").MigrationProblem as problem:
         response = {"problem": str(problem)}
     sys.stdout.write(f"\n{request['prefix']}{json.dumps(response)}\n")
+    gc.freeze()  # This makes the exit much faster.
     sys.exit()
 
 

@@ -38,7 +38,8 @@ survey.get_state = lambda site, packages: {"env_file": system.read_text(site.env
 """
 SYSTEMCTL = """
 [ "$1" = show ] || { echo "$@" >> "$MACHINE/systemctl"; exit; }
-case $4 in MainPID|*Monotonic) echo 0; exit; esac
+# This process id is above the limit of Linux, so the process appears to exit at once.
+case $4 in MainPID) echo 99999999; exit;; *Monotonic) echo 0; exit; esac
 cat "$MACHINE/states/$5" 2>/dev/null || echo active
 """
 JOURNALCTL = """

@@ -26,6 +26,7 @@ SCENARIOS = {
     "migrations": [
         "cutovers",
         "small_servers",
+        "interrupted_switches",
         "failed_cutovers",
         "interrupted_cutovers",
         "background_work",

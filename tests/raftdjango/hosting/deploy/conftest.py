@@ -3,6 +3,12 @@ import itertools
 import pytest
 
 from tests.raftdjango.hosting.deploy.fleet import Fleet
+from tests.raftdjango.hosting.deploy.tiny_site import TinySite
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    return TinySite(tmp_path, monkeypatch)
 
 
 @pytest.fixture

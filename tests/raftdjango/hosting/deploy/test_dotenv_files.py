@@ -4,7 +4,7 @@ from hypothesis import given
 from raftdjango.hosting.deploy import dotenv_files
 from raftdjango.hosting.deploy.environment import format_env_file, read_saved
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.hosting.deploy.test_environment import VALUES
+from tests.raftdjango.hosting.deploy.variable_values import VALUES
 
 
 @pytest.mark.parametrize(

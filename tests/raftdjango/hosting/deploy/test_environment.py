@@ -8,10 +8,7 @@ from hypothesis import strategies as st
 from raftdjango.hosting.deploy.environment import format_env_file, merge, parse_env_file
 from raftdjango.hosting.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
-
-VALUES = st.text(
-    st.sampled_from("\"'\\`$%#~=; \t\n") | st.characters(categories=["L", "N", "P", "S"])
-)
+from tests.raftdjango.hosting.deploy.variable_values import VALUES
 
 
 @given(st.lists(VALUES, max_size=5))

@@ -3,18 +3,16 @@
 import pytest
 
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.hosting.deploy.test_migration_plan import (
+from tests.raftdjango.hosting.deploy.tiny_shop import (
     ADD_PAID,
     CREATE,
     NOTE,
     V1,
-    site,
 )
 from tests.raftdjango.hosting.deploy.tiny_site import IMPORTS, migration, model
 
 pytestmark = pytest.mark.extended
 
-__all__ = ["site"]
 
 INSERT = """
 from django.core.management import call_command

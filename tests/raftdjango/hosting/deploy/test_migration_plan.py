@@ -5,32 +5,29 @@ import pytest
 from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
 from raftdjango.hosting.deploy.migration_plan import MigrationPlan, record_kept
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.hosting.deploy.tiny_site import TinySite, migration, model
+from tests.raftdjango.hosting.deploy.tiny_shop import (
+    ADD_NOTE,
+    ADD_PAID,
+    CREATE,
+    ID,
+    MODELS_3,
+    NOTE,
+    TOTAL,
+    V1,
+    V2,
+    reverse,
+)
+from tests.raftdjango.hosting.deploy.tiny_site import migration, model
 from tests.support.harness import free_ports, releases
 from tests.support.postgresql import running_postgresql
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
 
-ID = "('id', AutoField(primary_key=True))"
-CREATE = f"CreateModel('Order', [{ID}, ('total', IntegerField())])"
-ADD_NOTE = "AddField('order', 'note', TextField(null=True))"
-ADD_PAID = "AddField('order', 'paid', BooleanField(default=False))"
-TOTAL = "total = IntegerField()"
-NOTE = "note = TextField(null=True)"
-PAID = "paid = BooleanField(default=False)"
-V1 = migration("shop.0001", CREATE) | model("shop.Order", TOTAL)
-V2 = V1 | migration("shop.0002", ADD_NOTE, after=["shop.0001"]) | model("shop.Order", TOTAL, NOTE)
-MODELS_3 = model("shop.Order", TOTAL, NOTE, PAID)
 V3 = V2 | migration("shop.0003", ADD_PAID, after=["shop.0002"]) | MODELS_3
 REPLACED = ["shop.0001", "shop.0002", "shop.0003"]
 SQUASH = migration("shop.squash", CREATE, ADD_NOTE, ADD_PAID, replaces=REPLACED)
 BRANCH = migration("shop.branch", "AlterModelOptions('order', {})", after=["shop.0001"])
-
-
-@pytest.fixture
-def site(tmp_path, monkeypatch):
-    return TinySite(tmp_path, monkeypatch)
 
 
 def summary(plan):
@@ -38,23 +35,6 @@ def summary(plan):
     return [
         ("-" if step["is_backward"] else "!" if step["hazard"] else "") + step["name"]
         for step in plan.steps
-    ]
-
-
-def reverse(site, plan):
-    """Run the plan's commands, and check that Django carries out exactly the backward steps."""
-    assert plan.reversal_problem is None
-    done = [
-        (command[3], *match)
-        for command in plan.reversal["commands"]
-        for match in re.findall(
-            r"(\w+pplying) (\w+)\.(\w+)", site.manage(plan.reversal["release"], *command)
-        )
-    ]
-    assert done == [
-        (f"--database={step['alias']}", "Unapplying", step["app"], step["name"])
-        for step in plan.steps
-        if step["is_backward"]
     ]
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from raftdjango.hosting.deploy.migration_plan import MigrationPlan, record_kept
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.hosting.deploy.test_migration_plan import (
+from tests.raftdjango.hosting.deploy.tiny_shop import (
     ADD_NOTE,
     ADD_PAID,
     CREATE,
@@ -15,13 +15,11 @@ from tests.raftdjango.hosting.deploy.test_migration_plan import (
     V1,
     V2,
     reverse,
-    site,
 )
 from tests.raftdjango.hosting.deploy.tiny_site import migration, model
 
 pytestmark = pytest.mark.extended
 
-__all__ = ["site"]
 
 LINKS = "AddField('order', 'links', ManyToManyField('shop.Order'))"
 LINE = f"CreateModel('Line', [{ID}, ('order', ForeignKey('shop.Order', CASCADE))])"

@@ -23,7 +23,7 @@ from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.fileio.sizing import AUTO
 from raftdjango.hosting.deploy import legacy
 from raftdjango.hosting.deploy.declared import check_build, check_jobs_and_processes, is_job
-from raftdjango.hosting.deploy.remote import build_commands
+from raftdjango.hosting.deploy.remote import command_lines
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import (
     HTTP_PORT,
@@ -218,7 +218,7 @@ class Config:
     def all_packages(self) -> list[str]:
         """The Debian packages that every machine needs."""
         proxy_packages = PROXY_PACKAGES if self.has_proxy else ()
-        tools = ["gettext"] if build_commands.includes(self.build, "compilemessages") else []
+        tools = ["gettext"] if command_lines.includes(self.build, "compilemessages") else []
         return list(dict.fromkeys([*BASE_PACKAGES, *proxy_packages, *tools, *self.packages]))
 
     @property

@@ -6,7 +6,7 @@ import re
 import shlex
 from typing import Any
 
-from raftdjango.hosting.deploy.remote import build_commands
+from raftdjango.hosting.deploy.remote import command_lines
 from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.errors import OperationAborted
 
@@ -43,7 +43,7 @@ def check_build(commands: list[str]) -> None:
     for position, command in enumerate(commands):
         setting = f"DEPLOY['BUILD'][{position}]"
         _check_command("BUILD", setting, command)
-        if build_commands.includes([command], "migrate"):
+        if command_lines.includes([command], "migrate"):
             raise OperationAborted(
                 f"{setting} would run 'migrate' on every machine, while the previous code is still "
                 "serving. Remove the command, because the deploy applies the migrations itself."

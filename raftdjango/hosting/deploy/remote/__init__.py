@@ -32,6 +32,7 @@ caddy_choice.py   chooses the Caddy that runs a release's proxy
 releases.py       builds a release beside the running one, and runs its management commands
 records.py        the types of a release's record
 build_commands.py  runs `collectstatic` and the project's other build commands
+command_lines.py  recognizes the management commands among the build commands
 static_reuse.py   copies the previous release's static files if they have not changed
 toolchain.py      installs uv and the project's version of Python
 virtualenvs.py    installs a release's packages with uv

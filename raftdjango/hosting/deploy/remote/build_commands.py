@@ -9,6 +9,7 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING
 
+from .command_lines import includes, management_arguments
 from .system import PATH, StepFailed, progress, quote_output, try_run
 
 if TYPE_CHECKING:
@@ -22,26 +23,6 @@ TIMEOUT_S = 3600
 TIMED_OUT_STATUS = 124
 NOT_EXECUTABLE_STATUSES = (126, 127)
 COLLECTSTATIC = "manage.py collectstatic"
-ADDED_OPTIONS = {
-    "collectstatic": ["--no-input", "--skip-checks"],
-    # The packages come with compiled translations, which may be read-only links by now.
-    "compilemessages": ["--ignore=.venv"],
-}
-
-
-def _management_arguments(command: str) -> list[str]:
-    """Return the arguments for manage.py, or an empty list if the command runs another program."""
-    match shlex.split(command):
-        case ["python" | "python3", *words]:
-            return _management_arguments(shlex.join(words))
-        case ["manage.py" | "./manage.py", name, *rest]:
-            return [name, *ADDED_OPTIONS.get(name, []), *rest]
-    return []
-
-
-def includes(commands: list[str], name: str) -> bool:
-    """Return whether one of the command lines runs the given management command."""
-    return any(_management_arguments(command)[:1] == [name] for command in commands)
 
 
 def run_all(site: Site, release: Release) -> None:
@@ -57,7 +38,7 @@ def run_all(site: Site, release: Release) -> None:
 def _run(site: Site, release: Release, command: str, later_commands: list[str]) -> None:
     root = site.releases / release["id"]
     words = shlex.split(command)
-    if arguments := _management_arguments(command):
+    if arguments := management_arguments(command):
         words = ["python", "manage.py", *arguments]
     if includes([command], "compilemessages"):
         # Unpacking gives an outdated .mo file the same time as its source, so Django would skip it.

@@ -6,6 +6,7 @@ processes, and logging handlers that already hold a reference to `sys.stdout`.
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 from typing import TextIO
@@ -20,6 +21,13 @@ _reserved_streams: list[TextIO] = []
 def command_output() -> TextIO:
     """Return the stream to which a command writes its result."""
     return _reserved_streams[0] if _reserved_streams else sys.stdout
+
+
+def flush_each_line() -> None:
+    """Pass the command's output on without delay, as `logs --follow | grep` and CI need."""
+    output = command_output()
+    if isinstance(output, io.TextIOWrapper):
+        output.reconfigure(line_buffering=True)
 
 
 def reserve_output() -> None:

@@ -1,4 +1,4 @@
-"""The command line of `python -m raftdjango init`."""
+"""The command line of `raftdjango init`."""
 
 from __future__ import annotations
 
@@ -38,12 +38,7 @@ FLAGS = {
 }
 
 
-def build_parser() -> ArgumentParser:
-    parser = ArgumentParser(
-        prog="python -m raftdjango init",
-        description="Sets up the Django project in the current directory to use raftdjango.",
-        allow_abbrev=False,
-    )
+def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--settings",
         type=_module_name,
@@ -76,7 +71,6 @@ def build_parser() -> ArgumentParser:
         help="The SQLite file that replaces a database server. Defaults to db.sqlite3.",
     )
     _add_production_options(parser)
-    return parser
 
 
 def _add_production_options(parser: ArgumentParser) -> None:
@@ -108,9 +102,8 @@ def _module_name(text: str) -> str:
     return text
 
 
-def main(arguments: list[str]) -> int:
+def run(options: Namespace) -> int:
     """Run the command and return its exit status."""
-    options = build_parser().parse_args(arguments)
     try:
         _run(options)
     except InitError as error:

@@ -105,7 +105,7 @@ class SettingsModules:
 
     def _find_others(self, production: str | None) -> Iterator[str]:
         development = {self._development.module, *self.development_bases}
-        for path in _python_files(self._import_root):
+        for path in python_files(self._import_root):
             name = self.name_of(path)
             if name in development:
                 continue
@@ -143,7 +143,8 @@ class SettingsModules:
                     yield resolve_name("." * node.level + (node.module or ""), package)
 
 
-def _python_files(root: Path) -> Iterator[Path]:
+def python_files(root: Path) -> Iterator[Path]:
+    """Yield the modules below a directory, except for those of virtual environments."""
     for parent, directories, files in os.walk(root):
         directories[:] = [
             name

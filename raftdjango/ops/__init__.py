@@ -7,7 +7,7 @@ implement the operations and are grouped by subject:
     alerts/          alerts
     autobackup/      autobackup
     backups/         backup, the checks of backup files, and the replay of the archive
-    conversion/      python -m raftdjango convert
+    conversion/      convert
     cron/            raftonce
     health/          status, and the data on the admin page
     history/         history

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+EXIT_FAILED = 1
+EXIT_NOT_ATTEMPTED = 2
+EXIT_INTERRUPTED = 130
+
 
 class OperationAborted(Exception):
     """An operation was rejected or has failed. The message gives the reason and the next step."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 
 from django.utils import translation
@@ -16,6 +17,8 @@ from django.utils.functional import lazy
 
 SERVICE_VARIABLE = "RAFTDJANGO_SERVICE"
 """The environment variable that names the raftnode's systemd service, for use in messages."""
+SITE_OPTION_VARIABLE = "RAFTDJANGO_SITE_OPTION"
+"""Set by the console script to the option that selects its site, which is "" for production."""
 PLAIN_MANAGE = "manage.py"
 PLAIN_START = "manage.py raftnode"
 
@@ -35,6 +38,26 @@ def find_commands() -> tuple[str, str]:
 
 MANAGE, START_RAFTNODE = find_commands()
 SET_ASIDE_ALL = f"{MANAGE} raftctl set-aside --all"
+
+
+def is_for_console_script() -> bool:
+    """Return whether this process works for a `raftdjango` command on the developer's computer."""
+    return SITE_OPTION_VARIABLE in os.environ
+
+
+def site_option() -> str:
+    """Return the option with which the console script selects the site of this process."""
+    module = os.environ.get("DJANGO_SETTINGS_MODULE") or "SITE"
+    return os.environ.get(SITE_OPTION_VARIABLE, f"--site {shlex.quote(module)}")
+
+
+def site_command(arguments: str) -> str:
+    """Return the command line that acts on this site from the developer's computer.
+
+    Without the site's option, the advice of a staging site would be carried out in production.
+    """
+    name, _, rest = arguments.partition(" ")
+    return " ".join(filter(None, ["raftdjango", name, site_option(), rest]))
 
 
 def stop_services_advice() -> str:

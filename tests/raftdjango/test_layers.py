@@ -16,6 +16,7 @@ pytestmark = pytest.mark.extended
 # From the top down, as in docs/internals/architecture.md.  A part may import the parts of later rows.
 LAYERS = [
     "__main__ apps",
+    "cli",
     "init",
     "admin api celery channels management",
     "hosting",
@@ -64,7 +65,7 @@ OPS_LAYERS = [
     "adoption",
     "backups repair timelines",
     "certificates conversion health media packages text",
-    "cron dialog errors local_node parallel site_databases",
+    "arguments cron dialog errors local_node parallel site_databases",
 ]
 HOSTING_LAYERS = ["raftsite subcommands", "cutover fingerprint systemd", "proxy", "deploy"]
 SHARED = {

@@ -6,14 +6,9 @@ import shutil
 from importlib.util import find_spec
 
 from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.hosting.subcommands.arguments import DEPLOY_ARGUMENTS
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands.operation import (
-    DATABASE_OPTION,
-    YES,
-    Argument,
-    Operation,
-    UnsupportedOption,
-)
+from raftdjango.ops.subcommands.operation import DATABASE_OPTION, Operation, UnsupportedOption
 
 
 class Deploy(Operation):
@@ -24,97 +19,7 @@ class Deploy(Operation):
         "switches to the new code. Use the same command for the first installation, for "
         "an update, after adding or replacing a machine, and after an interruption."
     )
-    arguments = (
-        Argument(
-            "--dry-run",
-            action="store_true",
-            help="Check the machines and show what would change, but change nothing.",
-        ),
-        Argument(
-            "--env",
-            action="append",
-            default=[],
-            dest="copied",
-            metavar="NAME",
-            help="Copy an environment variable from this computer to the machines. Later deploys "
-            "keep it. Can be used multiple times.",
-        ),
-        Argument(
-            "--env-file",
-            metavar="FILE",
-            help="Copy the variables in a file that 'raftsite secrets' has written to the "
-            "machines. Later deploys keep them.",
-        ),
-        Argument(
-            "--unset-env",
-            action="append",
-            default=[],
-            dest="removed",
-            metavar="NAME",
-            help="Remove an environment variable from the machines. Can be used multiple times.",
-        ),
-        Argument(
-            "--skip",
-            action="append",
-            default=[],
-            dest="skipped",
-            metavar="NODE",
-            help="Leave out a machine, for example because it is down. Can be used multiple times.",
-        ),
-        Argument(
-            "--raftnodes-only",
-            action="store_true",
-            help="Stop after starting the raftnodes, so that you can adopt or restore a database "
-            "before the site starts.",
-        ),
-        Argument(
-            "--allow-downtime",
-            action="store_true",
-            help="Restart a machine even if the others cannot take over meanwhile.",
-        ),
-        Argument(
-            "--leave-behind",
-            action="append",
-            default=[],
-            dest="left_behind",
-            metavar="LOCATION",
-            help="Deploy although the site will no longer use the data at this location. Can be "
-            "used multiple times.",
-        ),
-        Argument(
-            "--rolling",
-            action="store_true",
-            help="Keep the previous code running during the migrations, even if it may fail.",
-        ),
-        Argument(
-            "--reverse-migrations",
-            action="store_true",
-            help="Reverse the migrations that the code does not have and may not work with. This "
-            "can drop data.",
-        ),
-        Argument(
-            "--keep-migrations",
-            action="store_true",
-            help="Leave the migrations that the code does not have applied, even if it may fail.",
-        ),
-        Argument(
-            "--restart-raftnodes",
-            action="store_true",
-            help="Restart the raftnodes one at a time, even if nothing that they use has changed.",
-        ),
-        Argument(
-            "--new-certificates",
-            action="store_true",
-            help="Replace the nodes' certificates, and stop trusting the earlier certificates.",
-        ),
-        Argument(
-            "--release",
-            metavar="ID",
-            help="Deploy a release that the machines have retained, instead of this checkout. "
-            "Pass its id or the word 'previous'.",
-        ),
-        YES,
-    )
+    arguments = DEPLOY_ARGUMENTS
     unsupported_options = (
         DATABASE_OPTION,
         UnsupportedOption(

@@ -17,7 +17,8 @@ from raftdjango.hosting.systemd.project import (
     required_paths,
 )
 from raftdjango.hosting.systemd.proxy_units import CONFIG_SUFFIX
-from raftdjango.ops.subcommands.operation import Argument, Operation
+from raftdjango.ops.arguments import Argument
+from raftdjango.ops.subcommands.operation import Operation
 
 if TYPE_CHECKING:
     from raftdjango.hosting.systemd.project import Project

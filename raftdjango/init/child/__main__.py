@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import pickle
 import pkgutil
-import runpy
 import sys
 import traceback
 from contextlib import suppress
@@ -18,14 +17,11 @@ from django.db import Error as DatabaseError
 from raftdjango.fileio import unsynced
 from raftdjango.init.child.loading import EditedModules
 from raftdjango.init.errors import InitError
+from raftdjango.init.manage_py import run_until_command
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
     from raftdjango.init.project import Request
-
-
-class _CommandReached(BaseException):
-    """Stops `manage.py` at the point where it would run a command."""
 
 
 def main() -> None:
@@ -47,20 +43,9 @@ def _prepare(request: Request) -> None:
     selection = {"DJANGO_SETTINGS_MODULE": request.module} if request.module else {}
     os.environ.update(selection)
     if request.project.manage_py:
-        _run_until_command(request.project.manage_py)
+        sys.argv = [str(request.project.manage_py), "check"]
+        run_until_command(request.project.manage_py)
         os.environ.update(selection)
-
-
-def _run_until_command(manage_py: Path) -> None:
-    """Let `manage.py` choose the settings, extend `sys.path` and load any `.env` file."""
-
-    def stop(self: management.ManagementUtility) -> None:
-        raise _CommandReached
-
-    management.ManagementUtility.execute = stop  # type: ignore[method-assign]
-    sys.argv = [str(manage_py), "check"]
-    with suppress(_CommandReached):
-        runpy.run_path(str(manage_py), run_name="__main__")
 
 
 def _describe(error: BaseException) -> str:

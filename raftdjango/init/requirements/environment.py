@@ -134,6 +134,6 @@ def run(command: list[str], directory: Path) -> str:
         output = "\n".join([result.stderr, *conflict]).strip()
         raise RequirementsError(
             f"This command failed: {shlex.join(command)}\n\n{output}\n\n"
-            "Fix the problem, and then run 'python -m raftdjango init' again."
+            "Fix the problem, and then run 'raftdjango init' again."
         )
     return result.stdout

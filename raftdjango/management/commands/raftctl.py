@@ -27,13 +27,12 @@ from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import CommandWithSubcommands
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops import subcommands
-from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.arguments import JSON
+from raftdjango.ops.errors import EXIT_FAILED, EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.text.escaping import escape_unprintable
 
-EXIT_FAILED = 1
-EXIT_NOT_ATTEMPTED = 2
 DEFAULT_TIMEOUT_S = 3.0
 TIMEOUT_MAX_S = 3600
 SUBCOMMANDS: dict[str, type[Operation]] = {
@@ -63,7 +62,7 @@ class Command(CommandWithSubcommands):
     def _create_common_parser(self) -> CommandParser:
         """Create a parent parser with the options that all subcommands accept."""
         parser = CommandParser(add_help=False)
-        parser.add_argument("--json", action="store_true", help="Output the result as JSON.")
+        JSON.add_to(parser)
         parser.add_argument(
             "--database",
             metavar="ALIAS",

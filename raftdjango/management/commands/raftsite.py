@@ -5,71 +5,36 @@ This module parses the arguments. The subcommands are implemented in `raftdjango
 
 from __future__ import annotations
 
-import io
-import os
 import sys
-from argparse import REMAINDER, ArgumentTypeError, Namespace
+from argparse import REMAINDER, Namespace
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from django.core.management.base import CommandError, CommandParser
+from django.core.management.base import CommandParser
 from django.db import DEFAULT_DB_ALIAS
 
-from raftdjango.fileio.output import command_output
+from raftdjango.fileio.output import flush_each_line
 from raftdjango.hosting.deploy.config import read_config
 from raftdjango.hosting.deploy.console import Console
+from raftdjango.hosting.subcommands.arguments import LOGS_ARGUMENTS, NODE, deploy_arguments
 from raftdjango.hosting.subcommands.deploy import Deploy, check_can_deploy
-from raftdjango.management.commands import raftctl
 from raftdjango.management.operator_command import CommandWithSubcommands
+from raftdjango.management.site_errors import site_errors
 from raftdjango.management.terminal import Terminal
-from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.subcommands.backup_runs import NEWEST_FILES
-from raftdjango.ops.subcommands.backups import EXCLUDE, TIME_EXAMPLES
-from raftdjango.ops.subcommands.operation import Argument
-from raftdjango.ops.subcommands.restoring import HOLD_TASKS
+from raftdjango.ops.arguments import EXCLUDE, HOLD_TASKS, NEWEST_FILES, Argument
+from raftdjango.ops.errors import UsageError
 
 if TYPE_CHECKING:
     from raftdjango.hosting.raftsite.session import Session
 
-EXIT_INTERRUPTED = 130
+MAY_STILL_RUN = "The command may still be running on the machine."
 LOCAL_OPTIONS = ("--settings", "--pythonpath")
 
 
-def _line_count(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise ArgumentTypeError(f"The value must be a whole number of at least 1, not {text}.")
-    return int(text)
-
-
-def _deploy_arguments(*names: str) -> list[Argument]:
-    by_name = {argument.name: argument for argument in Deploy.arguments}
-    return [by_name[name] for name in names]
-
-
-NODE = Argument("--node", help="Use only this machine.")
 SUBCOMMANDS: dict[str, tuple[str, list[Argument]]] = {
     "status": ("Show the cluster's health, and each machine's release and problems.", [NODE]),
-    "logs": (
-        "Show the logs of all machines, merged by time.",
-        [
-            Argument("--follow", action="store_true", help="Keep showing new entries."),
-            Argument("--since", metavar="TIME", help=f"Start at a time such as {TIME_EXAMPLES}."),
-            Argument(
-                "--lines",
-                type=_line_count,
-                help="Show only this many of the latest entries. Defaults to 100 without --since.",
-            ),
-            Argument(
-                "--service",
-                action="append",
-                default=[],
-                help="Show only this service, such as web or celery. Can be used multiple times. "
-                "The name 'access' selects the access log.",
-            ),
-            NODE,
-        ],
-    ),
+    "logs": ("Show the logs of all machines, merged by time.", LOGS_ARGUMENTS),
     "manage": (
         "Run a management command on one machine.",
         [NODE, Argument("command", nargs=REMAINDER, help="The command and its arguments.")],
@@ -85,8 +50,8 @@ SUBCOMMANDS: dict[str, tuple[str, list[Argument]]] = {
                 metavar="ID",
                 help="The release to deploy. Defaults to the previous release.",
             ),
-            *_deploy_arguments("--skip", "--allow-downtime", "--dry-run", "--yes"),
-            *_deploy_arguments("--rolling", "--reverse-migrations", "--keep-migrations"),
+            *deploy_arguments("--skip", "--allow-downtime", "--dry-run", "--yes"),
+            *deploy_arguments("--rolling", "--reverse-migrations", "--keep-migrations"),
         ],
     ),
     "import": (
@@ -101,7 +66,7 @@ SUBCOMMANDS: dict[str, tuple[str, list[Argument]]] = {
             NEWEST_FILES,
             EXCLUDE,
             HOLD_TASKS,
-            *_deploy_arguments("--env", "--env-file", "--skip", "--allow-downtime", "--yes"),
+            *deploy_arguments("--env", "--env-file", "--skip", "--allow-downtime", "--yes"),
         ],
     ),
     "backup": (
@@ -134,33 +99,16 @@ class Command(CommandWithSubcommands):
 
     def handle(self, **options: Any) -> None:
         """Run the subcommand, and map its exceptions to exit statuses."""
-        output = command_output()
-        if isinstance(output, io.TextIOWrapper):
-            output.reconfigure(line_buffering=True)  # For `logs --follow | grep`.
+        flush_each_line()
         terminal = Terminal(self, wants_json=False, assume_yes=bool(options.get("yes")))
         console = Console(terminal)
-        try:
+        may_outlive = options["subcommand"] in {"manage", "import", "rollback"}
+        with site_errors(console, MAY_STILL_RUN if may_outlive else ""), ExitStack() as cleanup:
             check_can_deploy()
             from raftdjango.hosting.raftsite.session import Session
 
-            with ExitStack() as cleanup:
-                session = Session(read_config(), console, cleanup, options.get("node"))
-                _run(session, terminal, Namespace(**options))
-        except UsageError as error:
-            message = console.redact(str(error))
-            raise CommandError(message, returncode=raftctl.EXIT_NOT_ATTEMPTED) from None
-        except OperationAborted as error:
-            raise CommandError(console.redact(str(error))) from None
-        except BrokenPipeError:
-            # A reader such as `head` has exited. Python would fail again when it flushes the rest.
-            os.dup2(os.open(os.devnull, os.O_WRONLY), output.fileno())
-            sys.exit(raftctl.EXIT_FAILED)
-        except OSError as error:
-            raise CommandError(f"The command failed on your computer: {error}.") from None
-        except KeyboardInterrupt:
-            if options["subcommand"] in {"manage", "import", "rollback"}:
-                console.warn("Interrupted. The command may still be running on the machine.")
-            sys.exit(EXIT_INTERRUPTED)
+            session = Session(read_config(), console, cleanup, options.get("node"))
+            _run(session, terminal, Namespace(**options))
 
 
 def _run(session: Session, terminal: Terminal, options: Namespace) -> None:

@@ -1,4 +1,4 @@
-"""`python -m raftdjango convert`, which runs with the settings of the old database."""
+"""`raftdjango convert`, which runs with the settings of the old database."""
 
 from __future__ import annotations
 
@@ -23,9 +23,8 @@ if TYPE_CHECKING:
     from raftdjango.ops.conversion.report import Report
 
 
-def main(arguments: list[str]) -> None:
+def run(options: Namespace) -> None:
     """Run the command, and exit with status 1 if it fails."""
-    options = _parser().parse_args(arguments)
     # Exit through an exception, so that the incomplete file is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -37,12 +36,7 @@ def main(arguments: list[str]) -> None:
         sys.exit("The conversion was interrupted. The source database is unchanged.")
 
 
-def _parser() -> ArgumentParser:
-    parser = ArgumentParser(
-        prog="python -m raftdjango convert",
-        description="Copy a database, such as PostgreSQL or MySQL, into a new SQLite file.",
-        allow_abbrev=False,
-    )
+def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("file", type=Path, metavar="FILE", help="The SQLite file to create.")
     parser.add_argument("--settings", help="The settings module that uses the old database.")
     parser.add_argument("--pythonpath", help="A directory to add to the Python path.")
@@ -53,7 +47,6 @@ def _parser() -> ArgumentParser:
         action="store_true",
         help="Create the file even if values are changed or data is omitted.",
     )
-    return parser
 
 
 def _load_project(options: Namespace) -> None:

@@ -6,18 +6,14 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import backed_up_aliases, get_settings
 from raftdjango.fileio.locations import is_alias
+from raftdjango.ops.arguments import Argument
 from raftdjango.ops.backups.runs.catalog import Catalog
 from raftdjango.ops.backups.runs.grouping import group_into_runs
 from raftdjango.ops.backups.runs.selection import format_backup_time
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.subcommands.backup_text import format_backup_age
 from raftdjango.ops.subcommands.formatting import format_table, shell_quote
-from raftdjango.ops.subcommands.operation import (
-    DATABASE_OPTION,
-    NOTHING_CHANGED,
-    Argument,
-    Operation,
-)
+from raftdjango.ops.subcommands.operation import DATABASE_OPTION, NOTHING_CHANGED, Operation
 from raftdjango.ops.text.times import local_time
 from raftdjango.wire.advice import MANAGE
 
@@ -32,11 +28,6 @@ RUN = Argument(
     metavar="RUN",
     help='Backup run to read: "latest", a date such as 2026-12-26, or a name that the backups '
     "subcommand lists. The directory defaults to the BACKUPS setting.",
-)
-NEWEST_FILES = Argument(
-    "--newest-files",
-    action="store_true",
-    help="Read the newest file of each database, even if the files are from different runs.",
 )
 _REPEATED_FLAGS = ("hold_tasks", "skip_conflicts", "trust_migrations", "dry_run")
 """The flags that a suggested command keeps. It never has `--yes`, because its data is different."""

@@ -29,6 +29,7 @@ from raftdjango.fileio.locations import (
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
 from raftdjango.fileio.space import FULL_ERRNOS
+from raftdjango.ops.arguments import TIME_EXAMPLES, Argument
 from raftdjango.ops.backups.backup import back_up, backup_order
 from raftdjango.ops.backups.mixed_marker import replacing_backups
 from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
@@ -69,7 +70,6 @@ from raftdjango.ops.subcommands.operation import (
     INCOMPATIBLE_WITH_ALL,
     NOTHING_CHANGED,
     AdminResult,
-    Argument,
     Button,
     Operation,
 )
@@ -97,7 +97,6 @@ DOWNLOAD_BYTES_MAX = 100 * 1024 * 1024
 """Maximum size of a database that can be downloaded from the admin. Backing up a larger database
 would exceed the web server's request timeout."""
 
-TIME_EXAMPLES = '14:02, "2026-12-26 14:02:59", 2026-12-26T14:02+01:00 or "10 minutes ago"'
 AS_OF = Argument(
     "--as-of",
     nargs="+",
@@ -120,14 +119,6 @@ STORAGE = Argument(
     "--storage",
     metavar="ALIAS",
     help="Alias of the storage in STORAGES that holds the file. Defaults to the local disk.",
-)
-EXCLUDE = Argument(
-    "--exclude",
-    action="append",
-    default=[],
-    metavar="ALIAS",
-    help="Do not read this database of uploaded files or cache entries, for example because the "
-    "backup predates it. Can be used multiple times.",
 )
 _OPTION_DEPENDENCIES = {
     "archive": "as_of",

@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.overview import get_command_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, replica_problem
@@ -17,12 +18,7 @@ from raftdjango.ops.health.services import (
 )
 from raftdjango.ops.health.site_view import build_site_view, without_rehearsals
 from raftdjango.ops.health.status import Unreachable, wait_until_open
-from raftdjango.ops.subcommands.operation import (
-    INCOMPATIBLE_WITH_ALL,
-    NOTHING_CHANGED,
-    Argument,
-    Operation,
-)
+from raftdjango.ops.subcommands.operation import INCOMPATIBLE_WITH_ALL, NOTHING_CHANGED, Operation
 from raftdjango.ops.subcommands.status_text import format_members, format_site, health_lines
 from raftdjango.shards.databases import all_shards
 from raftdjango.wire.status import Health

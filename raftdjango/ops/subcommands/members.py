@@ -21,17 +21,12 @@ from raftdjango.entries import (
 )
 from raftdjango.node.status.reports import silence_timeout_s
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
+from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
 from raftdjango.ops.local_node import propose
-from raftdjango.ops.subcommands.operation import (
-    INCOMPATIBLE_WITH_ALL,
-    Argument,
-    Button,
-    Field,
-    Operation,
-)
+from raftdjango.ops.subcommands.operation import INCOMPATIBLE_WITH_ALL, Button, Field, Operation
 from raftdjango.wire.advice import gettext
 from raftdjango.wire.status import MemberState
 

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar
 
 from raftdjango.archive import ArchiveError
 from raftdjango.conf import backed_up_aliases, replicated_aliases
+from raftdjango.ops.arguments import Argument
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.site_databases import omits_uploads
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
-    from argparse import Action
     from collections.abc import Iterator, Mapping, Sequence
     from typing import IO
 
@@ -34,19 +34,6 @@ INCOMPATIBLE_WITH_ALL = (
 )
 
 
-class Argument:
-    """A subcommand's argument. Accepts the same parameters as `ArgumentParser.add_argument()`."""
-
-    def __init__(self, name: str, **options: Any) -> None:
-        self.name = name
-        self._options = options
-
-    def add_to(self, parser: ArgumentParser) -> Action:
-        """Add this argument to a parser."""
-        return parser.add_argument(self.name, **self._options)
-
-
-YES = Argument("--yes", action="store_true", help="Do not prompt for confirmation.")
 ALL_DATABASES = Argument(
     "--all", action="store_true", help="Run the command for each replicated database in turn."
 )

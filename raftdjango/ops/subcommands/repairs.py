@@ -10,6 +10,7 @@ from django.utils.translation import gettext_lazy as _
 from raftdjango.conf import get_settings, group_of, is_cache_only, raftctl
 from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
+from raftdjango.ops.arguments import YES, Argument
 from raftdjango.ops.clone import recreate_empty
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
@@ -26,9 +27,7 @@ from raftdjango.ops.repair.verify import begin_verify, compare_members
 from raftdjango.ops.subcommands.operation import (
     ALL_DATABASES,
     NOTHING_CHANGED,
-    YES,
     AdminResult,
-    Argument,
     Button,
     Field,
     Operation,

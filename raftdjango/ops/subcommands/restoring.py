@@ -6,30 +6,18 @@ from pathlib import Path
 
 from raftdjango.conf import database_path, replicated_aliases
 from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
+from raftdjango.ops.arguments import EXCLUDE, HOLD_TASKS, NEWEST_FILES, YES, Argument
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.restore.execution import execute
 from raftdjango.ops.restore.plan import plan_restore
 from raftdjango.ops.restore.request import RestoreRequest
 from raftdjango.ops.site_databases import omits_uploads
-from raftdjango.ops.subcommands.backup_runs import NEWEST_FILES, RUN
-from raftdjango.ops.subcommands.backups import (
-    ARCHIVE,
-    AS_OF,
-    EXCLUDE,
-    STORAGE,
-    TIMELINE,
-    FileOperation,
-)
+from raftdjango.ops.subcommands.backup_runs import RUN
+from raftdjango.ops.subcommands.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation
 from raftdjango.ops.subcommands.formatting import shell_quote
-from raftdjango.ops.subcommands.operation import YES, Argument, Operation
+from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
 from raftdjango.wire.advice import MANAGE
-
-HOLD_TASKS = Argument(
-    "--hold-tasks",
-    action="store_true",
-    help="Move the backup's Celery tasks to the dead-letter queue instead of running them again.",
-)
 
 
 class Restore(FileOperation):

@@ -16,6 +16,7 @@ from raftdjango.locks import lock, lock_database_alias
 from raftdjango.node.status.audit_trail.files import wall_time
 from raftdjango.ops.alerts.mail import admin_addresses, send_to_admins
 from raftdjango.ops.alerts.monitor import Monitor
+from raftdjango.ops.arguments import Argument
 from raftdjango.ops.autobackup.daily import (
     back_up_site,
     backups_of_other_series,
@@ -31,7 +32,7 @@ from raftdjango.ops.cron.jobs import Job, JobNotRun, lock_name
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.restore import rehearsal
-from raftdjango.ops.subcommands.operation import DATABASE_OPTION, Argument, Operation
+from raftdjango.ops.subcommands.operation import DATABASE_OPTION, Operation
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:

@@ -9,11 +9,12 @@ from raftdjango.conf import get_settings, group_of
 from raftdjango.data_dir.identity import cluster_ids
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_user
 from raftdjango.node.problems import sentence
+from raftdjango.ops.arguments import YES, Argument
 from raftdjango.ops.clone import probe_cluster_id
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.repair.recover import files_locked
 from raftdjango.ops.repair.set_aside import Plan, Selection
-from raftdjango.ops.subcommands.operation import INCOMPATIBLE_WITH_ALL, YES, Argument, Operation
+from raftdjango.ops.subcommands.operation import INCOMPATIBLE_WITH_ALL, Operation
 from raftdjango.wire.advice import stop_services_advice
 
 

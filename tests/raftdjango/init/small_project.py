@@ -3,7 +3,8 @@
 import sqlite3
 from contextlib import closing
 
-from raftdjango.init.command import main
+from raftdjango.init import command
+from tests.raftdjango.cli.script import parse
 from tests.support.harness.forked_python import run_python
 
 MANAGE_PY = """\
@@ -59,7 +60,7 @@ class SmallProject:
 
     def init(self, *arguments, status=0):
         """Run `init` and return its output, with all whitespace reduced to single spaces."""
-        actual_status = main(list(arguments))
+        actual_status = command.run(parse("init", *arguments))
         output = "".join(self._capture.readouterr())
         assert actual_status == status, output
         return " ".join(output.split())

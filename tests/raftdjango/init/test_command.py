@@ -3,7 +3,8 @@ import re
 
 import pytest
 
-from raftdjango.init.command import build_parser
+from raftdjango.cli.catalog import COMMANDS
+from raftdjango.cli.parser import Parser
 from raftdjango.init.dialog import Dialog
 from raftdjango.init.errors import InitError
 from raftdjango.init.production import parse_machines
@@ -13,7 +14,9 @@ from tests import ROOT
 def test_reference_lists_every_option():
     option = r"--(?:no-)?([a-z-]+)"
     documented = set(re.findall(option, (ROOT / "docs/ref/init.md").read_text()))
-    assert set(re.findall(option, build_parser().format_usage())) <= documented
+    assert (
+        set(re.findall(option, Parser(COMMANDS["init"]).format_help())) - {"--help"} <= documented
+    )
 
 
 def test_machines_get_default_ids():

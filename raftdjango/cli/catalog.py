@@ -1,0 +1,99 @@
+"""The commands of the console script. This module imports none of them until it is asked to."""
+
+from __future__ import annotations
+
+import difflib
+import keyword
+from enum import Enum, auto
+from importlib import import_module
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from types import ModuleType
+
+
+class Needs(Enum):
+    """The settings that are loaded before a command runs."""
+
+    NOTHING = auto()
+    DEVELOPMENT = auto()
+    SITE = auto()
+
+
+class Command(NamedTuple):
+    name: str
+    summary: str
+    needs: Needs = Needs.SITE
+
+    @property
+    def module(self) -> ModuleType:
+        """The module that implements the command."""
+        suffix = "_" if keyword.iskeyword(self.name) else ""
+        return import_module(f"raftdjango.cli.commands.{self.name}{suffix}")
+
+
+GROUPS = {
+    "On this computer": [
+        Command("init", "Set up a Django project.", Needs.NOTHING),
+        Command("convert", "Copy a PostgreSQL or MySQL database to SQLite.", Needs.NOTHING),
+        Command("reset", "Continue after you deleted or replaced a database.", Needs.DEVELOPMENT),
+        Command("help", "Explain a command or a problem.", Needs.NOTHING),
+    ],
+    "Deploy the site": [
+        Command("deploy", "Install or update the site on its machines."),
+        Command("rollback", "Return to the previous release."),
+        Command("releases", "List the releases that you can return to."),
+        Command("import", "Upload a backup, and deploy the site if it is new."),
+    ],
+    "Operate the site": [
+        Command("status", "Show whether the site is healthy, and what to do if not."),
+        Command("logs", "Show the logs of all machines."),
+        Command("manage", "Run a management command on one machine."),
+        Command("secrets", "Save the site's secrets on this computer."),
+    ],
+    "Protect the site's data": [
+        Command("backup", "Download a backup of the whole site."),
+        Command("backups", "List the backups that you can restore."),
+        Command("history", "Show when rows were changed or deleted."),
+        Command("restore", "Restore the whole site, or only deleted rows."),
+    ],
+}
+COMMANDS = {command.name: command for commands in GROUPS.values() for command in commands}
+SYNONYMS = {
+    "init": "setup install",
+    "deploy": "push up update upgrade redeploy migrate",
+    "rollback": "revert",
+    "status": "health check ps info",
+    "logs": "tail",
+    "manage": "run exec",
+    "manage shell": "shell console",
+    "manage dbshell": "dbshell",
+    "manage createsuperuser": "createsuperuser",
+    "secrets": "env config",
+    "backup": "dump export download",
+    "history": "undo undelete",
+    "--version": "version",
+}
+"""The words that people know from other tools, by the command that they probably want."""
+
+
+def format_overview() -> str:
+    """Return the text of `raftdjango --help`, which fits a terminal of 80 by 24 characters."""
+    lines = ["Usage: raftdjango COMMAND [OPTIONS]    or: raftdjango --version"]
+    for title, commands in GROUPS.items():
+        lines += [f"{title}:", *(f"  {name:<10}{summary}" for name, summary, _ in commands)]
+    lines += ["", "For examples and options, run: raftdjango COMMAND --help"]
+    return "\n".join(lines)
+
+
+def explain_unknown(word: str) -> str:
+    """Return the error for a word that is not a command."""
+    meanings = {synonym: name for name, words in SYNONYMS.items() for synonym in words.split()}
+    meanings |= {name: name for name in COMMANDS}
+    message = f"raftdjango has no command {word!r}."
+    if matches := difflib.get_close_matches(word.lower(), meanings, n=1, cutoff=0.7):
+        return f"{message} Did you mean {meanings[matches[0]]!r}?"
+    return (
+        f"{message} To list the commands, run 'raftdjango --help'. To run a management command on "
+        "the deployed site, put 'manage' in front of it."
+    )

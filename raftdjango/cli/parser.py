@@ -1,0 +1,77 @@
+"""Parse the arguments of one command, and format its help."""
+
+from __future__ import annotations
+
+import difflib
+import shutil
+import textwrap
+from argparse import SUPPRESS, ArgumentParser
+from pathlib import Path
+from typing import TYPE_CHECKING, NoReturn
+
+from raftdjango.cli.catalog import Needs
+from raftdjango.ops.errors import UsageError
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from raftdjango.cli.catalog import Command
+
+WIDTH_MAX = 100
+
+
+def local_path(text: str) -> Path:
+    """Make a path absolute, because commands run in the directory of manage.py."""
+    return Path(text).expanduser().absolute()
+
+
+class Parser(ArgumentParser):
+    """A parser whose help starts with examples, and whose errors are `UsageError`."""
+
+    def __init__(self, command: Command) -> None:
+        super().__init__(prog=f"raftdjango {command.name}", usage=SUPPRESS, allow_abbrev=False)
+        self._module = command.module
+        for argument in getattr(self._module, "ARGUMENTS", ()):
+            argument.add_to(self)
+        if add_arguments := getattr(self._module, "add_arguments", None):
+            add_arguments(self)
+        if command.needs is Needs.SITE:
+            self.add_argument(
+                "--site",
+                help="Act on another site than production. Pass a name such as staging, or a "
+                "settings module.",
+            )
+            self.add_argument("--settings", dest="site", help=SUPPRESS)  # For Django's habit.
+        elif command.needs is Needs.DEVELOPMENT:
+            self.add_argument(
+                "--settings", metavar="MODULE", help="Use other settings than manage.py does."
+            )
+        if command.needs is not Needs.NOTHING:
+            # The errors that have a traceback name this option.
+            self.add_argument("--traceback", action="store_true", help=SUPPRESS)
+
+    def parse(self, words: list[str]) -> Namespace:
+        """Return the validated options."""
+        options, unknown = self.parse_known_args(words)
+        if unknown:
+            self.error(f"unexpected argument {unknown[0]!r}.{self._suggest(unknown[0])}")
+        if check := getattr(self._module, "check", None):
+            check(options)
+        return options
+
+    def _suggest(self, word: str) -> str:
+        names = [name for action in self._actions for name in action.option_strings]
+        matches = difflib.get_close_matches(word.partition("=")[0], names, n=1, cutoff=0.7)
+        return f" Did you mean {matches[0]}?" if matches else ""
+
+    def format_help(self) -> str:
+        width = max(min(shutil.get_terminal_size().columns - 2, WIDTH_MAX), 1)
+        examples = "\n  ".join(["examples:", *self._module.EXAMPLES])
+        paragraphs = [
+            textwrap.fill(text, width, break_on_hyphens=False)
+            for text in self._module.DESCRIPTION.split("\n\n")
+        ]
+        return "\n\n".join([examples, *paragraphs, super().format_help()])
+
+    def error(self, message: str) -> NoReturn:
+        raise UsageError(f"{self.prog}: {message}\nFor examples, run: {self.prog} --help")

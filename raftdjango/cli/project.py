@@ -1,0 +1,135 @@
+"""Find the project, and load it in this process as its `manage.py` would."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+import traceback
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import django
+from django.apps import apps
+from django.conf import ENVIRONMENT_VARIABLE, settings
+
+from raftdjango.cli.catalog import Needs
+from raftdjango.init.manage_py import run_until_command
+from raftdjango.management.isolation import isolation
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.settings import missing_variables
+from raftdjango.wire.advice import SITE_OPTION_VARIABLE
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from raftdjango.cli.catalog import Command
+
+
+def find_manage_py(start: Path) -> Path:
+    """Return the nearest `manage.py`, without leaving the repository."""
+    for directory in (start, *start.parents):
+        path = directory / "manage.py"
+        # Another user could leave a script in a shared directory such as /tmp.
+        if path.is_file() and path.stat().st_uid in _trusted_owners(start, path):
+            return path
+        if (directory / ".git").exists():
+            return _find_below(directory)
+    return _find_below(start)
+
+
+def _trusted_owners(start: Path, path: Path) -> set[int]:
+    return {0, (path if path.parent == start else start).stat().st_uid}
+
+
+def _find_below(directory: Path) -> Path:
+    """Return the `manage.py` of a project that keeps it in a subdirectory such as `src`."""
+    owner = directory.stat().st_uid
+    candidates = [
+        path
+        for path in directory.glob("*/manage.py")
+        if path.is_file() and path.stat().st_uid == owner and not path.with_name(".git").exists()
+    ]
+    if len(candidates) != 1:
+        raise UsageError(
+            f"There is no manage.py in {directory}. Run this command in the directory that "
+            "contains your project's manage.py."
+        )
+    return candidates[0]
+
+
+def import_from_working_directory() -> None:
+    """Give the console script the import path that `python -m raftdjango` has."""
+    with suppress(OSError):  # The working directory may have been deleted.
+        if not sys.flags.safe_path and str(Path.cwd()) not in sys.path:
+            sys.path.insert(0, str(Path.cwd()))
+
+
+def enter(manage_py: Path, arguments: list[str]) -> None:
+    """Make this process look as if it had been started with `python manage.py ARGUMENTS`."""
+    if not sys.flags.safe_path:
+        # With `python -m`, an app's own celery.py or email.py would hide the real package.
+        del sys.path[0]
+    sys.path.insert(0, str(manage_py.parent))
+    os.chdir(manage_py.parent)
+    sys.argv = [str(manage_py), *arguments]
+
+
+def load_for(command: Command, options: Namespace, words: list[str]) -> None:
+    """Set up Django with the settings that a command needs."""
+    manage_py = find_manage_py(Path.cwd())
+    is_remote = command.needs is Needs.SITE
+    module = _select_site(manage_py, options.site) if is_remote else options.settings
+    # Settings and apps recognize the operator commands by these names.
+    enter(manage_py, ["raftsite" if is_remote else "raftctl", command.name, *words])
+    isolation.begin()
+    isolation.command = "raftdjango"
+    try:
+        _set_up(manage_py, module)
+    except Exception as error:
+        if options.traceback:
+            raise
+        raise OperationAborted(missing_variables.explain(error) or _explain(error)) from None
+    if not apps.is_installed("raftdjango"):
+        advice = "select other settings with --site" if is_remote else "pass --settings"
+        raise UsageError(
+            f"The settings in {settings.SETTINGS_MODULE} do not use raftdjango. Run "
+            f"'raftdjango init', or {advice}."
+        )
+    if module not in {None, settings.SETTINGS_MODULE}:
+        raise UsageError(
+            f"{manage_py} has loaded other settings than {module}. Make it choose its settings "
+            "with os.environ.setdefault()."
+        )
+
+
+def _select_site(manage_py: Path, site: str | None) -> str:
+    from raftdjango.cli.sites import select_settings
+
+    module = select_settings(manage_py, site)
+    os.environ[SITE_OPTION_VARIABLE] = f"--site {shlex.quote(site)}" if site else ""
+    return module
+
+
+def _set_up(manage_py: Path, module: str | None) -> None:
+    selection: dict[str, str] = {ENVIRONMENT_VARIABLE: module} if module else {}
+    os.environ.update(selection)
+    run_until_command(manage_py)
+    os.environ.update(selection)
+    django.setup()
+
+
+def _explain(error: Exception) -> str:
+    module = os.environ.get(ENVIRONMENT_VARIABLE, "manage.py")
+    reason = "".join(traceback.format_exception_only(error)).strip()
+    advice = "To see where the error occurred, add --traceback."
+    if isinstance(error, ModuleNotFoundError):
+        if f"{module}.".startswith(f"{error.name}."):
+            advice = "Correct the name of the settings module."
+        else:
+            advice = (
+                f"This command uses {sys.executable}. Activate the project's virtual environment, "
+                f"or install the missing package. {advice}"
+            )
+    return f"The project could not be loaded with {module}. {reason}\n{advice}"

@@ -1,0 +1,130 @@
+"""The arguments of the commands for a deployed site. This module needs no settings."""
+
+from __future__ import annotations
+
+from argparse import ArgumentTypeError
+
+from raftdjango.ops.arguments import TIME_EXAMPLES, YES, Argument
+
+
+def _line_count(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise ArgumentTypeError(f"The value must be a whole number of at least 1, not {text}.")
+    return int(text)
+
+
+def deploy_arguments(*names: str) -> list[Argument]:
+    """Return the options of a deploy that have these names."""
+    by_name = {argument.name: argument for argument in DEPLOY_ARGUMENTS}
+    return [by_name[name] for name in names]
+
+
+NODE = Argument("--node", help="Use only this machine.")
+LOGS_ARGUMENTS = [
+    Argument("--follow", action="store_true", help="Keep showing new entries."),
+    Argument("--since", metavar="TIME", help=f"Start at a time such as {TIME_EXAMPLES}."),
+    Argument(
+        "--lines",
+        type=_line_count,
+        help="Show only this many of the latest entries. Defaults to 100 without --since.",
+    ),
+    Argument(
+        "--service",
+        action="append",
+        default=[],
+        help="Show only this service, such as web or celery. Can be used multiple times. "
+        "The name 'access' selects the access log.",
+    ),
+    NODE,
+]
+DEPLOY_ARGUMENTS = (
+    Argument(
+        "--dry-run",
+        action="store_true",
+        help="Check the machines and show what would change, but change nothing.",
+    ),
+    Argument(
+        "--env",
+        action="append",
+        default=[],
+        dest="copied",
+        metavar="NAME",
+        help="Copy an environment variable from this computer to the machines. Later deploys "
+        "keep it. Can be used multiple times.",
+    ),
+    Argument(
+        "--env-file",
+        metavar="FILE",
+        help="Copy the variables in a file that 'raftsite secrets' has written to the "
+        "machines. Later deploys keep them.",
+    ),
+    Argument(
+        "--unset-env",
+        action="append",
+        default=[],
+        dest="removed",
+        metavar="NAME",
+        help="Remove an environment variable from the machines. Can be used multiple times.",
+    ),
+    Argument(
+        "--skip",
+        action="append",
+        default=[],
+        dest="skipped",
+        metavar="NODE",
+        help="Leave out a machine, for example because it is down. Can be used multiple times.",
+    ),
+    Argument(
+        "--raftnodes-only",
+        action="store_true",
+        help="Stop after starting the raftnodes, so that you can adopt or restore a database "
+        "before the site starts.",
+    ),
+    Argument(
+        "--allow-downtime",
+        action="store_true",
+        help="Restart a machine even if the others cannot take over meanwhile.",
+    ),
+    Argument(
+        "--leave-behind",
+        action="append",
+        default=[],
+        dest="left_behind",
+        metavar="LOCATION",
+        help="Deploy although the site will no longer use the data at this location. Can be "
+        "used multiple times.",
+    ),
+    Argument(
+        "--rolling",
+        action="store_true",
+        help="Keep the previous code running during the migrations, even if it may fail.",
+    ),
+    Argument(
+        "--reverse-migrations",
+        action="store_true",
+        help="Reverse the migrations that the code does not have and may not work with. This "
+        "can drop data.",
+    ),
+    Argument(
+        "--keep-migrations",
+        action="store_true",
+        help="Leave the migrations that the code does not have applied, even if it may fail.",
+    ),
+    Argument(
+        "--restart-raftnodes",
+        action="store_true",
+        help="Restart the raftnodes one at a time, even if nothing that they use has changed.",
+    ),
+    Argument(
+        "--new-certificates",
+        action="store_true",
+        help="Replace the nodes' certificates, and stop trusting the earlier certificates.",
+    ),
+    Argument(
+        "--release",
+        metavar="ID",
+        help="Deploy a release that the machines have retained, instead of this checkout. "
+        "Pass its id or the word 'previous'.",
+    ),
+    YES,
+)

@@ -1,0 +1,40 @@
+"""Run the console script's commands in this process, whose settings stand for the project."""
+
+import io
+import os
+from pathlib import Path
+from typing import NamedTuple
+from unittest import mock
+
+from django.core.management import call_command
+
+from raftdjango.cli.catalog import COMMANDS, Needs
+from raftdjango.cli.context import Invocation
+from raftdjango.cli.parser import Parser
+from raftdjango.wire.advice import SITE_OPTION_VARIABLE
+
+
+class Result(NamedTuple):
+    status: int
+    stdout: str
+    stderr: str
+
+
+def parse(name, *words):
+    """Return the options of a command line, or raise `UsageError`."""
+    return Parser(COMMANDS[name]).parse(list(map(str, words)))
+
+
+def raftdjango(name, *words):
+    options = parse(name, *words)
+    streams = {"stdout": io.StringIO(), "stderr": io.StringIO()}
+    variables = {}
+    if COMMANDS[name].needs is Needs.SITE:
+        variables[SITE_OPTION_VARIABLE] = f"--site {options.site}" if options.site else ""
+    status = 0
+    try:
+        with mock.patch.dict(os.environ, variables):
+            call_command(Invocation(COMMANDS[name], options, Path.cwd()), **streams)
+    except SystemExit as error:
+        status = error.code
+    return Result(status, *(stream.getvalue() for stream in streams.values()))

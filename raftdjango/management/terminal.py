@@ -1,57 +1,33 @@
-"""Terminal I/O for `raftctl`: text or JSON output, confirmation prompts and a progress line."""
+"""Terminal I/O for the operator's commands: text or JSON output, questions and progress."""
 
 from __future__ import annotations
 
 import json
 import sys
-import threading
-import time
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
+from raftdjango.management.progress_line import ProgressLine
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.advice import is_for_console_script
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from contextlib import AbstractContextManager
+
     from django.core.management.base import BaseCommand
 
     from raftdjango.fileio.progress import ProgressCallback
 
-UPDATE_INTERVAL_S = 0.2
-ESTIMATE_DELAY_S = 1.0
-
-
-class _Step(NamedTuple):
-    """The progress of one step of an operation."""
-
-    label: str
-    fraction: float
-    """The most recently reported progress, from 0 to 1."""
-    started_at: float
-    initial_fraction: float
-    """The progress at `started_at`, used as the baseline for estimating the remaining time."""
-
-    def describe(self, now: float) -> str:
-        elapsed_s = now - self.started_at
-        if self.fraction >= 1:  # No progress is reported for the remaining work.
-            return f"{self.label}: {_format_minutes(elapsed_s)} so far"
-        text = f"{self.label}: {int(100 * self.fraction)} %"
-        if elapsed_s < ESTIMATE_DELAY_S or self.fraction <= self.initial_fraction:
-            return text
-        remaining_s = elapsed_s * (1 - self.fraction) / (self.fraction - self.initial_fraction)
-        return f"{text}, {_format_minutes(remaining_s)} left"
-
-
-def _format_minutes(duration_s: float) -> str:
-    minutes, seconds = divmod(round(duration_s), 60)
-    return f"{minutes}:{seconds:02}"
+DECLINED = "Nothing was changed."
 
 
 class Terminal(Dialog):
     """A dialog that writes to a management command's output streams.
 
-    Progress is shown only if stderr is a terminal and JSON output is disabled. A background thread
-    redraws the progress line, so the time keeps updating between progress reports.
+    Progress goes to stderr, unless JSON output is enabled. Scripts may parse the output of the
+    management commands, so those show only their steps, and only on a terminal.
     """
 
     def __init__(self, command: BaseCommand, *, wants_json: bool, assume_yes: bool) -> None:
@@ -60,80 +36,82 @@ class Terminal(Dialog):
         self._stderr = command.stderr
         self._wants_json = wants_json
         self._assume_yes = assume_yes
-        self._shows_progress = self._stderr.isatty() and not wants_json
-        self._lock = threading.Lock()
-        self._step: _Step | None = None
-        self._is_drawing = False
-        self._line_width = 0
+        self._progress = ProgressLine(command.stderr)
 
     def say(self, text: str) -> None:
-        self.end_progress()
-        if self.is_stdout_reserved:
-            self.warn(text)
-        elif not self._wants_json:
-            self._stdout.write(text)
+        with self.progress_paused():
+            if self.is_stdout_reserved:
+                self.warn(text)
+            elif not self._wants_json:
+                self._stdout.write(text)
 
     def warn(self, text: str, *, is_error: bool = False) -> None:
-        self.end_progress()
-        self._stderr.write(text, style_func=None if is_error else str)
+        with self.progress_paused():
+            self._stderr.write(text, style_func=None if is_error else str)
 
     def report(self, result: object, indent: int | None = None) -> None:
-        self.end_progress()
-        if self._wants_json:
-            self._stdout.write(json.dumps(result, indent=indent))
+        with self.progress_paused():
+            if self._wants_json:
+                self._stdout.write(json.dumps(result, indent=indent))
+
+    @property
+    def can_ask(self) -> bool:
+        return sys.stdin is not None and sys.stdin.isatty()
 
     def confirm(self, question: str) -> None:
         self.end_progress()
-        if self._assume_yes:
-            return
-        if not sys.stdin.isatty():
-            raise OperationAborted(
-                "Nothing was changed. This command requires confirmation, but standard input is "
-                f"not a terminal. Pass --yes to confirm the following: {question}"
-            )
-        try:
-            answer = input(f"{question} [y/N] ")
-        except (EOFError, KeyboardInterrupt):
-            answer = ""
-            self._stdout.write("")  # Terminate the prompt with a newline.
-        if answer.strip().lower() not in {"y", "yes"}:
-            raise OperationAborted("Nothing was changed.")
+        if not self._assume_yes:
+            self.require(question, flag="--yes")
+
+    def require(self, question: str, flag: str) -> None:
+        if not self.can_ask:
+            super().require(question, flag)
+        elif self._read_answer(f"{question} [y/N] ") not in {"y", "yes"}:
+            raise OperationAborted(DECLINED)
+
+    def choose(self, question: str, choices: Mapping[str, str]) -> str:
+        if not self.can_ask:
+            return super().choose(question, choices)
+        flags = {str(number): flag for number, flag in enumerate(choices, start=1)}
+        lines = [f"  {number}. {choices[flag]} ({flag})" for number, flag in flags.items()]
+        self.warn("\n".join([question, *lines]))
+        while answer := self._read_answer(f"Type {' or '.join(flags)}, or press Enter to cancel: "):
+            if answer in flags:
+                return flags[answer]
+        raise OperationAborted(DECLINED)
+
+    def offer(self, question: str) -> bool:
+        if self._assume_yes or self._wants_json or not self.can_ask:
+            return False
+        return self._read_answer(f"{question} [Y/n] ") in {"", "y", "yes"}
+
+    def _read_answer(self, prompt: str) -> str | None:
+        """Return the answer in lowercase, or None after Ctrl+C or Ctrl+D."""
+        stream = self._stdout
+        with self.progress_paused():
+            if self._stderr.isatty() and not self._stdout.isatty():
+                # `input()` would write the question to the file that receives the output.
+                stream = self._stderr
+                stream.write(prompt, style_func=str, ending="")
+                prompt = ""
+            try:
+                return input(prompt).strip().lower()
+            except (EOFError, KeyboardInterrupt):
+                stream.write("")  # Terminate the prompt with a newline.
+                return None
 
     def step(self, label: str) -> ProgressCallback:
-        return (
-            partial(self._record_progress, label) if self._shows_progress else super().step(label)
-        )
+        if not self._wants_json and (self._stderr.isatty() or is_for_console_script()):
+            return partial(self._progress.record, label)
+        return super().step(label)
+
+    def working(self, label: str) -> AbstractContextManager[None]:
+        if not self._wants_json and is_for_console_script():
+            return self._progress.phase(label)
+        return super().working(label)
+
+    def progress_paused(self) -> AbstractContextManager[None]:
+        return self._progress.paused()
 
     def end_progress(self) -> None:
-        """Clear the progress line before other output is written."""
-        with self._lock:
-            self._step = None
-            if self._line_width:
-                self._draw("", ending="\r")
-
-    def _record_progress(self, label: str, done: int, total: int) -> None:
-        fraction = done / total if total else 1.0
-        with self._lock:
-            step = self._step
-            if step is None or step.label != label or fraction < step.fraction:
-                step = _Step(
-                    label, fraction, started_at=time.monotonic(), initial_fraction=fraction
-                )
-            self._step = step._replace(fraction=fraction)
-            if not self._is_drawing:
-                self._is_drawing = True
-                threading.Thread(target=self._redraw_periodically, daemon=True).start()
-
-    def _redraw_periodically(self) -> None:
-        while True:
-            time.sleep(UPDATE_INTERVAL_S)
-            with self._lock:
-                if self._step is None:
-                    self._is_drawing = False
-                    return
-                self._draw(self._step.describe(time.monotonic()))
-
-    def _draw(self, text: str, ending: str = "") -> None:
-        self._stderr.write(f"\r{text.ljust(self._line_width)}{ending}", style_func=str, ending="")
-        self._stderr.flush()
-        self._line_width = len(text)
+        self._progress.end_step()

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from django.core.management.color import no_style
 
 from raftdjango.fileio.progress import no_progress
+from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from raftdjango.fileio.progress import ProgressCallback
 
 
@@ -37,8 +41,32 @@ class Dialog:
     def report(self, result: object, indent: int | None = None) -> None:
         """Output the machine-readable result if `--json` was given."""
 
+    @property
+    def can_ask(self) -> bool:
+        """Whether an operator is present to answer questions."""
+        return False
+
     def confirm(self, question: str) -> None:
         """Ask for confirmation, and raise `OperationAborted` if the operator declines."""
+
+    def require(self, question: str, flag: str) -> None:
+        """Ask for a confirmation that only `flag` replaces. Don't call this if it was given."""
+        raise OperationAborted(
+            "Nothing was changed. This command requires confirmation, but standard input is "
+            f"not a terminal. Pass {flag} to confirm the following: {question}"
+        )
+
+    def choose(self, question: str, choices: Mapping[str, str]) -> str:
+        """Ask even with `--yes`, and return the chosen flag. `choices` describes each flag."""
+        lines = "".join(f"\n  {flag}: {text}" for flag, text in choices.items())
+        raise OperationAborted(
+            "Nothing was changed. This command has a question, but standard input is not a "
+            f"terminal. {question} Pass one of these options:{lines}"
+        )
+
+    def offer(self, question: str) -> bool:
+        """Return whether the operator wants an optional step. A script never gets that step."""
+        return False
 
     def step(self, label: str) -> ProgressCallback:
         """Return a progress callback for a long step. It accepts `(done, total)` in any unit."""
@@ -47,3 +75,14 @@ class Dialog:
     def begin(self, label: str) -> None:
         """Indicate the start of a long step whose progress cannot be measured."""
         self.step(label)(0, 0)
+
+    def working(self, label: str) -> AbstractContextManager[None]:
+        """Show how long a block has taken. Unlike a step, this continues after a message."""
+        return nullcontext()
+
+    def progress_paused(self) -> AbstractContextManager[None]:
+        """Show no progress during a block in which another program uses the terminal."""
+        return nullcontext()
+
+    def end_progress(self) -> None:
+        """End the current step, and clear its progress line."""

@@ -11,8 +11,10 @@ from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.text.escaping import escape_unprintable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
+    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.ops.dialog import Dialog
 
@@ -59,6 +61,46 @@ class Console:
         """Ask for confirmation, and raise `OperationAborted` if the operator declines."""
         with self._lock:
             self._dialog.confirm(self.redact(question))
+
+    @property
+    def can_ask(self) -> bool:
+        """Whether an operator is present to answer questions."""
+        return self._dialog.can_ask
+
+    def require(self, question: str, flag: str) -> None:
+        """Ask for a confirmation that only `flag` replaces."""
+        with self._lock:
+            self._dialog.require(self.redact(question), flag)
+
+    def choose(self, question: str, choices: Mapping[str, str]) -> str:
+        """Return the flag that the operator chooses. `choices` describes each flag."""
+        with self._lock:
+            return self._dialog.choose(self.redact(question), choices)
+
+    def offer(self, question: str) -> bool:
+        """Return whether the operator wants an optional step."""
+        with self._lock:
+            return self._dialog.offer(self.redact(question))
+
+    def step(self, label: str) -> ProgressCallback:
+        """Return a progress callback for a long step."""
+        return self._dialog.step(self.redact(label))
+
+    def begin(self, label: str) -> None:
+        """Indicate the start of a long step whose progress cannot be measured."""
+        self._dialog.begin(self.redact(label))
+
+    def working(self, label: str) -> AbstractContextManager[None]:
+        """Show how long a block has taken. Unlike a step, this continues after a message."""
+        return self._dialog.working(self.redact(label))
+
+    def progress_paused(self) -> AbstractContextManager[None]:
+        """Show no progress during a block in which another program uses the terminal."""
+        return self._dialog.progress_paused()
+
+    def end_progress(self) -> None:
+        """End the current step, and clear its progress line."""
+        self._dialog.end_progress()
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.machine import Machine
 from raftdjango.hosting.deploy.remote import raftnode, releases, server, survey
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.advice import is_for_console_script
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -48,7 +49,8 @@ def connect(
     for node in nodes:
         destination = config.ssh_destination(node)
         try:
-            connection = ssh.Connection(destination, trust_new_hosts=trust_new_hosts)
+            with console.progress_paused():
+                connection = ssh.Connection(destination, trust_new_hosts=trust_new_hosts)
         except OperationAborted as error:
             errors[node] = f"{node}: {error}"
             continue
@@ -64,10 +66,10 @@ def connect(
 def login_advice(failed_nodes: Sequence[str], connected_count: int, node_count: int) -> str:
     """Return what to do about failed logins."""
     advice = (
-        "To log in at another address or as another user, set DEPLOY['SSH'] or DEPLOY['SSH_USER']. "
-        "To trust a new host's key in a script, pass --yes. If you have reinstalled a machine, "
-        "forget its old key with 'ssh-keygen -R ADDRESS'."
+        "To log in at another address or as another user, set DEPLOY['SSH'] or DEPLOY['SSH_USER']."
     )
+    if not is_for_console_script():
+        advice += " To trust a new host's key in a script, pass --yes."
     options = " ".join(f"--skip {node}" for node in failed_nodes)
     if connected_count >= majority(node_count):
         return f"{advice}\nTo deploy to the other machines, add: {options}"

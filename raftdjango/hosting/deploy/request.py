@@ -33,6 +33,8 @@ class DeployRequest:
     restart_raftnodes: bool = False
     release: str | None = None
     """The retained release to deploy instead of the checkout."""
+    safe_defaults: bool = False
+    """Whether to ask before dropping data, and to keep the current variables in a rollback."""
 
     def __post_init__(self) -> None:
         if self.reverse_migrations and (self.keep_migrations or self.rolling):

@@ -19,6 +19,7 @@ from raftdjango.fileio import unsynced
 from raftdjango.fileio.output import command_output
 from raftdjango.hosting.deploy.remote.system import quote_output
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.advice import is_for_console_script
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -164,7 +165,17 @@ def _start(command: list[str], log: Path, cleanup: ExitStack) -> socket.socket:
 
 
 def _login_failed(arguments: list[str], output: str) -> OperationAborted:
-    return OperationAborted(
-        f"The SSH login failed:\n{quote_output(output)}\nMake sure that this command works: "
-        f"{shlex.join(['ssh', *arguments])}"
-    )
+    lines = [
+        f"The SSH login failed:\n{quote_output(output)}",
+        f"Make sure that this command works: {shlex.join(['ssh', *arguments])}",
+    ]
+    if "IDENTIFICATION HAS CHANGED" in output:
+        lines.append(
+            "If you have reinstalled the machine, forget its old key with 'ssh-keygen -R ADDRESS'."
+        )
+    elif "Host key verification failed" in output and is_for_console_script():
+        lines.append(
+            "The host's key is unknown. In CI, add it to ~/.ssh/known_hosts. To accept it without "
+            "verification instead, add --trust-new-hosts after the name of the command."
+        )
+    return OperationAborted("\n".join(lines))

@@ -27,7 +27,13 @@ class Session:
     """The connections of one command. A machine that fails causes only a warning."""
 
     def __init__(
-        self, config: Config, console: Console, cleanup: ExitStack, node: str | None = None
+        self,
+        config: Config,
+        console: Console,
+        cleanup: ExitStack,
+        node: str | None = None,
+        *,
+        trust_new_hosts: bool = False,
     ) -> None:
         if node is not None and node not in config.nodes:
             raise UsageError(
@@ -40,6 +46,7 @@ class Session:
         self.variables: dict[str, dict[str, str]] = {}
         """The environment variables of each machine that has been reached."""
         self._cleanup = cleanup
+        self._trust_new_hosts = trust_new_hosts
         self._machines: dict[str, Machine] = {}
         self._failed_nodes: set[str] = set()
 
@@ -93,7 +100,9 @@ class Session:
 
     def _connect(self, node: str) -> Machine:
         site = self.config.site(node)
-        connection = ssh.Connection(self.config.ssh_destination(node), trust_new_hosts=False)
+        destination = self.config.ssh_destination(node)
+        with self.console.progress_paused():
+            connection = ssh.Connection(destination, trust_new_hosts=self._trust_new_hosts)
         machine = Machine(site, connection, lambda text: self.console.warn(f"{node}: {text}"))
         self._cleanup.callback(machine.close)
         if not machine.check_system():

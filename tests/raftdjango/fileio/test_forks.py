@@ -218,7 +218,7 @@ EXPLAINED = {
         "channels/calling_thread.py": 1,
         "events/watching.py": 1,
         "management/migration_progress.py": 2,
-        "management/terminal.py": 2,
+        "management/progress_line.py": 2,
         "ops/parallel.py": 2,
         "patches/sessions.py": 1,
     },

@@ -60,8 +60,9 @@ def test_destinations(destination, arguments):
     assert ssh.destination_arguments(destination) == arguments.split()
 
 
-def test_unknown_host_must_be_trusted_once(server):
-    with pytest.raises(OperationAborted, match="Host key verification failed"):
+def test_unknown_host_must_be_trusted_once(server, monkeypatch):
+    monkeypatch.setenv("RAFTDJANGO_SITE_OPTION", "")
+    with pytest.raises(OperationAborted, match=r"(?s)verification failed.*--trust-new-hosts"):
         connect(server, trust_new_hosts=False)
     connect(server).close()
     connect(server, trust_new_hosts=False).close()
@@ -70,7 +71,7 @@ def test_unknown_host_must_be_trusted_once(server):
 def test_changed_host_key_is_rejected_until_the_old_key_is_forgotten(server, ssh_directory):
     connect(server).close()
     server.host_key = paramiko.ECDSAKey.generate()
-    with pytest.raises(OperationAborted, match="IDENTIFICATION HAS CHANGED"):
+    with pytest.raises(OperationAborted, match=r"(?s)HAS CHANGED.*ssh-keygen -R ADDRESS"):
         connect(server)
     address = f"[127.0.0.1]:{server.port}"
     subprocess.run(["ssh-keygen", "-f", ssh_directory / "known_hosts", "-R", address], check=True)

@@ -31,13 +31,13 @@ if TYPE_CHECKING:
 class Context:
     """What a command works with."""
 
-    def __init__(self, terminal: Terminal, directory: Path, node: str | None) -> None:
+    def __init__(self, terminal: Terminal, directory: Path, options: Namespace) -> None:
         self.terminal = terminal
         self.console = Console(terminal)
         self.directory = directory
         """The directory in which the user typed the command."""
         self.cleanup = ExitStack()
-        self._node = node
+        self._options = options
 
     @cached_property
     def session(self) -> Session:
@@ -45,7 +45,13 @@ class Context:
         check_can_deploy()
         from raftdjango.hosting.raftsite.session import Session  # Windows cannot import this.
 
-        return Session(read_config(), self.console, self.cleanup, self._node)
+        return Session(
+            read_config(),
+            self.console,
+            self.cleanup,
+            getattr(self._options, "node", None),
+            trust_new_hosts=self._options.trust_new_hosts,
+        )
 
 
 class Invocation(OperatorCommand):
@@ -67,7 +73,7 @@ class Invocation(OperatorCommand):
             self, wants_json=bool(values.get("json")), assume_yes=bool(values.get("yes"))
         )
         try:
-            self._run(Context(terminal, self._directory, values.get("node")))
+            self._run(Context(terminal, self._directory, self._options))
         except CommandError as error:
             terminal.warn(str(error), is_error=True)
             sys.exit(error.returncode)

@@ -42,6 +42,11 @@ class Parser(ArgumentParser):
                 "settings module.",
             )
             self.add_argument("--settings", dest="site", help=SUPPRESS)  # For Django's habit.
+            self.add_argument(
+                "--trust-new-hosts",
+                action="store_true",
+                help="Accept an unknown SSH host key without asking.",
+            )
         elif command.needs is Needs.DEVELOPMENT:
             self.add_argument(
                 "--settings", metavar="MODULE", help="Use other settings than manage.py does."

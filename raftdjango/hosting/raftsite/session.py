@@ -45,20 +45,22 @@ class Session:
         self.nodes = [node] if node else list(config.nodes)
         self.variables: dict[str, dict[str, str]] = {}
         """The environment variables of each machine that has been reached."""
+        self.failures: dict[str, str] = {}
+        """The error of each machine that is no longer used."""
+        self.warns_of_failures = True
         self._cleanup = cleanup
         self._trust_new_hosts = trust_new_hosts
         self._machines: dict[str, Machine] = {}
-        self._failed_nodes: set[str] = set()
 
     def machines(self) -> Iterator[Machine]:
         """Yield the available machines. Log in to each in turn, because `ssh` may ask questions."""
         for node in self.nodes:
-            if node not in {*self._machines, *self._failed_nodes}:
+            if node not in {*self._machines, *self.failures}:
                 with self.tolerating_failure(node):
                     self._machines[node] = self._connect(node)
-            if node not in self._failed_nodes:
+            if node not in self.failures:
                 yield self._machines[node]
-        if self._failed_nodes.issuperset(self.nodes):
+        if self.failures.keys() >= set(self.nodes):
             raise OperationAborted(NO_MACHINE)
 
     def ask_all(self, question: Callable[[Machine], R]) -> dict[str, R]:
@@ -95,8 +97,9 @@ class Session:
         try:
             yield
         except OperationAborted as error:
-            self._failed_nodes.add(node)
-            self.console.warn(f"{node}: {error}")
+            self.failures[node] = str(error)
+            if self.warns_of_failures:
+                self.console.warn(f"{node}: {error}")
 
     def _connect(self, node: str) -> Machine:
         site = self.config.site(node)

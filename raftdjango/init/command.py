@@ -16,7 +16,9 @@ from raftdjango.init.execution import Execution
 from raftdjango.init.plan import make_plan
 from raftdjango.init.project import Project
 from raftdjango.init.requirements import RequirementsError
+from raftdjango.init.site_record import PRODUCTION, read_sites
 from raftdjango.init.survey import survey_project
+from raftdjango.ops.errors import UsageError
 
 if TYPE_CHECKING:
     from raftdjango.init.plan import Plan
@@ -132,7 +134,7 @@ def _run(options: Namespace) -> None:
             return
         if execution.steps and not dialog.confirm("Apply this plan?", "--yes", default=True):
             raise InitError("The plan was not confirmed.")
-    except (InitError, RequirementsError, OSError) as error:
+    except (InitError, RequirementsError, UsageError, OSError) as error:
         raise InitError(f"{error}\n\nNothing was changed.") from None
     execution.run()
     if execution.steps:
@@ -166,14 +168,15 @@ def _show_first_deploy(plan: Plan) -> None:
     project = plan.survey.project
     program = project.relative(project.manage_py) if project.manage_py else "-m raftdjango"
     development = f"--settings {plan.survey.settings.module}"
-    production = f"--settings {plan.production_module}"
+    is_default = read_sites(project.working_directory).get(PRODUCTION) == plan.production_module
+    site = "" if is_default else f" --site {plan.production_module}"
     if plan.survey.site.has_tables or plan.features.upload_directory:
         # The backup contains all the data, so it must stay out of the repository.
         backup = shlex.quote(str(Path.home() / f"{project.root.name}-data"))
         say("Then deploy it with the data that is on this computer:")
         say(f"    python {program} raftctl backup {backup} --all {development}")
-        say(f"    python {program} raftsite import {backup} {production}")
+        say(f"    raftdjango import {backup}{site}")
         say("To deploy it without that data, run this command instead:")
     else:
         say("Then deploy it:")
-    say(f"    python {program} raftctl deploy {production}")
+    say(f"    raftdjango deploy{site}")

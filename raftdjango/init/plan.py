@@ -13,6 +13,7 @@ from raftdjango.init.gitignore import edit_gitignore, is_tracked
 from raftdjango.init.production import choose_production
 from raftdjango.init.requirements import plan_requirements
 from raftdjango.init.settings_edits import SettingsEditor
+from raftdjango.init.site_record import PRODUCTION, read_sites, record_production
 from raftdjango.init.text import Edit, read_if_exists
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ class Plan:
     production_module: str | None
     requirements: RequirementsPlan
     other_edits: list[Edit]
-    """The edits to the requirements and `.gitignore`."""
+    """The edits to the requirements, `.gitignore` and `raftdjango.toml`."""
 
     @property
     def edits(self) -> list[Edit]:
@@ -67,6 +68,7 @@ def make_plan(survey: Survey, options: Namespace, dialog: Dialog) -> Plan:
     gitignore = edit_gitignore(survey.project.root, editor.development, features.upload_directory)
     if gitignore:
         edits.append(gitignore)
+    edits += _record_site(survey, production_module)
     plan = Plan(survey, features, database, editor, production_module, requirements, edits)
     _reject_unwritable_files(plan)
     dialog.notes += requirements.notes + editor.notes + _notes_about_other_data(plan)
@@ -86,9 +88,20 @@ def _plan_production(
     return settings.module, servers | production.packages
 
 
+def _record_site(survey: Survey, module: str | None) -> list[Edit]:
+    """Make the project's first site its default. A later site is usually for staging."""
+    directory = survey.project.working_directory
+    if module is None or PRODUCTION in read_sites(directory) or _has_site(survey):
+        return []
+    return [record_production(directory, module)]
+
+
+def _has_site(survey: Survey) -> bool:
+    return any(module.info and module.info.has_nodes for module in survey.modules.others)
+
+
 def _changes_deployed_extras(survey: Survey, features: Features) -> bool:
-    is_deployed = any(module.info and module.info.has_nodes for module in survey.modules.others)
-    return is_deployed and bool(EXTRAS & features.names)
+    return _has_site(survey) and bool(EXTRAS & features.names)
 
 
 def _reject_unwritable_files(plan: Plan) -> None:

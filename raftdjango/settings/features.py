@@ -188,7 +188,7 @@ def _require_extra(extra: str, *modules: str) -> None:
         if find_spec(module) is None:
             raise ImproperlyConfigured(
                 f"configure({extra}=True) requires the package {module}. Install raftdjango with "
-                f"the extra [{extra}], or remove the argument and run 'python -m raftdjango init "
+                f"the extra [{extra}], or remove the argument and run 'raftdjango init "
                 f"--{extra}'."
             )
 

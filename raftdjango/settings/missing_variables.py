@@ -60,7 +60,7 @@ def explain(error: BaseException) -> str | None:
         f"computer. Set it, and run the command again:\n    export {name}=VALUE\n"
         f"The value reaches the machines only if you deploy with --env {name}. If they already "
         "have a secret, or the first deploy generates it, a placeholder is enough here. To set "
-        "all variables from a file that 'raftsite secrets' has written, run:\n"
+        "all variables from a file that 'raftdjango secrets' has written, run:\n"
         "    set -a; . /path/to/FILE; set +a\n"
         "To see which line requires the variable, add --traceback."
     )

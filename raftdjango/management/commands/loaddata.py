@@ -27,7 +27,7 @@ SHARDS_HINT = (
 TOO_LARGE = (
     "Nothing was loaded, because the fixtures' transaction exceeds "
     "RAFTDJANGO['TRANSACTION_BYTES_MAX']. To move a whole database here from PostgreSQL or MySQL, "
-    "run 'python -m raftdjango convert FILE' with the old settings. If you only have the fixtures, "
+    "run 'raftdjango convert FILE' with the old settings. If you only have the fixtures, "
     "load them into a plain SQLite file, as described under 'If you only have a fixture' in the "
     f"manual. In both cases, '{MANAGE} raftctl adopt FILE' then replaces all data in this "
     "database with the file. To add rows to the existing data instead, split the fixtures into "

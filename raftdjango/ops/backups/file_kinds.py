@@ -44,7 +44,7 @@ UNSUPPORTED_TYPE_MESSAGES = {
     ),
     rb"PGDMP|.*?-- (PostgreSQL database( cluster)?|MySQL|MariaDB) dump": gettext_lazy(
         "%(path)s is a PostgreSQL or MySQL dump, not a SQLite database. To create a SQLite file "
-        "from the running database, run 'python -m raftdjango convert FILE' with the old settings."
+        "from the running database, run 'raftdjango convert FILE' with the old settings."
     ),
     rb"(\xef\xbb\xbf)?\s*(--|/\*|(?i:PRAGMA|BEGIN|CREATE|INSERT|DROP)\b)": gettext_lazy(
         "%(path)s is an SQL dump, not a SQLite database. Load it into a new database with the "

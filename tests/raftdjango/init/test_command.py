@@ -14,9 +14,8 @@ from tests import ROOT
 def test_reference_lists_every_option():
     option = r"--(?:no-)?([a-z-]+)"
     documented = set(re.findall(option, (ROOT / "docs/ref/init.md").read_text()))
-    assert (
-        set(re.findall(option, Parser(COMMANDS["init"]).format_help())) - {"--help"} <= documented
-    )
+    text = Parser(COMMANDS["init"]).format_help()
+    assert set(re.findall(option, text)) <= documented | {"help"}
 
 
 def test_machines_get_default_ids():

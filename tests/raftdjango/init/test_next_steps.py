@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from raftdjango.init.site_record import read_sites
 from tests.raftdjango.ops.databases import rows
 
 pytestmark = pytest.mark.cluster
 
 PRODUCTION = ["--domain=example.com", "--machines=a,b,c", "--backups=none", "--alerts=none"]
-DEPLOY = "python manage.py raftctl deploy --settings mysite.production"
+DEPLOY = "raftdjango deploy"
 
 
 def test_existing_data_is_backed_up_for_the_import(site, monkeypatch, tmp_path_factory):
@@ -22,11 +23,20 @@ def test_existing_data_is_backed_up_for_the_import(site, monkeypatch, tmp_path_f
     output = site.init("--yes", *PRODUCTION)
     assert output.endswith(f"without that data, run this command instead: {DEPLOY}")
 
-    (backup,) = re.findall(r"python (manage.py raftctl backup .+?) python ", output)
+    (backup,) = re.findall(r"python (manage.py raftctl backup .+?) raftdjango import", output)
     subprocess.run([sys.executable, *shlex.split(backup)], check=True)
-    (directory,) = re.findall(r"raftsite import '(.+?)' --settings mysite.production", output)
+    (directory,) = re.findall(r"raftdjango import '(.+?)' To", output)
     assert rows(Path(directory, "default.sqlite3"), "SELECT id FROM note") == [(7,)]
 
 
 def test_a_project_without_data_is_only_deployed(site):
     assert site.init("--yes", *PRODUCTION).endswith(f"Then deploy it: {DEPLOY}")
+    assert read_sites(site.root) == {"production": "mysite.production"}
+
+
+def test_a_second_site_does_not_become_the_default(site):
+    site.init("--yes", *PRODUCTION)
+    (site.root / "raftdjango.toml").unlink()  # Release 0.6 wrote no record.
+    output = site.init("--yes", *PRODUCTION, "--production-settings=mysite.staging")
+    assert output.endswith(f"{DEPLOY} --site mysite.staging")
+    assert read_sites(site.root) == {}

@@ -1,0 +1,75 @@
+"""The console script loads a project through its manage.py, in a real process."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.raftdjango.init.small_project import MANAGE_PY, SmallProject
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.fixture
+def project(tmp_path):
+    project = SmallProject(tmp_path, None)
+    project.add_settings("from raftdjango.settings import *", "configure(globals())")
+    for name in ("production", "staging"):
+        project.add_module(
+            name,
+            'print("Loading", os.environ["FROM_DOTENV"])',
+            f'configure_production(globals(), name="shop", domain="{name}.test",',
+            '    machines={"n1": "127.0.0.1"}, backups=None, alerts=None)',
+        )
+    (tmp_path / "manage.py").write_text(f'import os; os.environ["FROM_DOTENV"] = "1"\n{MANAGE_PY}')
+    project.append("bin/ssh", "#!/bin/sh", "echo Connection refused >&2", "exit 255")
+    (tmp_path / "bin/ssh").chmod(0o755)
+    return project
+
+
+def run(project, *words):
+    return subprocess.run(
+        [sys.executable, "-m", "raftdjango", *words],
+        cwd=project.root / "mysite",
+        env={"PATH": f"{project.root}/bin:{os.environ['PATH']}"},
+        capture_output=True,
+        text=True,
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "site"), [([], "production"), (["--site", "staging"], "staging")]
+)
+def test_command_names_its_site_and_keeps_its_output_clean(project, options, site):
+    result = run(project, *options, "releases")
+    assert f"Site: {site}.test on 127.0.0.1 (mysite.{site})\n" in result.stderr
+    assert "Connection refused" in result.stderr
+    assert (result.returncode, result.stdout) == (1, "")
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ('os.environ["STRIPE_KEY"]', "export STRIPE_KEY=VALUE"),
+        ("import stripe_client", "Activate the project's virtual environment"),
+        ("INSTALLED_APPS = []", "do not use raftdjango"),
+    ],
+)
+def test_project_that_cannot_be_loaded_gets_advice(project, line, advice):
+    project.append("mysite/production.py", line)
+    result = run(project, "releases")
+    assert result.returncode
+    assert advice in result.stderr
+    assert "Traceback" not in result.stderr
+
+
+def test_manage_py_cannot_redirect_a_command_to_another_site(project):
+    lines = [
+        'import os; os.environ.update(DJANGO_SETTINGS_MODULE="mysite.production", FROM_DOTENV="1")',
+        "from django.conf import settings; settings.DEBUG",
+    ]
+    (project.root / "manage.py").write_text("\n".join([*lines, MANAGE_PY]))
+    result = run(project, "releases", "--site=staging")
+    assert "has loaded other settings than mysite.staging" in result.stderr
+    assert "Connection refused" not in result.stderr

@@ -13,6 +13,7 @@ from raftdjango.celery import patches
 from raftdjango.celery.broker import broker_alias, describe_invalid_alias, foreign_options
 from raftdjango.checks.messages import error, warning
 from raftdjango.conf import RESERVED_FOR, describe_cache_only, replicated_aliases
+from raftdjango.manual import help_command
 
 LOSSY_TRANSPORTS = frozenset({"filesystem", "memory", "sqla", "sqlalchemy"})
 """The kombu transports that delete a message before its task has run, even with `acks_late`."""
@@ -69,8 +70,8 @@ def check_broker_options(**kwargs: Any) -> list[CheckMessage]:
             warning(
                 "W084",
                 f"These Celery options have no effect with raftdjango://: {'; '.join(names)}.",
-                'Remove these options. If you rely on any of them, see "Switching from Redis or '
-                'RabbitMQ" in the manual.',
+                "Remove these options. If you rely on any of them, see "
+                f"'{help_command('guides/celery/switch-from-redis-or-rabbitmq')}'.",
             )
         )
     return warnings

@@ -13,6 +13,7 @@ from raftdjango.checks.messages import replacement_hint, warning
 from raftdjango.checks.production import fields_with_local_files
 from raftdjango.checks.servers import cache_server
 from raftdjango.conf import ENGINE
+from raftdjango.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -105,8 +106,8 @@ def _check_databases() -> Iterator[CheckMessage]:
                 f"DATABASES[{alias!r}] is a SQLite database that is not replicated. Each machine "
                 "will see only its own writes.",
                 f"Set DATABASES[{alias!r}]['ENGINE'] = {ENGINE!r}, and adopt any existing data "
-                "(see docs/guides/adopt.md). If the site only reads this database, you can "
-                "silence this check.",
+                f"(see '{help_command('guides/adopt')}'). If the site only reads this database, "
+                "you can silence this check.",
             )
 
 
@@ -124,8 +125,8 @@ def _check_storages(options: LenientSettings) -> Iterator[CheckMessage]:
                 f"STORAGES[{alias!r}] uses a local directory, so each file will be available only "
                 "on the machine that saved it.",
                 f"{replacement_hint('STORAGES', alias)} Then import any existing files (see "
-                "docs/guides/files.md). If all machines share the directory, you can silence "
-                "this check.",
+                f"'{help_command('guides/files')}'). If all machines share the directory, you can "
+                "silence this check.",
             )
 
 

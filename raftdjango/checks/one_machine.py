@@ -10,6 +10,7 @@ from django.core.checks import CheckMessage, Tags, register
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.checks.production import fields_with_local_files
+from raftdjango.manual import help_command, see_help
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -35,7 +36,7 @@ def _check_backup_locations(settings: LenientSettings) -> Iterator[CheckMessage]
                 f"RAFTDJANGO[{key!r}] is on the disk of the site's only machine, so it would be "
                 "lost together with the databases.",
                 "Pass backups='s3://BUCKET' to configure_production(), or mount a network file "
-                f"system that contains {location}. See docs/guides/backups.md.",
+                f"system that contains {location}. {see_help('guides/backups')}",
             )
 
 
@@ -57,6 +58,7 @@ def _check_uploads() -> Iterator[CheckMessage]:
             "W113",
             f"Files uploaded to {', '.join(field_names)} are stored in a local directory, which "
             "the backups don't include. They would be lost with the site's only machine.",
-            "Pass uploads=True to configure(), or use an object store (see docs/guides/files.md). "
-            "If you back up the directory yourself, you can silence this check.",
+            "Pass uploads=True to configure(), or use an object store (see "
+            f"'{help_command('guides/files')}'). If you back up the directory yourself, you can "
+            "silence this check.",
         )

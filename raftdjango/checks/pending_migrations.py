@@ -10,6 +10,7 @@ from django.core.checks import register
 
 from raftdjango.checks.messages import warning
 from raftdjango.conf import replicated_aliases
+from raftdjango.manual import help_command
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
@@ -35,7 +36,8 @@ def check_pending_migrations(**kwargs: Any) -> list[CheckMessage]:
             f"The pending migration {name} may break the code that is running. {hazard}",
             "Stop the web servers and workers on all machines, but not the raftnodes. Then run "
             f"'{MANAGE} migrate', and start the new code. 'raftctl deploy' does this for you. To "
-            "avoid the pause, see 'Migrations that running code tolerates' in docs/ref/sql.md.",
+            "avoid the pause, see "
+            f"'{help_command('ref/sql/migrations-that-running-code-tolerates')}'.",
         )
         for name, hazard in hazards.items()
     ]

@@ -19,6 +19,7 @@ from raftdjango.checks.email_settings import (
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.checks.middleware import find_middleware
+from raftdjango.manual import help_command, see_help
 from raftdjango.middleware import ClusterErrorMiddleware, ReadYourWritesMiddleware
 from raftdjango.wire.advice import MANAGE
 
@@ -43,8 +44,8 @@ def check_daily_backups(**kwargs: Any) -> list[CheckMessage]:
             "RAFTDJANGO['BACKUPS'] is not set, so no daily backups are made. Replication does not "
             "protect data that is deleted by mistake.",
             "Pass backups='s3://BUCKET' to configure_production(), or set BACKUPS to a directory "
-            "or storage (see docs/guides/backups.md). If you schedule backups yourself, you can "
-            "silence this check.",
+            f"or storage (see '{help_command('guides/backups')}'). If you schedule backups "
+            "yourself, you can silence this check.",
         )
     ]
 
@@ -96,7 +97,7 @@ def _check_recommendations(
             "you will lose every write made since the last backup.",
             "Pass backups='s3://BUCKET' to configure_production(), or set ARCHIVE to a directory "
             "or storage that would survive the loss of the cluster's machines. "
-            "See docs/guides/backups.md.",
+            f"{see_help('guides/backups')}",
         )
     if not settings.raw.get("MONITORING_TOKEN") and not can_email_admins():
         yield warning(
@@ -107,8 +108,8 @@ def _check_recommendations(
             "Pass the arguments 'alerts' and 'mail' to configure_production(), or set ADMINS and "
             f"an email backend. Unless you use the generated systemd units, also run '{MANAGE} "
             "raftctl alerts' on every machine. Alternatively, set MONITORING_TOKEN and use "
-            "Prometheus (see docs/guides/monitoring.md). If you monitor the cluster with "
-            f"'{MANAGE} raftctl status --check' instead, you can silence this check.",
+            f"Prometheus (see '{help_command('guides/monitoring')}'). If you monitor the cluster "
+            f"with '{MANAGE} raftctl status --check' instead, you can silence this check.",
         )
     if find_middleware(middleware, ClusterErrorMiddleware) is None:
         yield warning(
@@ -136,8 +137,8 @@ def _check_recommendations(
             f"Files uploaded to {', '.join(field_names)} are stored in a local directory, which "
             "is not replicated. Each file will be available only on the machine that received it.",
             "Pass uploads=True to configure() and import the existing files, or use an object "
-            "store (see docs/guides/files.md). If a field has its own storage, change that storage "
-            "too. If all machines share the directory, you can silence this check.",
+            f"store (see '{help_command('guides/files')}'). If a field has its own storage, change "
+            "that storage too. If all machines share the directory, you can silence this check.",
         )
 
 

@@ -12,6 +12,7 @@ from django.utils.module_loading import autodiscover_modules, import_string
 from raftdjango.checks.backend_classes import extends
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
+from raftdjango.manual import help_command
 from raftdjango.settings import queue_workers
 
 if TYPE_CHECKING:
@@ -58,7 +59,8 @@ def _check_huey_storage(values: Namespace) -> Iterator[CheckMessage]:
             "Tasks, results and locks exist only on the machine that created them, and are lost "
             "with that machine.",
             "To queue tasks in the cluster, use django-tasks-db or Celery (see "
-            "docs/guides/task-queues.md). If you accept the risk, you can silence this check.",
+            f"'{help_command('guides/task-queues')}'). If you accept the risk, you can silence "
+            "this check.",
         )
 
 
@@ -77,7 +79,7 @@ def _check_periodic_huey_tasks(values: Namespace) -> Iterator[CheckMessage]:
             f"Each of the site's {count} huey consumers would run these periodic tasks: "
             f"{', '.join(names)}.",
             "Add --no-periodic to the run_huey command, and schedule the tasks as jobs, which run "
-            "once per cluster (see docs/guides/cron.md).",
+            f"once per cluster (see '{help_command('guides/cron')}').",
         )
 
 

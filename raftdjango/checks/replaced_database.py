@@ -15,6 +15,7 @@ from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error
 from raftdjango.client.local_database import has_project_tables
 from raftdjango.conf import REPLACES, database_path
+from raftdjango.manual import help_command
 from raftdjango.testing.creation import has_test_databases
 from raftdjango.wire.advice import MANAGE
 
@@ -37,8 +38,9 @@ def check_replaced_database(
             "E034",
             f"configure() replaces a database that uses {engine} with {database_path(alias)}, but "
             "no data has been imported into that file.",
-            "To keep the data, follow docs/guides/from-postgresql.md with the previous settings. "
-            f"To start with an empty database, run '{MANAGE} migrate --skip-checks' once.",
+            "To keep the data, restore the previous settings and see "
+            f"'{help_command('guides/from-postgresql')}'. To start with an empty database, run "
+            f"'{MANAGE} migrate --skip-checks' once.",
         )
         for alias in databases or ()
         if (engine := settings.DATABASES.get(alias, {}).get(REPLACES))

@@ -16,6 +16,7 @@ from django.core.checks import CheckMessage, Tags, register
 from raftdjango.checks.backend_classes import class_paths, entries
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import replacement_hint, warning
+from raftdjango.manual import help_command, see_help
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -109,7 +110,9 @@ def _find_servers() -> Iterator[Server | None]:
         yield _server_of_entry("CHANNEL_LAYERS", alias, config, "CONFIG")
     for alias, config in entries("RQ_QUEUES").items():
         if "USE_REDIS_CACHE" not in config:
-            hint = "To queue tasks in the cluster, move them to Celery (see docs/guides/celery.md)."
+            hint = (
+                f"To queue tasks in the cluster, move them to Celery. {see_help('guides/celery')}"
+            )
             yield Server(f"RQ_QUEUES[{alias!r}]", "Redis", _is_local(config), hint)
     yield from _queue_servers()
     if apps.is_installed("constance"):
@@ -129,6 +132,6 @@ def _queue_servers() -> Iterator[Server | None]:
         yield Server("Q_CLUSTER", "Redis", _is_local(config.get("redis")), hint)
     config = getattr(settings, "HUEY", None)
     if isinstance(config, dict) and not config.get("immediate"):
-        hint = "To queue tasks in the cluster, see docs/guides/task-queues.md."
+        hint = f"To queue tasks in the cluster, see '{help_command('guides/task-queues')}'."
         names = [str(config.get("huey_class", "redis"))]
         yield find_server("HUEY", names, config.get("connection", config), hint)

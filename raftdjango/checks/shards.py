@@ -17,6 +17,7 @@ from raftdjango.checks.lenient_settings import database_name_setting
 from raftdjango.checks.messages import error, warning
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import is_shard, replicated_aliases
+from raftdjango.manual import help_command
 from raftdjango.shards.databases import (
     KEYS_ALIAS,
     all_shards,
@@ -87,8 +88,9 @@ def _leftover_tables_warning(alias: str, label: str) -> CheckMessage:
         "W025",
         f"The app {label!r} is sharded, but database {alias!r} still contains its tables. The "
         "rows in those tables are not visible to the app.",
-        'Copy the rows to the shards and drop the old tables (see "Shard an app that has rows" in '
-        "docs/guides/shards.md), or remove the app from shard_databases().",
+        "Copy the rows to the shards and drop the old tables (see "
+        f"'{help_command('guides/shards/shard-an-app-that-has-rows')}'), or remove the app from "
+        "shard_databases().",
     )
 
 

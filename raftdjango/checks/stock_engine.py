@@ -22,6 +22,7 @@ from django.dispatch import receiver
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.checks.messages import error
 from raftdjango.conf import ENGINE, replicated_aliases
+from raftdjango.manual import see_help
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 STOCK_ENGINE = "django.db.backends.sqlite3"
 ADVICE = (
     f"Set ENGINE back to {ENGINE!r}, run '{MANAGE} raftctl backup DIRECTORY --all', and use the "
-    "backup as your database. See docs/guides/leaving.md."
+    f"backup as your database. {see_help('guides/leaving')}"
 )
 
 

@@ -15,6 +15,7 @@ from raftdjango.checks.backend_classes import entries, extends
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.checks.servers import find_server
+from raftdjango.manual import see_help
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +24,7 @@ CONNECTIONS = ("broker_url", "broker_read_url", "broker_write_url", "result_back
 OPTIONS = (*CONNECTIONS, "beat_schedule", "beat_scheduler", "task_always_eager")
 LOCAL_SCHEMES = ("memory", "file", "filesystem", "sqlite")
 DEFAULT_SCHEDULER = "celery.beat:PersistentScheduler"
-HINT = "Pass celery=True to configure() (see docs/guides/celery.md)."
+HINT = f"Pass celery=True to configure(). {see_help('guides/celery')}"
 
 
 @register(Tags.compatibility, deploy=True)

@@ -1,5 +1,5 @@
-# Prometheus alerting rules for raftdjango. See "Monitoring" in the manual for how to respond to
-# each alert. The rules expect one scrape job per cluster, with a job name that starts with
+# Prometheus alerting rules for raftdjango. See `raftdjango help ref/monitoring` for how to
+# respond to each alert. The rules expect one scrape job per cluster, with a job name that starts with
 # "raftdjango".
 groups:
   - name: raftdjango-cluster

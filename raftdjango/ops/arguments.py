@@ -20,6 +20,12 @@ class Argument:
         return parser.add_argument(self.name, **self._options)
 
 
+TOPICS = Argument(
+    "topics",
+    nargs="*",
+    metavar="TOPIC",
+    help="A problem's code, a page, or PAGE/SECTION. Omit it to list the topics.",
+)
 YES = Argument("--yes", action="store_true", help="Do not prompt for confirmation.")
 TIME_EXAMPLES = '14:02, "2026-12-26 14:02:59", 2026-12-26T14:02+01:00 or "10 minutes ago"'
 EXCLUDE = Argument(

@@ -31,7 +31,7 @@ LAYERS = [
     "backends node",
     "applier archive client settings write_lock",
     "conf exceptions system_tables",
-    "data_dir",
+    "data_dir manual",
     "entries wire",
     "sql",
     "fileio",

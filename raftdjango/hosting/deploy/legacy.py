@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings
 
 from raftdjango.checks.web_server import needs_static_file_server
+from raftdjango.manual import help_command
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -59,8 +60,9 @@ ORIGINAL_KEYS = frozenset(
 )
 """The keys of `DEPLOY` in release 0.5."""
 NOTICE = (
-    "The site is hosted as in raftdjango 0.5. To get the proxy and cutovers, see 'From 0.5' in "
-    "docs/guides/upgrades.md. To hide this message, set DEPLOY['LEGACY'] to True."
+    "The site is hosted as in raftdjango 0.5. To get the proxy and cutovers, see "
+    f"'{help_command('guides/upgrades/from-05')}'. To hide this message, set DEPLOY['LEGACY'] to "
+    "True."
 )
 
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import installed
 from raftdjango.hosting.deploy.remote.layout import DATA_DIR, REPLICATED_PREFIX
+from raftdjango.manual import help_command
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -30,8 +31,8 @@ if TYPE_CHECKING:
 
 _MOVE_ADVICE = (
     "The site was not changed. If you call configure_production(), pass the current directory as "
-    "data_dir, or assign the current values after the call. To move the data instead, follow "
-    "'Move data' in docs/ref/deploy.md."
+    "data_dir, or assign the current values after the call. To move the data instead, see "
+    f"'{help_command('ref/deploy/move-data')}'."
 )
 
 

@@ -16,6 +16,7 @@ from raftdjango.hosting.deploy.gap_text import describe_gaps
 from raftdjango.hosting.deploy.plan_text import describe_steps
 from raftdjango.hosting.deploy.release_analysis import Releases
 from raftdjango.hosting.deploy.remote import analysis
+from raftdjango.manual import help_command
 from raftdjango.migration_analysis import extra as extra_analysis
 from raftdjango.migration_analysis.reports import (
     MigrationProblem,
@@ -145,7 +146,7 @@ class _Planner:
                 f"The new migrations add {abbreviate(labels)}, which the database {alias!r} "
                 "already has. They would either fail or overwrite the existing values. Restore the "
                 "migration files as they were deployed, and delete the files that replaced them. "
-                "For other options, see 'Rewriting migrations' in docs/ref/cutover.md."
+                f"For other options, see '{help_command('ref/cutover/rewriting-migrations')}'."
             )
 
     def _analyze_extra(self, release_id: str, extra: dict[str, Keys]) -> ExtraReport:
@@ -194,8 +195,8 @@ class _Planner:
             f"Reversing them would drop data that the code uses: {abbreviate(report['losses'])}. "
             "Restore the migration files as they were deployed, delete the files that replaced "
             "them, and run 'manage.py makemigrations'. If you have renamed an app or moved a "
-            "model, undo that first. For other options, see 'Rewriting migrations' in "
-            "docs/ref/cutover.md."
+            "model, undo that first. For other options, see "
+            f"'{help_command('ref/cutover/rewriting-migrations')}'."
         )
         if report["is_recreated"] or self._gaps or self._target["steps"]:
             return message

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import activation, databases, releases
+from raftdjango.manual import help_command
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ RECOVERY_TIMEOUT_S = 30
 POLL_INTERVAL_S = 1
 OUTAGE_ADVICE = (
     "A deploy needs a cluster that accepts writes. If a majority of the machines has lost its "
-    "data, follow docs/guides/disaster-recovery.md."
+    f"data, see '{help_command('guides/disaster-recovery')}'."
 )
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import cutover, releases
+from raftdjango.manual import help_command
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -121,7 +122,7 @@ def _check_can_hold(config: Config, request: DeployRequest, machines: Sequence[M
     if not nodes or request.allow_downtime:
         return
     if config.legacy:
-        advice = "To get the proxy, see 'From 0.5' in docs/guides/upgrades.md."
+        advice = f"To get the proxy, see '{help_command('guides/upgrades/from-05')}'."
     elif config.has_proxy:
         advice = "Deploy once without these migrations, which installs the proxy."
     else:

@@ -27,6 +27,7 @@ import raftdjango
 from raftdjango.fileio import durable
 from raftdjango.init.requirements import environment
 from raftdjango.init.requirements.plan import RequirementsError
+from raftdjango.manual.pages import PACKAGED_DIRECTORY, page_files
 
 COMMAND = "python -m raftdjango.init.requirements"
 BEAT_RELEASE = "2.9.0"
@@ -115,6 +116,9 @@ def _read_info(package: metadata.Distribution) -> Files:
 def _collect_raftdjango(directory: Path) -> tuple[Files, Files]:
     package = Path(raftdjango.__file__).parent
     code = _read_package(package.with_name("raftcore")) | _read_package(package)
+    # In an editable installation, the manual is outside the package.
+    for page, path in page_files().items():
+        code[f"{PACKAGED_DIRECTORY}/{page}.md"] = path.read_bytes()
     return code, _read_info(metadata.distribution("raftdjango"))
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import raftctl
+from raftdjango.manual import help_command
 from raftdjango.node.problems.kinds import Blocks, ProblemKind
 from raftdjango.wire.wording import describe_not_ready, sentence
 
@@ -75,8 +76,13 @@ class Problem:
 
     @property
     def manual(self) -> str:
-        """The entry in the manual that explains this problem."""
+        """The path of this problem's entry in the manual, as the JSON status gives it."""
         return manual_entry(self.code)
+
+    @property
+    def help_command(self) -> str:
+        """The command that displays this problem's entry in the manual."""
+        return help_command(self.code)
 
     # -- JSON serialization ---------------------------------------------------------------------
 

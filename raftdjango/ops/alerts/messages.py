@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings
+from raftdjango.manual import help_command
 from raftdjango.ops.alerts.policy import Condition
 from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.status import Health
@@ -75,7 +76,7 @@ def describe_problems(problems: Iterable[Problem]) -> Iterator[str]:
         lines = [f"Problem: {problem.text} {problem.scope}".rstrip()]
         if problem.next_step:
             lines.append(f"Next step: {problem.next_step}")
-        lines.append(f"Documentation: {problem.manual}")
+        lines.append(f"Documentation: {problem.help_command}")
         yield "\n".join(lines)
 
 
@@ -93,5 +94,5 @@ def _describe_overdue_backups(overdue_backups: Mapping[str, float | None]) -> st
         "Next step: Check that the backup timer is enabled on every machine. To make a backup now "
         f"and see any errors, run: {MANAGE} raftctl autobackup --force"
     )
-    lines.append("Documentation: docs/guides/backups.md#daily-backups")
+    lines.append(f"Documentation: {help_command('guides/backups/daily-backups')}")
     return "\n".join(lines)

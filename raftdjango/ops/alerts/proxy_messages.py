@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings
 from raftdjango.hosting.deploy.config import read_deploy_setting
+from raftdjango.manual import help_command
 from raftdjango.ops.alerts.messages import Email
 from raftdjango.ops.alerts.proxy_probes import State
 
@@ -31,13 +32,13 @@ CERTIFICATE_ADVICE = (
     "affected machine. Check that the domain's DNS records list only the site's working machines, "
     "and that port 80 is open to the internet and between the machines. Then run "
     "'sudo systemctl restart {unit}' to request the certificate again immediately.\n"
-    "Documentation: docs/troubleshooting.md#an-https-certificate-is-invalid-or-overdue"
+    f"Documentation: {help_command('an-https-certificate-is-invalid-or-overdue')}"
 )
 PROXY_ADVICE = (
     "Next step: Run 'sudo systemctl restart {unit}' on the affected machine. If the proxy does not "
     "start, run 'sudo journalctl -u {unit}' to see the reason. If the proxy is running, check that "
     "no firewall blocks the port between the machines.\n"
-    "Documentation: docs/troubleshooting.md#the-proxy-is-not-responding"
+    f"Documentation: {help_command('the-proxy-is-not-responding')}"
 )
 
 

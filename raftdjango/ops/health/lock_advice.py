@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy as _
+
+from raftdjango.manual import see_help
 
 if TYPE_CHECKING:
     from django.utils.functional import _StrPromise
@@ -27,10 +30,14 @@ EXPECTED_LONG_HOLD_ADVICE = _(
     "This command holds the write lock until it finishes, which blocks all other writes. Run it "
     "when traffic is low."
 )
-IDLE_ADVICE = _(
-    "This code does non-database work inside a transaction. Move calls to other services and long "
-    "computations out of atomic(), or into transaction.on_commit(). If they must stay in the "
-    'transaction, call yield_lock() before them. See "Wait inside a transaction" in the manual.'
+IDLE_ADVICE = format_lazy(
+    "{} {}",
+    _(
+        "This code does non-database work inside a transaction. Move calls to other services and "
+        "long computations out of atomic(), or into transaction.on_commit(). If they must stay "
+        "in the transaction, call yield_lock() before them."
+    ),
+    see_help("guides/writing-code/wait-inside-a-transaction"),
 )
 BUSY_ADVICE = _(
     "This code executes SQL for a long time in a single transaction. Split the transaction, use "

@@ -14,6 +14,7 @@ from raftdjango.ops.subcommands.backup_runs import ListBackups
 from raftdjango.ops.subcommands.backups import Backup, ShowHistory
 from raftdjango.ops.subcommands.cloning import Clone
 from raftdjango.ops.subcommands.health import ShowMembers, ShowStatus
+from raftdjango.ops.subcommands.help import Help
 from raftdjango.ops.subcommands.members import Add, Promote, Remove, Replace, Transfer
 from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.repairs import Recover, Reject, Resync, Verify
@@ -44,6 +45,7 @@ OPERATIONS: tuple[type[Operation], ...] = (
     Vacuum,
     Recover,
     SetAside,
+    Help,
 )
 """The operations on databases, in the order in which `raftctl --help` lists them."""
 SUBCOMMANDS = {operation.name: operation for operation in OPERATIONS}

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, group_of
+from raftdjango.manual import help_command
 from raftdjango.ops.health.archive_status import describe_archive
 from raftdjango.ops.health.replicas import describe_location, describe_replicas
 from raftdjango.ops.health.status import format_time_ago, role_name
@@ -70,10 +71,8 @@ def _format_health(site: SiteView, style: Style) -> list[str]:
     if site.impact:
         lines.append(headline_style(site.impact))
     lines += [style.WARNING(_format_problem(note)) for note in site.notes]
-    if documentation_links := dict.fromkeys(
-        problem.manual for problem in (*site.problems, *site.notes)
-    ):
-        lines.append(f"Documentation: {', '.join(documentation_links)}")
+    if codes := dict.fromkeys(problem.code for problem in (*site.problems, *site.notes)):
+        lines.append(f"Documentation: {help_command(*codes)}")
     return lines
 
 

@@ -51,7 +51,7 @@ class PageTests(OperatorTestCase):
 
     def test_an_alarm_names_its_entry_of_the_manual(self) -> None:
         text = text_of(self.page(status(member("n2", state="down"))))
-        assert "docs/troubleshooting.md#down in raftdjango's source repository" in text
+        assert "run raftdjango help down" in text
 
     def test_a_degraded_cluster_says_that_writes_still_work(self) -> None:
         page = self.page(status(member("n2", state="down")))

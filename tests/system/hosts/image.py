@@ -103,9 +103,9 @@ def build_wheel(directory: Path, root: Path = ROOT) -> Path:
     """Build raftdjango's wheel from the sources in `root`, and return its path in `directory`."""
     # Build from a copy, because concurrent builds would share the working tree's `build` directory.
     source = directory / "source"
-    for package in ("raftcore", "raftdjango"):
-        ignore = shutil.ignore_patterns("__pycache__")
-        shutil.copytree(root / package, source / package, ignore=ignore)
+    for name in ("raftcore", "raftdjango", "docs"):
+        ignore = shutil.ignore_patterns("__pycache__", "_build")
+        shutil.copytree(root / name, source / name, ignore=ignore)
     for name in ("LICENSE", "README.md", "pyproject.toml", "setup.py"):
         shutil.copy(root / name, source)
     options = ["--no-deps", "--no-index", "--no-build-isolation", "--no-cache-dir"]

@@ -18,6 +18,7 @@ from raftdjango import conf, exceptions
 from raftdjango.api.urls import urlpatterns
 from raftdjango.management.commands import raftctl
 from raftdjango.management.commands.raftctl import SUBCOMMANDS
+from raftdjango.manual.topics import Manual
 from raftdjango.node.problems import ProblemKind, manual_entry
 from raftdjango.ops.dialog import Dialog
 from tests import ROOT
@@ -151,8 +152,36 @@ def test_commands_for_a_deployed_site_have_valid_arguments(page: str) -> None:
 def test_the_pages_that_the_code_names_exist() -> None:
     files = [file for kind in ("py", "proto", "yml") for file in ROOT.glob(f"raft*/**/*.{kind}")]
     named = {page for file in files for page in re.findall(r"docs/[\w/-]+\.md", file.read_text())}
-    assert "docs/guides/backups.md" in named
+    assert "docs/internals/formats.md" in named
     assert [page for page in named if not (ROOT / page).exists()] == []
+
+
+def syntax_nodes(pattern: str) -> list[ast.AST]:
+    """Return the syntax nodes of the modules that match the pattern, except those of `manual/`."""
+    files = [file for file in ROOT.glob("raftdjango/**/*.py") if file.parent.name != "manual"]
+    sources = [source for file in files if re.search(pattern, source := file.read_text())]
+    return [node for source in sources for node in ast.walk(ast.parse(source))]
+
+
+def test_messages_do_not_name_files_that_are_not_installed() -> None:
+    pointer = r"docs/\S+\.md|\" in the manual"
+    nodes = syntax_nodes(pointer)
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    constants = {node for node in nodes if isinstance(node, ast.Constant)} - docstrings
+    found = [node.value for node in constants if re.search(pointer, str(node.value))]
+    assert found == ["docs/troubleshooting.md#"], "Use help_command(), except in the JSON status."
+
+
+def test_the_topics_that_messages_name_exist() -> None:
+    topics = [
+        argument.value
+        for node in syntax_nodes("help_command|see_help")
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in {"help_command", "see_help"}
+        for argument in node.args
+        if isinstance(argument, ast.Constant)
+    ]
+    assert "guides/backups" in topics
+    assert Manual().show(topics)
 
 
 def prose(page: Path) -> str:

@@ -77,7 +77,7 @@ def test_status_shows_problems_log_and_members() -> None:
     )
     assert behind.startswith("n2 is behind.")
     assert impact == "Writes still work, but they will stop if n1 or n2 fails."
-    assert manual == "Documentation: docs/troubleshooting.md#down, docs/troubleshooting.md#behind"
+    assert manual == "Documentation: raftdjango help down behind"
     assert lines[0] == "cluster 5f0c7d1e9a, group default"
     assert lines[1] == "reported by n1, leader in term 7; leader: n1"
     assert lines[2] == "commit index 123,456, applied index 123,450"
@@ -97,7 +97,7 @@ def test_a_member_that_holds_up_the_log_is_named() -> None:
     with raftnode_says(LEADER_STATUS | {"log_held_up_by": ["n3"]}):
         text = raftctl("status")
     assert "old entries are kept so that n3 can catch up" in text
-    assert "docs/troubleshooting.md#log\n" in text
+    assert text.partition("raftdjango help ")[2].splitlines()[0].endswith(" log")
 
 
 def test_each_problem_in_the_json_names_its_entry_of_the_manual() -> None:

@@ -85,7 +85,7 @@ def test_the_new_kind_is_shown_everywhere():
     for shown in (output, page):
         assert f"Degraded: {TEXT}" in shown
         assert NEXT_STEP in shown
-        assert MANUAL in shown
+        assert "raftdjango help overheated" in shown
 
 
 if __name__ == "__main__":

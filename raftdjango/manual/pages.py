@@ -1,0 +1,19 @@
+"""Finds the manual's Markdown pages.
+
+Their only source is `docs/`. `setup.py` copies them into the package when it builds a wheel.
+"""
+
+from pathlib import Path
+
+PACKAGED_DIRECTORY = "raftdjango/manual/docs"
+"""The location of the pages in a wheel."""
+
+
+def page_files() -> dict[str, Path]:
+    """Return the file of each page by the page's name, such as `guides/backups`."""
+    root = Path(__file__).parents[2]
+    directory = root / PACKAGED_DIRECTORY
+    if not directory.is_dir():  # An editable installation runs from the source tree.
+        directory = root / "docs"
+    paths = sorted([*directory.glob("*.md"), *directory.glob("[a-z]*/*.md")])
+    return {path.relative_to(directory).with_suffix("").as_posix(): path for path in paths}

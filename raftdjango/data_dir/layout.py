@@ -133,6 +133,8 @@ FEED = "feed.sqlite3"
 AUDIT_TRAIL = "audit_trail"
 # An event from `raftctl` that is not in the audit trail yet. The placeholder is the event's key.
 AUDIT_NOTE = "audit-{}.note"
+# Stores the results of the alert service's checks. See node/status/site_checks.py.
+CHECKS = "checks.json"
 
 # -- DATA_DIR/<group>/log/ ------------------------------------------------------------------------
 

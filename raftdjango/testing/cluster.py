@@ -437,6 +437,7 @@ class InProcessClient:
             "applied_index": index,
             "members": [member],
             "last_backup": None,
+            "checks": {},
             "last_alert": None,
             "last_rehearsal": None,
             "last_comparison": None,

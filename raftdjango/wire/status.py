@@ -54,6 +54,18 @@ class ClusterProblem(MemberProblem):
     """The section of the manual that explains the problem."""
 
 
+class CheckProblem(ClusterProblem):
+    check: str
+    """The name of the check that found the problem, a colon, and the check's target."""
+
+
+class CheckRecord(TypedDict):
+    """The results of one machine's alert service. See node/status/site_checks.py."""
+
+    stale: bool
+    problems: list[CheckProblem]
+
+
 class HealthStatus(TypedDict):
     state: str
     survives: int
@@ -252,6 +264,7 @@ class Status(TypedDict, total=False):
     replicas: ReplicasStatus
     replica: ReplicaStatus
     reported_by: str
+    checks: dict[str, CheckRecord]
     # Size and state of the log.
     log_bytes: int
     log_disk_bytes: int

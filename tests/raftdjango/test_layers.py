@@ -70,7 +70,8 @@ OPS_LAYERS = [
 HOSTING_LAYERS = ["raftsite subcommands", "cutover fingerprint systemd", "proxy", "deploy"]
 SHARED = {
     "raftdjango.hosting.deploy.remote.paths": ("raftdjango.",),
-    "raftdjango.hosting.deploy.config": ("raftdjango.ops.alerts.",),
+    "raftdjango.hosting.deploy.config": ("raftdjango.ops.health.",),
+    "raftdjango.hosting.deploy.remote.site": ("raftdjango.ops.health.",),
     "raftdjango.management.migration_lease": ("raftdjango.hosting.cutover.",),
 }
 """The modules that a lower layer may import, and the packages that may import each of them."""

@@ -18,7 +18,7 @@ under the code `no_status`, and a replica has no `raftdjango_problems` metric.
 Two categories of problem are detected elsewhere. Problems that a member cannot report about itself,
 such as being down, are derived in `node/status/summary.py`. Problems with `Severity.NOTE` are
 derived by `collect_notes()` in `ops/health/status.py`, and appear neither in `health` nor in the
-metric.
+metric. The site's checks in `ops/health/checks.py` use that severity too.
 
 The test suite requires each kind to have an entry in docs/troubleshooting.md and a test case that
 follows its advice.
@@ -131,6 +131,10 @@ _DETAIL_ONLY = "{detail}"
 """The `text` template for problems that are displayed as their detail alone."""
 _CHECK_LOG_ADVICE = "If the problem persists, check the raftnode's log on the affected machine."
 _FREE_SPACE_ADVICE = "Free up disk space on the affected machine."
+_DEAD_LETTER_ADVICE = (
+    "Open the admin's page 'Queued tasks', read why each task was dead-lettered, and then send the "
+    "task again or cancel it."
+)
 CLONE_ADVICE = (
     "To turn the clone into an independent site, configure separate SECRET and ARCHIVE settings "
     f"and run '{MANAGE} raftctl clone' on each of its machines."
@@ -288,13 +292,6 @@ class ProblemKind(Enum):
         next_step="Start the machine's raftnode. If the machine is no longer needed, run "
         f"'{MANAGE} raftctl remove {{peer}}'.",
     )
-    FAILED_REHEARSAL = Row(
-        Severity.NOTICE,
-        text=_DETAIL_ONLY,
-        next_step="Fix the cause on {peer}. If the archive's files are at fault, wait until the "
-        f"nodes have written a new base backup. Then run '{MANAGE} raftctl autobackup --rehearse' "
-        "on a member.",
-    )
 
     # -- Notes. `ops/health/status.py` derives them from the status. ----------------------------
 
@@ -306,8 +303,8 @@ class ProblemKind(Enum):
     HEALED = Row(Severity.NOTE, text=_DETAIL_ONLY)
     OVERLOADED = Row(Severity.NOTE, text=_DETAIL_ONLY)
 
-    # -- Problems of the site's other services, which `ops/health/services.py` detects. They do
-    # not affect the health that a raftnode reports, but `raftctl status` counts them as problems.
+    # -- Findings of the checks in `ops/health/checks.py`, in the order in which they are shown.
+    # They affect the health of the site, but not the health of the cluster.
 
     MAINTENANCE = Row(Severity.NOTE, text="{machine} is showing the maintenance page.")
     CUTOVER = Row(
@@ -319,6 +316,10 @@ class ProblemKind(Enum):
         Severity.NOTE,
         text="The web server on {machine} is stopped or keeps crashing.",
         next_step=_DETAIL_ONLY,
+    )
+    UNRESPONSIVE_PROXY = Row(Severity.NOTE, text="{detail} Visitors may be unable to connect.")
+    INVALID_CERTIFICATE = Row(
+        Severity.NOTE, text="{detail} Visitors who reach that machine get a security error."
     )
     UNFIT_RELEASE = Row(
         Severity.NOTE,
@@ -336,8 +337,39 @@ class ProblemKind(Enum):
         next_step="Start a Celery worker for that queue, or cancel the tasks on the admin's page "
         "'Queued tasks'.",
     )
+    STOPPED_UNIT = Row(Severity.NOTE, text=_DETAIL_ONLY)
+    DEAD_LETTERS = Row(Severity.NOTE, text=_DETAIL_ONLY, next_step=_DEAD_LETTER_ADVICE)
     FAILED_JOB = Row(Severity.NOTE, text=_DETAIL_ONLY)
-    """Only the alerts report this problem, because it lasts until the job's next scheduled run."""
+    OVERDUE_RENEWAL = Row(Severity.NOTE, text=_DETAIL_ONLY)
+    OVERDUE_BACKUP = Row(
+        Severity.NOTE,
+        text=_DETAIL_ONLY,
+        next_step="Check that the backup timer is enabled on every machine. To make a backup now "
+        f"and see any errors, run '{MANAGE} raftctl autobackup --force' on a member.",
+    )
+    FAILED_REHEARSAL = Row(
+        Severity.NOTE,
+        text=_DETAIL_ONLY,
+        next_step="Fix the cause on {peer}. If the archive's files are at fault, wait until the "
+        f"nodes have written a new base backup. Then run '{MANAGE} raftctl autobackup --rehearse' "
+        "on a member.",
+    )
+    STALE_CHECKS = Row(
+        Severity.NOTE,
+        text="The alert service on {machine} has stopped checking the site.",
+        next_step="Restart that service. If you have removed it on purpose, delete "
+        "DATA_DIR/*/checks.json on {machine}.",
+    )
+    FAILED_CHECK = Row(
+        Severity.NOTE,
+        text=_DETAIL_ONLY,
+        next_step="Fix the cause. If the problem persists, restart the alert service on {machine}.",
+    )
+    HELD_TASKS = Row(Severity.NOTE, text=_DETAIL_ONLY, next_step=_DEAD_LETTER_ADVICE)
+    UNCHECKED = Row(
+        Severity.NOTE,
+        text="No alert service reports on the web server and other services of {peer}.",
+    )
 
     UNKNOWN = Row(Severity.NOTICE)
     """The fallback for any code that is not defined here, such as a code from a newer release."""

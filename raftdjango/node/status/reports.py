@@ -20,7 +20,8 @@ from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal
 from raftdjango.node.status.clocks import ROUND_TRIP_S_MAX, describe_wrong_clock
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay, evaluate_condition
 from raftdjango.node.status.readiness import readiness_problem
-from raftdjango.node.status.summary import SERVING_STATES, summarize
+from raftdjango.node.status.site_checks import RecordReader, parse_record
+from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES, summarize
 from raftdjango.wire.legacy_texts import unreached_prefix
 from raftdjango.wire.peer_pb2 import MemberReport
 from raftdjango.wire.status import MemberState, unreported_row
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
     from raftdjango.node.status.machine import MachineInfo
-    from raftdjango.wire.status import MemberStatus, RehearsalStatus, Status
+    from raftdjango.wire.status import CheckRecord, MemberStatus, RehearsalStatus, Status
     from raftdjango.write_lock.fairness import LockFairness
 
 logger = logging.getLogger("raftdjango.node")
@@ -82,6 +83,8 @@ class MemberReports(Component):
         self._started_at = state.now()
         self._state_since = self._started_at
         self._own_report = MemberReport()
+        self._record_reader = RecordReader(state.directory)
+        self._own_checks = b""
         self._reported_commit_index = 0
         """The highest commit index that any member has reported."""
         state.problems.watch(ProblemKind.CERTIFICATE, machine.certificate_warning)
@@ -95,6 +98,7 @@ class MemberReports(Component):
     def send(self, status: Status, replicas: bytes) -> None:
         """Send a report to every other member. `status` must have been passed to `describe`."""
         self._own_report.replicas = replicas
+        self._own_checks = self._record_reader.read()
         row_by_peer = {row["member"]: row for row in status["members"]}
         row_by_peer.pop(self._state.node_id, None)
         for member in self._peers.keys() - row_by_peer.keys() - self._state.roster.rows.keys():
@@ -112,6 +116,7 @@ class MemberReports(Component):
         report.sent_s = self._state.now()
         report.audit_trail_digest = self._audit_trail.digest
         report.wall_s = wall_time()
+        report.checks = self._own_checks
         self._lost_writes.add_to_report(member, report)
         peer_report = peer.last(MemberReport)
         if peer_report is not None:
@@ -194,7 +199,16 @@ class MemberReports(Component):
         status["last_alert"] = self._audit_trail.latest_alert()
         status["last_comparison"] = self._audit_trail.latest("comparison")
         status["last_rehearsal"] = self._describe_rehearsal()
+        status["checks"] = self._describe_checks(others)
         status["health"] = summarize(status)
+
+    def _describe_checks(self, others: list[MemberStatus]) -> dict[str, CheckRecord]:
+        encoded = {self._state.machine: self._own_checks}
+        for row in others:
+            report = self._peers[row["member"]].last(MemberReport)
+            if report is not None and row["state"] not in SILENT_STATES:
+                encoded[row["id"]] = report.checks
+        return {name: record for name, data in encoded.items() if (record := parse_record(data))}
 
     def _describe_rehearsal(self) -> RehearsalStatus | None:
         last = last_rehearsal(self._audit_trail.events)

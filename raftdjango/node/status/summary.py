@@ -7,7 +7,7 @@ adds the problems that no member can report, such as a member being down, and se
 2. A split brain that this node has detected, for the same reason.
 3. The reason why the cluster cannot accept writes, or otherwise an election in progress.
 4. The remaining problems, member by member, starting with the member in the worst state.
-5. Machines that have not joined yet, and a failed restore rehearsal, if the cluster accepts writes.
+5. Machines that have not joined yet, if the cluster accepts writes.
 
 The result is `health` in the status. `raftctl status`, its exit status, the admin page and the
 metrics all display this result, and none of them evaluates the cluster itself.
@@ -103,7 +103,7 @@ class _Cluster:
         # A replacement is not complete until the new machine has joined.
         expected = sorted(self._status.get("expected") or ())
         awaited = [self._create_problem(ProblemKind.AWAITED, peer=name) for name in expected]
-        problems = _deduplicate([*urgent, *election, *others, *awaited, *self._failed_rehearsal()])
+        problems = _deduplicate([*urgent, *election, *others, *awaited])
 
         voters_up = sum(member["state"] == MemberState.UP for member in self._voters)
         tolerated_failures = max(0, voters_up - self._quorum)
@@ -116,12 +116,6 @@ class _Cluster:
         if not urgent and self._is_accepting_writes(problems):
             health["impact"] = self._describe_impact(tolerated_failures)
         return health
-
-    def _failed_rehearsal(self) -> Iterator[Problem]:
-        rehearsal = self._status.get("last_rehearsal")
-        if rehearsal and rehearsal["failed"]:
-            kind = ProblemKind.FAILED_REHEARSAL
-            yield self._create_problem(kind, rehearsal["text"], peer=rehearsal["node"])
 
     def _is_accepting_writes(self, problems: Sequence[Problem]) -> bool:
         """Return whether a degraded cluster is known to accept writes at this moment."""

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings
-from raftdjango.manual import help_command
 from raftdjango.ops.alerts.policy import Condition
 from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.status import Health
@@ -37,14 +35,14 @@ class Email(NamedTuple):
     body: str
 
 
-def compose_alert(site: SiteView, overdue_backups: Mapping[str, float | None]) -> Email:
+def compose_alert(site: SiteView, overdue_backups: list[Problem]) -> Email:
     """Compose an email that says what is wrong, what still works and what to do next."""
     subject = SUBJECTS.get(site.state, "The state of the cluster is unknown")
     return Email(subject, _format_body(site, overdue_backups))
 
 
 def compose_recovery(
-    site: SiteView, overdue_backups: Mapping[str, float | None], resolved: frozenset[Condition]
+    site: SiteView, overdue_backups: list[Problem], resolved: frozenset[Condition]
 ) -> Email:
     """Compose an email that says what has recovered, and lists any remaining problems."""
     if Condition.UNHEALTHY in resolved:
@@ -54,14 +52,20 @@ def compose_recovery(
     return Email(subject, _format_body(site, overdue_backups))
 
 
-def _format_body(site: SiteView, overdue_backups: Mapping[str, float | None]) -> str:
+def compose_check_email(subject: str, problems_by_target: Mapping[str, list[Problem]]) -> Email:
+    """Compose an email about the targets for which a check has found the same state."""
+    problems = [problem for found in problems_by_target.values() for problem in found]
+    paragraphs = list(_describe_problems(problems)) or ["The problem is resolved."]
+    paragraphs.append(f"This is the view from machine {get_settings().node_id}.")
+    return Email(subject.format(", ".join(problems_by_target)), "\n\n".join(paragraphs) + "\n")
+
+
+def _format_body(site: SiteView, overdue_backups: list[Problem]) -> str:
     paragraphs = [IMPACTS.get(site.state, UNKNOWN_IMPACT)]
     if len({overview.status["health"]["state"] for overview in site.databases}) > 1:
         lines = [f"  {item.alias}: {item.status['health']['state']}" for item in site.databases]
         paragraphs.append("\n".join(["Not all databases are affected equally:", *lines]))
-    paragraphs.extend(describe_problems(site.problems))
-    if overdue_backups:
-        paragraphs.append(_describe_overdue_backups(overdue_backups))
+    paragraphs.extend(_describe_problems([*site.problems, *overdue_backups]))
     paragraphs.append(
         f"This is the view from machine {get_settings().node_id}. Machines that cannot reach each "
         "other send separate emails, and their views may differ. For the current state, run: "
@@ -70,7 +74,7 @@ def _format_body(site: SiteView, overdue_backups: Mapping[str, float | None]) ->
     return "\n\n".join(paragraphs) + "\n"
 
 
-def describe_problems(problems: Iterable[Problem]) -> Iterator[str]:
+def _describe_problems(problems: Iterable[Problem]) -> Iterator[str]:
     """Yield a paragraph for each problem."""
     for problem in problems:
         lines = [f"Problem: {problem.text} {problem.scope}".rstrip()]
@@ -78,21 +82,3 @@ def describe_problems(problems: Iterable[Problem]) -> Iterator[str]:
             lines.append(f"Next step: {problem.next_step}")
         lines.append(f"Documentation: {problem.help_command}")
         yield "\n".join(lines)
-
-
-def _describe_overdue_backups(overdue_backups: Mapping[str, float | None]) -> str:
-    lines = []
-    for alias, backup_time in overdue_backups.items():
-        if backup_time is None:
-            lines.append(f"Problem: Database {alias} has never been backed up.")
-        else:
-            when = datetime.fromtimestamp(backup_time, UTC)
-            lines.append(
-                f"Problem: Database {alias} was last backed up at {when:%Y-%m-%d %H:%M} UTC."
-            )
-    lines.append(
-        "Next step: Check that the backup timer is enabled on every machine. To make a backup now "
-        f"and see any errors, run: {MANAGE} raftctl autobackup --force"
-    )
-    lines.append(f"Documentation: {help_command('guides/backups/daily-backups')}")
-    return "\n".join(lines)

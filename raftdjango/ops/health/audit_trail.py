@@ -44,9 +44,14 @@ def record_event(
         return
     asked_by = asked_by or f"{_system_user()} on {settings.node_id}"
     event = new_event(kind, node or settings.node_id, text, asked_by=asked_by)
+    submit(alias, event, wait=wait)
+
+
+def submit(alias: str, event: Event, *, wait: bool = False) -> None:
+    """Pass an event to the raftnode, ignoring any failure to write it."""
     # Writing fails if the disk is full or if no raftnode has ever run on this machine.
     with suppress(OSError):
-        path = submit_event(settings.group_dir(group_of(alias)), event)
+        path = submit_event(get_settings().group_dir(group_of(alias)), event)
         for _ in polling(PICKUP_TIMEOUT_S if wait else 0):
             if not path.exists():
                 break

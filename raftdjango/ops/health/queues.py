@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
     from django.db.models import QuerySet
 
+HELD_PREFIX = "This task was held by restore"
+"""The start of the reason that a restore stores with a task that it holds."""
+
 
 @dataclass
 class Queue:
@@ -78,6 +81,15 @@ def count_queues(using: str) -> list[Queue]:
     """Return the counts for each nonempty queue, sorted by name. The query reads only indexes."""
     counts = _count_by(queued_tasks(using), "state", "queue")
     return [counts[key] for key in sorted(counts)]
+
+
+def count_dead_letters(using: str) -> tuple[int, int]:
+    """Return how many tasks were dead-lettered because of a failure, and how many by a restore."""
+    tasks = queued_tasks(using)
+    counts = tasks.filter(state=tasks.model.State.ASIDE).aggregate(
+        total=Count("pk"), held=Count("pk", filter=Q(error__startswith=HELD_PREFIX))
+    )
+    return counts["total"] - counts["held"], counts["held"]
 
 
 def count_tasks(rows: QuerySet[Any]) -> dict[str, list[Queue]]:

@@ -23,6 +23,7 @@ CLUSTER_KEYS = (
     "last_rehearsal",
     "archive",
     "load",
+    "checks",
 )
 """The keys of a member's status that describe the whole cluster."""
 

@@ -1,26 +1,31 @@
-"""Find the problems of the local web server, Celery and the jobs, which no raftnode knows of."""
+"""Find the problems of the site's services and jobs. `checks.py` lists these functions."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import time
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from itertools import filterfalse
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.conf import settings
-from django.db import Error, connections
+from django.db import Error
+from django.template.defaultfilters import pluralize
 
 from raftdjango.conf import SERVICE_VARIABLE, get_settings, is_shard, replicated_aliases
 from raftdjango.hosting.deploy.remote.paths import SitePaths
+from raftdjango.hosting.deploy.remote.site import UNIT_DIRECTORY, ownership_line
 from raftdjango.locks import lock_database_alias
 from raftdjango.models import JobRun
 from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.node.status import site_checks
+from raftdjango.node.status.summary import join_names
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS
-from raftdjango.ops.health.queues import format_age
+from raftdjango.ops.health.queues import count_dead_letters, format_age
 from raftdjango.ops.health.release_fit import find_release_problems
 from raftdjango.ops.health.untaken_tasks import find_untaken_tasks
 from raftdjango.wire.status import Health
@@ -35,16 +40,23 @@ UNIT_PROPERTIES = (
 )
 STABLE_AFTER_S = 60
 """A web server that keeps crashing is "active" most of the time, but never for this long."""
+STANDARD_UNITS = (
+    "web-queue.service",
+    "celery.service",
+    "beat.service",
+    "alerts.service",
+    "backup.timer",
+)
+"""The units without an ownership line. The raftnode, web server and proxy have their own checks."""
 
 Findings = list[Problem] | None
 """The problems that a check has found, or None if the check cannot tell at present."""
 
 
-def with_problems(site: SiteView, problems: list[Problem]) -> SiteView:
-    """Return a view that lists the given problems after those of the cluster."""
-    if problems and site.state == Health.HEALTHY:
-        site = site._replace(state=Health.DEGRADED, headline=f"Degraded: {problems[0].text}")
-    return site._replace(problems=[*site.problems, *problems])
+def deploy_setting() -> dict[str, Any]:
+    """Return `RAFTDJANGO["DEPLOY"]` without validating its keys."""
+    deploy = getattr(settings, "RAFTDJANGO", {}).get("DEPLOY")
+    return deploy if isinstance(deploy, dict) else {}
 
 
 def _site_name() -> str:
@@ -56,7 +68,8 @@ def _show_unit(service: str) -> dict[str, str]:
     """Return the properties of one of the site's services, or nothing if they are unavailable."""
     if not (name := _site_name()):
         return {}
-    command = ["systemctl", "show", f"--property={UNIT_PROPERTIES}", f"{name}-{service}.service"]
+    unit = f"{name}-{service}" if "." in service else f"{name}-{service}.service"
+    command = ["systemctl", "show", f"--property={UNIT_PROPERTIES}", unit]
     try:
         output = subprocess.check_output(  # noqa: S603
             command, errors="replace", stderr=subprocess.DEVNULL, timeout=SYSTEMCTL_TIMEOUT_S
@@ -78,10 +91,10 @@ def _read_maintenance_file() -> str | None:
         return f"For the reason, read {path} as root."
 
 
-# -- The web server --------------------------------------------------------------------------------
+# -- This machine ----------------------------------------------------------------------------------
 
 
-def check_web_server() -> Findings:
+def check_web_server(site: SiteView) -> Findings:
     """Return the reason why this machine's web server serves no visitors, if there is one."""
     node = get_settings().node_id
     if (explanation := _read_maintenance_file()) is not None:
@@ -93,15 +106,54 @@ def check_web_server() -> Findings:
     unit = _show_unit("web")
     if not unit:
         return None
-    name = f"{_site_name()}-web"
-    # A unit that is not enabled has not been set up yet, or was taken out of service on purpose.
-    if unit.get("UnitFileState") != "enabled" or _is_stable(unit):
+    if not _is_stopped(unit):
         return []
-    advice = (
-        f"To see the reason, run 'sudo journalctl -u {name}' on {node}. Fix the cause, and run "
-        f"'sudo systemctl restart {name}' there."
-    )
+    advice = _restart_advice(f"{_site_name()}-web", node)
     return [Problem.create(ProblemKind.WEB_SERVER, advice, machine=node)]
+
+
+def check_units(site: SiteView) -> Findings:
+    """Return a problem for each worker, process or timer that should be running and is not."""
+    if not (name := _site_name()) or _is_locked_by_deploy() or _is_deploying():
+        return None
+    return [
+        describe_stopped_unit(path.name, get_settings().node_id)
+        for path in sorted(UNIT_DIRECTORY.glob(f"{name}-*"))
+        if _is_permanent_unit(name, path)
+        and _is_stopped(_show_unit(path.name.removeprefix(f"{name}-")))
+    ]
+
+
+def describe_stopped_unit(unit: str, node: str) -> Problem:
+    """Return the problem for a unit that is not running."""
+    detail = f"{unit} on {node} is stopped or keeps crashing."
+    problem = Problem.create(ProblemKind.STOPPED_UNIT, detail, machine=node)
+    return replace(problem, next_step=_restart_advice(unit, node))
+
+
+def _restart_advice(unit: str, node: str) -> str:
+    return (
+        f"To see the reason, run 'sudo journalctl -u {unit}' on {node}. Fix the cause, and run "
+        f"'sudo systemctl restart {unit}' there."
+    )
+
+
+def _is_permanent_unit(name: str, path: Path) -> bool:
+    """Return whether a unit belongs to the site and should always be running."""
+    with suppress(OSError):
+        text = path.read_text(encoding="utf-8", errors="replace")
+        if text.startswith(ownership_line(name, path.name)):
+            return "\n[Install]" in text
+    return path.name.removeprefix(f"{name}-") in STANDARD_UNITS
+
+
+def _is_locked_by_deploy() -> bool:
+    """Return whether a deploy is using this machine. Only root can open the lock file itself."""
+    with suppress(OSError):
+        file = SitePaths(_site_name()).lock_file.stat()
+        file_id = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino}"
+        return file_id in Path("/proc/locks").read_text(encoding="ascii").split()
+    return False
 
 
 def check_release(site: SiteView) -> Findings:
@@ -112,10 +164,13 @@ def check_release(site: SiteView) -> Findings:
     return find_release_problems()
 
 
-def _is_stable(unit: dict[str, str]) -> bool:
+def _is_stopped(unit: dict[str, str]) -> bool:
+    # A unit that is not enabled has not been set up yet, or was taken out of service on purpose.
+    if unit.get("UnitFileState") != "enabled":
+        return False
     uptime_s = time.monotonic() - int(unit["ActiveEnterTimestampMonotonic"]) / 1e6
-    keeps_crashing = int(unit["NRestarts"]) > 1 and uptime_s < STABLE_AFTER_S
-    return unit["ActiveState"] == "active" and not keeps_crashing
+    keeps_crashing = int(unit.get("NRestarts", 0)) > 1 and uptime_s < STABLE_AFTER_S
+    return unit["ActiveState"] != "active" or keeps_crashing
 
 
 # -- Celery ----------------------------------------------------------------------------------------
@@ -130,11 +185,30 @@ def check_tasks(site: SiteView) -> Findings:
     problems: list[Problem] = []
     for alias in filterfalse(is_shard, replicated_aliases()):
         # A database may not have the broker's tables.
-        with suppress(Error), closing(connections[alias]):
+        with suppress(Error):
             queues, has_busy_worker = find_untaken_tasks(alias)
             if queues and (has_busy_worker or _is_deploying()):
                 return None
             problems += map(_describe_queue, queues)
+    return problems
+
+
+def check_dead_letters(site: SiteView) -> Findings:
+    """Return a problem for dead-lettered tasks, and a note for tasks that a restore has held."""
+    if not _expects_workers():
+        return []
+    if not _can_write(site):
+        return None
+    problems = []
+    for alias in filterfalse(is_shard, replicated_aliases()):
+        with suppress(Error):  # A database may not have the broker's tables.
+            failed, held = count_dead_letters(alias)
+            if failed:
+                detail = f"Celery has dead-lettered {failed:,} task{pluralize(failed)}."
+                problems.append(Problem.create(ProblemKind.DEAD_LETTERS, detail))
+            if held:
+                detail = f"A restore has held {held:,} task{pluralize(held)} for your review."
+                problems.append(Problem.create(ProblemKind.HELD_TASKS, detail))
     return problems
 
 
@@ -177,25 +251,23 @@ def _describe_queue(queue: Queue) -> Problem:
 
 def declared_jobs() -> list[str]:
     """Return the names in `DEPLOY["JOBS"]`. Cron itself reports the failures of other jobs."""
-    deploy = getattr(settings, "RAFTDJANGO", {}).get("DEPLOY") or {}
-    return sorted(deploy.get("JOBS") or ())
+    return sorted(deploy_setting().get("JOBS") or ())
 
 
 def check_rehearsals(site: SiteView) -> Findings:
-    """Return the failed restore rehearsals. Raftnodes list them only while writes work."""
-    if not _can_write(site):
+    """Return the failed restore rehearsals."""
+    # A raftnode that is isolated, or older than this release, may not know the latest result.
+    if not _can_write(site) or any("last_rehearsal" not in status for status in site.statuses):
         return None
-    return [problem for problem in site.problems if problem.kind is ProblemKind.FAILED_REHEARSAL]
+    return site_checks.find_failed_rehearsals(site.statuses)
 
 
 def check_job(site: SiteView, job: str) -> Findings:
     """Return a problem if the last run of a job that has an exit status was unsuccessful."""
     if not _can_write(site):
         return None
-    alias = lock_database_alias()
-    with closing(connections[alias]):
-        runs = JobRun.objects.using(alias).filter(job=job, exit_status__isnull=False)
-        run = runs.order_by("pk").last()
+    runs = JobRun.objects.using(lock_database_alias()).filter(job=job, exit_status__isnull=False)
+    run = runs.order_by("pk").last()
     if run is None or run.exit_status == 0:
         return []
     text = f"The job {job!r} exited with status {run.exit_status} on {run.machine}."
@@ -206,3 +278,20 @@ def check_job(site: SiteView, job: str) -> Findings:
         f"{run.machine}. The job runs again at its next scheduled time."
     )
     return [replace(Problem.create(ProblemKind.FAILED_JOB, text), next_step=advice)]
+
+
+# -- The alert service -----------------------------------------------------------------------------
+
+
+def check_alert_service(site: SiteView, node: str) -> Findings:
+    """Return a problem if a machine no longer records the results of its checks."""
+    record = site_checks.records_by_machine(site.statuses).get(node)
+    return site_checks.find_stale_record(node, record) if record else None
+
+
+def check_coverage(site: SiteView) -> Findings:
+    """Return a note if some machines of a deployed site record no results."""
+    unchecked = site.running_machines - site_checks.records_by_machine(site.statuses).keys()
+    if not unchecked or not _site_name():
+        return []
+    return [Problem.create(ProblemKind.UNCHECKED, peer=join_names(sorted(unchecked)))]

@@ -19,15 +19,15 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.utils.translation import gettext
 
 from raftdjango.node.problems import Problem, ProblemKind, Severity
-from raftdjango.node.status.summary import join_names
+from raftdjango.node.status.summary import SILENT_STATES, join_names
 from raftdjango.ops.health.status import collect_notes
-from raftdjango.wire.status import Health, healthy_status
+from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator, Sequence
 
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.wire.status import HealthStatus, MemberStatus
+    from raftdjango.wire.status import HealthStatus, MemberStatus, Status
 
     SortKey = tuple[bool, int, tuple[int, int]]
 
@@ -67,6 +67,14 @@ class SiteView(NamedTuple):
     """The addresses of the machines that are allowed to join, by node id."""
     databases: list[Overview]
     """The overview of each database. Databases that need attention come first."""
+
+    @property
+    def statuses(self) -> list[Status]:
+        return [overview.status for overview in self.databases]
+
+    @property
+    def running_machines(self) -> set[str]:
+        return {row["id"] for row, _, _ in self.machines if row["state"] not in SILENT_STATES}
 
     @property
     def replica_tree_database(self) -> Overview | None:
@@ -110,25 +118,6 @@ def build_site_view(overviews: Sequence[Overview]) -> SiteView:
         expected=_expected_machines(reported_overviews),
         databases=databases,
     )
-
-
-def without_rehearsals(site: SiteView) -> SiteView:
-    """Return the view that the databases would have if no restore rehearsal had failed.
-
-    Such a failure can last for days. It must neither hold up a script that waits for the cluster
-    between restarts, nor suppress the alert about a machine that fails in the meantime.
-    """
-    return build_site_view([_without_rehearsal(overview) for overview in site.databases])
-
-
-def _without_rehearsal(overview: Overview) -> Overview:
-    health = overview.status["health"].copy()
-    code = ProblemKind.FAILED_REHEARSAL.code
-    others = [problem for problem in health["problems"] if problem["code"] != code]
-    if health["problems"] and not others:
-        health = healthy_status("All members are in sync.", health["survives"])
-    health["problems"] = others
-    return overview._replace(status={**overview.status, "health": health})
 
 
 def describe_scope(aliases: Sequence[str]) -> str:

@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.health import verdict
+from raftdjango.ops.health.checks import Cost, Results, check_site, list_checks, run_checks
 from raftdjango.ops.health.overview import get_command_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, replica_problem
-from raftdjango.ops.health.services import (
-    check_release,
-    check_tasks,
-    check_web_server,
-    with_problems,
-)
-from raftdjango.ops.health.site_view import build_site_view, without_rehearsals
+from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.ops.health.status import Unreachable, wait_until_open
 from raftdjango.ops.subcommands.operation import INCOMPATIBLE_WITH_ALL, NOTHING_CHANGED, Operation
-from raftdjango.ops.subcommands.status_text import format_members, format_site, health_lines
+from raftdjango.ops.subcommands.status_text import (
+    format_health,
+    format_members,
+    format_site,
+    health_lines,
+)
 from raftdjango.shards.databases import all_shards
 from raftdjango.wire.status import Health
 
@@ -27,12 +27,15 @@ if TYPE_CHECKING:
     from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.health.site_view import SiteView
 
+OTHER_DATABASES_TIMEOUT_S = 2.0
+"""A script that reads one database's status must not wait long for the other databases."""
+
 
 class ShowStatus(Operation):
     name = "status"
     help = "Show the cluster's health, members, leader and replication lag."
     description = (
-        "Shows whether the cluster is healthy and, if it is not, what is wrong and how to fix it. "
+        "Shows whether the site is healthy and, if it is not, what is wrong and how to fix it. "
         "Also lists the machines and databases. For a single database, it shows the leader, the "
         "log indexes and the members."
     )
@@ -50,6 +53,11 @@ class ShowStatus(Operation):
             help="List every replicated database instead of truncating a long list. With --json, "
             "output the status of every database.",
         ),
+        Argument(
+            "--summary",
+            action="store_true",
+            help="Show only the site's health and problems, even if the local raftnode is down.",
+        ),
     )
     works_on_replica = True
     interrupt_message = NOTHING_CHANGED
@@ -59,39 +67,50 @@ class ShowStatus(Operation):
             raise UsageError(INCOMPATIBLE_WITH_ALL)
         overviews = self._fetch_overviews()
         unreachable_reason = self._find_unreachable_reason(overviews)
-        self._report_json(overviews, is_reachable=unreachable_reason is None)
-        site = build_site_view(list(overviews.values()))
-        service_problems = self._find_service_problems(site)
-        shown_site = with_problems(site, [*service_problems, *self._find_release_problems(site)])
-        self._print_site(shown_site, is_reachable=unreachable_reason is None)
+        cluster = build_site_view(list(overviews.values()))
+        site = cluster
+        results: Results = {}
+        if self._runs_checks:
+            results = run_checks(cluster, Cost.SLOW)
+            site = check_site(cluster, results)
+        if self.options.summary:
+            self.dialog.report(verdict.to_json(site), indent=2)
+            self.dialog.say("\n".join(format_health(site, self.dialog.style)))
+            if not self.options.check:
+                return
+        else:
+            self._report_json(overviews, site, is_reachable=unreachable_reason is None)
+            self._print_site(site, is_reachable=unreachable_reason is None)
         if unreachable_reason is not None:
             raise Unreachable(unreachable_reason)
         if self.options.check:
-            _check_healthy(with_problems(without_rehearsals(site), service_problems))
+            _check_healthy(cluster, results)
 
     @property
-    def _shows_all_databases(self) -> bool:
-        return bool(self.options.all or not self.options.json)
+    def _prints_raftnode_status(self) -> bool:
+        return bool(self.options.json and not self.options.summary)
+
+    @property
+    def _needs_all_databases(self) -> bool:
+        return bool(self.options.all or self.options.check or not self._prints_raftnode_status)
+
+    @property
+    def _runs_checks(self) -> bool:
+        # Deploys poll `--all --json`, whose keys are aliases, so it has no place for the results.
+        is_unused = self._prints_raftnode_status and self.options.all and not self.options.check
+        return not self.options.database and not is_unused
 
     def _fetch_overviews(self) -> dict[str, Overview]:
         """Fetch the overviews of the relevant databases concurrently, and return them by alias."""
-        options = self.options
-        fetch = partial(
-            get_command_overview, timeout_s=options.timeout, query_peers=not options.json
-        )
-        aliases = self.aliases if self._shows_all_databases or options.check else [self.alias]
-        overviews = run_concurrently((fetch, alias) for alias in aliases)
-        return dict(zip(aliases, overviews, strict=True))
+        overviews = run_concurrently((self._fetch_overview, alias) for alias in self.aliases)
+        return dict(zip(self.aliases, overviews, strict=True))
 
-    def _find_service_problems(self, site: SiteView) -> list[Problem]:
-        # The JSON output is the raftnode's own status, and `--database` asks about one database.
-        if self.options.database or (self.options.json and not self.options.check):
-            return []
-        return [*(check_web_server() or ()), *(check_tasks(site) or ())]
-
-    def _find_release_problems(self, site: SiteView) -> list[Problem]:
-        # These problems never affect `--check`, on which deploy scripts wait between restarts.
-        return [] if self.options.json else check_release(site) or []
+    def _fetch_overview(self, alias: str) -> Overview:
+        timeout_s = self.options.timeout
+        if alias != self.alias and not self._needs_all_databases:
+            timeout_s = min(timeout_s, OTHER_DATABASES_TIMEOUT_S)
+        query_peers = not self._prints_raftnode_status
+        return get_command_overview(alias, timeout_s=timeout_s, query_peers=query_peers)
 
     def _find_unreachable_reason(self, overviews: dict[str, Overview]) -> str | None:
         """Return an error message if the local raftnode gave no status for a required database.
@@ -100,20 +119,23 @@ class ShowStatus(Operation):
         or the project has shards.
         """
         required = [overviews[self.alias]]
-        if self.options.all or self.options.check or all_shards():
+        if self.options.all or self.options.check or (all_shards() and not self.options.json):
             required.extend(overviews.values())
         for overview in required:
             if overview.local_problem:
                 return overview.local_problem
         return None
 
-    def _report_json(self, overviews: dict[str, Overview], *, is_reachable: bool) -> None:
-        if self._shows_all_databases:
+    def _report_json(
+        self, overviews: dict[str, Overview], site: SiteView, *, is_reachable: bool
+    ) -> None:
+        if self.options.all:
             if is_reachable:
                 statuses = {alias: overview.status for alias, overview in overviews.items()}
                 self.dialog.report(statuses, indent=2)
         elif overviews[self.alias].is_local:
-            self.dialog.report(overviews[self.alias].status, indent=2)
+            summary = {"site": verdict.to_json(site)} if self._runs_checks else {}
+            self.dialog.report({**overviews[self.alias].status, **summary}, indent=2)
 
     def _print_site(self, site: SiteView, *, is_reachable: bool) -> None:
         if not is_reachable:
@@ -125,8 +147,14 @@ class ShowStatus(Operation):
             self.dialog.say(format_site(site, self.dialog.style, show_all=self.options.all))
 
 
-def _check_healthy(site: SiteView) -> None:
-    """Raise `OperationAborted` if the site is unhealthy or the local replica is not ready."""
+def _check_healthy(site: SiteView, results: Results) -> None:
+    """Raise `OperationAborted` if a script that restarts this machine should keep waiting.
+
+    Recorded results never count, because they may be out of date or about another machine.
+    """
+    for check in list_checks():
+        if check.affects_exit_status:
+            site = verdict.add_problems(site, results.get(check.key, []))
     if site.state != Health.HEALTHY:
         raise OperationAborted(health_lines(site)[0])
     for overview in site.databases:

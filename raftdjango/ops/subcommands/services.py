@@ -54,12 +54,20 @@ class Alerts(Operation):
         "Runs until it is stopped. Run it on every member. The machines coordinate, so that each "
         "email is normally sent only once."
     )
-    arguments = (Argument("--test", action="store_true", help="Send a test email and exit."),)
+    arguments = (
+        Argument("--test", action="store_true", help="Send a test email and exit."),
+        Argument(
+            "--no-email",
+            action="store_true",
+            help="Only run the site's checks for the status, the admin and the metrics.",
+        ),
+    )
     unsupported_options = (DATABASE_OPTION,)
     interrupt_message = "This machine is no longer sending alerts."
 
     def run(self) -> None:
-        if not admin_addresses():
+        sends_email = self.options.test or not self.options.no_email
+        if sends_email and not admin_addresses():
             raise OperationAborted(
                 "There is nobody to alert, because the ADMINS setting is empty. Add the "
                 "administrators' email addresses to ADMINS."
@@ -67,8 +75,9 @@ class Alerts(Operation):
         if self.options.test:
             self._send_test_email()
             return
-        monitor = Monitor(log=self.dialog.warn)
-        self.dialog.warn(f"Watching the cluster. Alerts go to {', '.join(admin_addresses())}.")
+        monitor = Monitor(log=self.dialog.warn, sends_email=sends_email)
+        if sends_email:
+            self.dialog.warn(f"Watching the cluster. Alerts go to {', '.join(admin_addresses())}.")
         while True:
             monitor.poll()
             time.sleep(monitor.poll_interval_s)

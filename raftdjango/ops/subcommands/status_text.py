@@ -51,7 +51,7 @@ def _format_problem(problem: Problem) -> str:
 
 def format_site(site: SiteView, style: Style, *, show_all: bool) -> str:
     """Format the output of `raftctl status`: the site's health, machines and databases."""
-    lines = _format_health(site, style)
+    lines = format_health(site, style)
     if len(site.databases) == 1 and not show_all:
         lines += _format_single_database(site)
     else:
@@ -59,7 +59,7 @@ def format_site(site: SiteView, style: Style, *, show_all: bool) -> str:
     return "\n".join(lines)
 
 
-def _format_health(site: SiteView, style: Style) -> list[str]:
+def format_health(site: SiteView, style: Style) -> list[str]:
     """Return the colored lines for the problems and notes, and the documentation links."""
     headline_styles: dict[str, Callable[[str], str]] = {
         Health.HEALTHY: style.SUCCESS,

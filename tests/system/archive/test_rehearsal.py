@@ -3,15 +3,14 @@
 import pytest
 
 from raftdjango.archive import open_archive
-from raftdjango.node.problems import ProblemKind
-from tests.support.advice import await_health, await_problem, carries_out
+from raftdjango.node.status.site_checks import reported_problems
+from tests.support.advice import await_health
 from tests.support.harness import STEADY, Cluster
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
 
-@carries_out(ProblemKind.FAILED_REHEARSAL)
 def test_corrupt_base_backup_degrades_the_site_but_does_not_fail_the_backup(tmp_path_factory):
     archive = tmp_path_factory.mktemp("archive")
     settings = {"ARCHIVE": str(archive), "BACKUPS": str(tmp_path_factory.mktemp("backups"))}
@@ -28,10 +27,10 @@ def test_corrupt_base_backup_degrades_the_site_but_does_not_fail_the_backup(tmp_
 
         assert "Saved and verified" in cluster.raftctl("n1", "autobackup")
 
-        advice = await_problem(ProblemKind.FAILED_REHEARSAL, lambda: cluster.await_status("n2"))
-        assert "is corrupt" in advice
-        assert "autobackup --rehearse" in advice
-        wait_until(lambda: len(cluster.await_status("n2")["health"]["problems"]) == 1, "a sync")
+        (problem,) = wait_until(lambda: reported_problems([cluster.await_status("n2")]), "a report")
+        assert "is corrupt" in problem.text
+        assert "autobackup --rehearse" in problem.next_step
+        await_health(lambda: cluster.await_status("n2"))
         assert "Degraded: The restore rehearsal" in cluster.raftctl("n2", "status", "--check")
 
         # A restart saves waiting for the archive's next maintenance.
@@ -40,4 +39,4 @@ def test_corrupt_base_backup_degrades_the_site_but_does_not_fail_the_backup(tmp_
         cluster.start("n1", "n2")
         wait_until(lambda: bases()[-1] not in corrupt_bases, "a new base backup")
         assert "succeeded" in cluster.raftctl("n2", "autobackup", "--rehearse")
-        await_health(lambda: cluster.await_status("n1"), lambda: cluster.await_status("n2"))
+        wait_until(lambda: not reported_problems([cluster.await_status("n1")]), "the recovery")

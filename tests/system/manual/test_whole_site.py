@@ -51,12 +51,13 @@ response = client.post(url, dict(verb="backup", alias=["default", "files"]))
 zipfile.ZipFile(io.BytesIO(response.getvalue())).extractall({directory!r})
 """
 CHECK_ALERTS = """
-from raftdjango.ops.alerts import monitor
+from raftdjango.ops.health import backup_age
 from raftdjango.ops.health.overview import get_overview
-monitor.BACKUP_AGE_MAX_S = -60
-assert list(monitor._find_overdue_backups([get_overview("cache"), get_overview("files")])) == [
-    "files"
-]
+from raftdjango.ops.health.site_view import build_site_view
+backup_age.BACKUP_AGE_MAX_S = -60
+site = build_site_view([get_overview("cache"), get_overview("files")])
+(problem,) = backup_age.check_backups(site)
+assert "files" in problem.text and "cache" not in problem.text
 """
 
 

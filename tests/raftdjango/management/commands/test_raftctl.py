@@ -12,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 from unittest import mock
+from unittest.mock import ANY
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -48,7 +49,7 @@ pytestmark = [
 def test_json_output_is_the_nodes_status() -> None:
     status = with_health(LEADER_STATUS)
     with raftnode_says(status):
-        assert json.loads(raftctl("status", "--json")) == status
+        assert json.loads(raftctl("status", "--json")) == status | {"site": ANY}
 
 
 def test_check_fails_unless_all_databases_are_healthy() -> None:

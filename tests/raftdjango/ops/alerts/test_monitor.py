@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import Future
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -13,9 +15,9 @@ from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.audit_trail import files
 from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
 from raftdjango.node.status.summary import down_health
-from raftdjango.ops.alerts import monitor
+from raftdjango.ops.alerts import monitor, recorder
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health import services
+from raftdjango.ops.health import checks, services
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.health.overview import Overview
 
@@ -53,6 +55,17 @@ class Site:
         return [subject for subject, _ in self.emails]
 
 
+def run_immediately(function, items):
+    result = Future()
+    result.set_result(function(*items))
+    return [result]
+
+
+def replace_check(monkeypatch, name, find):
+    replaced = [replace(item, find=find) if item.name == name else item for item in checks.CHECKS]
+    monkeypatch.setattr(checks, "CHECKS", replaced)
+
+
 @pytest.fixture
 def site(settings, tmp_path, monkeypatch):
     settings.RAFTDJANGO = {"DATA_DIR": tmp_path}
@@ -64,6 +77,7 @@ def site(settings, tmp_path, monkeypatch):
     monkeypatch.setattr(monitor, "replicated_aliases", lambda: ["default"])
     monkeypatch.setattr(monitor, "get_overview", site.overview)
     monkeypatch.setattr(monitor, "send_to_admins", site.send)
+    monkeypatch.setattr(recorder, "start_threads", run_immediately)
     return site
 
 
@@ -100,15 +114,16 @@ def test_error_while_reading_the_status_is_reported(site):
 
 
 def test_failed_rehearsal_does_not_suppress_the_alert_about_a_machine(site):
-    problems = [Problem.create(ProblemKind.FAILED_REHEARSAL, "It failed.").to_health_json()]
-    site.status |= {"ready": True, "health": HEALTHY | {"state": "degraded", "problems": problems}}
+    rehearsal = {"failed": True, "text": "It failed.", "node": "n1"}
+    site.status |= {"ready": True, "last_rehearsal": rehearsal}
     assert site.run_new_service() == ["The restore rehearsal has failed"]
     assert "autobackup --rehearse" in site.emails[0][1]
-    problems.insert(0, Problem.create(ProblemKind.DOWN, machine="n2").to_health_json())
+    problems = [Problem.create(ProblemKind.DOWN, machine="n2").to_health_json()]
+    site.status["health"] = HEALTHY | {"state": "degraded", "problems": problems}
     assert site.run_new_service() == ["The cluster is degraded"]
-    del problems[0]
-    assert site.run_new_service() == ["The cluster has recovered"]
     site.status["health"] = HEALTHY
+    assert site.run_new_service() == ["The cluster has recovered"]
+    rehearsal["failed"] = False
     assert site.run_new_service() == ["The restore rehearsal is no longer failing"]
 
 
@@ -172,7 +187,7 @@ def test_maintenance_page_is_reported_as_soon_as_it_is_explained(site, web_unit,
 
 def test_machines_share_the_report_about_tasks(site, settings, monkeypatch):
     findings = [Problem.create(ProblemKind.UNTAKEN_TASKS, "Tasks wait.")]
-    monkeypatch.setattr(monitor, "check_tasks", lambda site: findings)
+    replace_check(monkeypatch, "task", lambda site: findings)
     assert site.run_new_service() == ["No worker is taking tasks"]
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"NODE_ID": "another"}
     assert site.run_new_service() == []

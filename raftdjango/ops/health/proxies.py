@@ -4,41 +4,39 @@ from __future__ import annotations
 
 import socket
 import ssl
+from dataclasses import replace
 from datetime import UTC, datetime
-from enum import StrEnum
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
+from urllib.parse import urlsplit
 
+from raftdjango.conf import get_settings
+from raftdjango.hosting.deploy.config import Config, read_deploy_setting
+from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.audit_trail.files import wall_time
+from raftdjango.ops.health.services import deploy_setting
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from raftdjango.ops.health.site_view import SiteView
 
 HTTPS_PORT = 443
 TIMEOUT_S = 10.0
 OVERDUE_FRACTION = 1 / 4
 """A renewal is overdue when less than this fraction of the certificate's lifetime is left. Caddy
 starts to renew at one third. Lifetimes range from days to months, so no fixed time would fit."""
-
-
-class State(StrEnum):
-    """A proxy's state, best first. The values are stored in the audit trail and must not change."""
-
-    OK = "ok"
-    RENEWAL_OVERDUE = "renewal-overdue"
-    INVALID_CERTIFICATE = "invalid-certificate"
-    UNREACHABLE = "unreachable"
-
-    @property
-    def severity(self) -> int:
-        return list(State).index(self)
-
-
-class Finding(NamedTuple):
-    """One problem of a proxy."""
-
-    state: State
-    text: str
+CERTIFICATE_ADVICE = (
+    "To see why no certificate was issued, run 'sudo journalctl -u {unit}' on {node}. Check that "
+    "the domain's DNS records list only the site's working machines, and that port 80 is open to "
+    "the internet and between the machines. Then run 'sudo systemctl restart {unit}' to request "
+    "the certificate again immediately."
+)
+PROXY_ADVICE = (
+    "Run 'sudo systemctl restart {unit}' on {node}. If the proxy does not start, run 'sudo "
+    "journalctl -u {unit}' to see the reason. If the proxy is running, check that no firewall "
+    "blocks the port between the machines."
+)
 
 
 class Target(NamedTuple):
@@ -52,7 +50,25 @@ class Target(NamedTuple):
     the other machines."""
 
 
-def probe(target: Target) -> list[Finding]:
+def probed_machines() -> list[str]:
+    """Return the machines whose proxies this machine probes."""
+    settings = get_settings()
+    deploy = deploy_setting()
+    if deploy.get("DOMAINS"):
+        return list(settings.nodes)
+    return [settings.node_id] if "BALANCER" in deploy and settings.node_id in settings.nodes else []
+
+
+def check_proxy(site: SiteView, node: str) -> list[Problem]:
+    """Return the problems of the proxy of one of the `probed_machines()`."""
+    deploy = read_deploy_setting()
+    host = urlsplit(get_settings().nodes[node]).hostname or ""
+    if domains := deploy.get("DOMAINS"):
+        return probe(Target(node, host, domains))
+    return probe(Target(node, host, [], local_port=deploy.get("PORT", Config.port)))
+
+
+def probe(target: Target) -> list[Problem]:
     """Return the problems of a machine's proxy."""
     if target.local_port:
         try:
@@ -75,14 +91,22 @@ def _tls_context() -> ssl.SSLContext:
     return ssl.create_default_context()
 
 
-def _unreachable(node: str, host: str, port: int, error: OSError) -> Finding:
-    return Finding(
-        State.UNREACHABLE,
+def _describe(kind: ProblemKind, node: str, detail: str) -> Problem:
+    advice = PROXY_ADVICE if kind is ProblemKind.UNRESPONSIVE_PROXY else CERTIFICATE_ADVICE
+    unit = f"{deploy_setting().get('NAME', 'NAME')}-proxy"
+    problem = Problem.create(kind, detail, machine=node)
+    return replace(problem, next_step=advice.format(unit=unit, node=node))
+
+
+def _unreachable(node: str, host: str, port: int, error: OSError) -> Problem:
+    return _describe(
+        ProblemKind.UNRESPONSIVE_PROXY,
+        node,
         f"{node} is running, but its proxy does not respond on port {port} of {host} ({error}).",
     )
 
 
-def _check_certificate(target: Target, domain: str, context: ssl.SSLContext) -> Finding | None:
+def _check_certificate(target: Target, domain: str, context: ssl.SSLContext) -> Problem | None:
     try:
         with (
             socket.create_connection((target.host, HTTPS_PORT), TIMEOUT_S) as connection,
@@ -93,17 +117,18 @@ def _check_certificate(target: Target, domain: str, context: ssl.SSLContext) -> 
         # The system may have a new certificate authority. An alert takes at least two probes.
         _tls_context.cache_clear()
         text = f"The certificate for {domain} on {target.node} is invalid ({error.verify_message})."
-        return Finding(State.INVALID_CERTIFICATE, text)
+        return _describe(ProblemKind.INVALID_CERTIFICATE, target.node, text)
     except ssl.SSLError as error:
         text = f"{target.node} presents no certificate for {domain} ({error.reason})."
-        return Finding(State.INVALID_CERTIFICATE, text)
+        return _describe(ProblemKind.INVALID_CERTIFICATE, target.node, text)
 
     start = ssl.cert_time_to_seconds(str(certificate["notBefore"]))
     end = ssl.cert_time_to_seconds(str(certificate["notAfter"]))
     if end - wall_time() >= (end - start) * OVERDUE_FRACTION:
         return None
-    return Finding(
-        State.RENEWAL_OVERDUE,
+    return _describe(
+        ProblemKind.OVERDUE_RENEWAL,
+        target.node,
         f"The certificate for {domain} on {target.node} should have been renewed by now. It "
         f"expires at {datetime.fromtimestamp(end, UTC):%Y-%m-%d %H:%M} UTC.",
     )

@@ -13,8 +13,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from raftdjango.ops.alerts import proxy_probes
-from raftdjango.ops.alerts.proxy_probes import State, Target, probe
+from raftdjango.node.problems import ProblemKind
+from raftdjango.ops.health import proxies
+from raftdjango.ops.health.proxies import Target, probe
 from tests.support.waiting import TIMEOUT_S
 
 pytestmark = pytest.mark.extended
@@ -43,8 +44,8 @@ def server(monkeypatch):
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         server.settimeout(TIMEOUT_S)
-        monkeypatch.setattr(proxy_probes, "HTTPS_PORT", server.getsockname()[1])
-        monkeypatch.setattr(proxy_probes, "TIMEOUT_S", TIMEOUT_S)
+        monkeypatch.setattr(proxies, "HTTPS_PORT", server.getsockname()[1])
+        monkeypatch.setattr(proxies, "TIMEOUT_S", TIMEOUT_S)
         yield server
 
 
@@ -52,7 +53,7 @@ def server(monkeypatch):
 def probe_certificate(server, tmp_path, monkeypatch):
     def run(pem, *, is_trusted=True, domains=(DOMAIN,), is_new_process=True):
         if is_new_process:
-            proxy_probes._tls_context.cache_clear()
+            proxies._tls_context.cache_clear()
         path = tmp_path / "certificate.pem"
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         if pem:
@@ -75,7 +76,7 @@ def probe_certificate(server, tmp_path, monkeypatch):
 def test_renewal_is_overdue_only_after_caddy_has_had_time(probe_certificate, days):
     assert probe_certificate(self_signed(days, days_left=days * 0.3)) == []
     (finding,) = probe_certificate(self_signed(days, days_left=days * 0.2))
-    assert finding.state is State.RENEWAL_OVERDUE
+    assert finding.kind is ProblemKind.OVERDUE_RENEWAL
 
 
 @pytest.mark.parametrize(
@@ -90,20 +91,20 @@ def test_renewal_is_overdue_only_after_caddy_has_had_time(probe_certificate, day
 )
 def test_certificate_that_a_browser_would_reject(probe_certificate, pem, options, text):
     (finding,) = probe_certificate(pem, **options)
-    assert finding.state is State.INVALID_CERTIFICATE
+    assert finding.kind is ProblemKind.INVALID_CERTIFICATE
     assert text in finding.text
 
 
 def test_hanging_proxy_is_reported_once_for_all_domains(server, monkeypatch):
-    monkeypatch.setattr(proxy_probes, "TIMEOUT_S", 0.01)
+    monkeypatch.setattr(proxies, "TIMEOUT_S", 0.01)
     server.listen()
     (finding,) = probe(Target("n2", "127.0.0.1", [DOMAIN, "other.test"]))
-    assert finding.state is State.UNREACHABLE
+    assert finding.kind is ProblemKind.UNRESPONSIVE_PROXY
 
 
 def test_port_of_the_load_balancer(server):
     target = Target("n1", "127.0.0.1", [], local_port=server.getsockname()[1])
-    assert [finding.state for finding in probe(target)] == [State.UNREACHABLE]
+    assert [finding.kind for finding in probe(target)] == [ProblemKind.UNRESPONSIVE_PROXY]
     server.listen()
     assert probe(target) == []
 

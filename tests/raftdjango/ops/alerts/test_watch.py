@@ -5,10 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.status.audit_trail import files
-from raftdjango.ops.alerts import monitor, proxy_watch
-from raftdjango.ops.alerts.proxy_probes import Finding, State
+from raftdjango.ops.alerts import monitor, recorder
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health import checks, proxies
 
 pytestmark = pytest.mark.extended
 
@@ -43,19 +44,24 @@ class Site:
             machines=[SimpleNamespace(row=row) for row in rows],
             problems=[],
             databases=[],
+            statuses=[{}],
+            running_machines=set(NAMES) - self.dead,
         )
 
-    def start_probe(self, function, targets):
-        (target,) = targets
+    def start_probe(self, function, sites):
+        result = Future()
+        findings = function(*sites)
+        if function.__self__.check.target not in self.hanging:
+            result.set_result(findings)
+        return [result]
+
+    def probe(self, target):
         self.probes.append((self.observer, target.node, target.local_port))
-        states = self.states | dict.fromkeys(self.dead, State.UNREACHABLE)
+        states = self.states | dict.fromkeys(self.dead, ProblemKind.UNRESPONSIVE_PROXY)
         if self.observer == "n1":
             states |= self.views_of_n1
         state = states.get(target.node)
-        result = Future()
-        if target.node not in self.hanging:
-            result.set_result([Finding(state, f"{target.node} is broken.")] if state else [])
-        return [result]
+        return [proxies._describe(state, target.node, f"{target.node} is broken.")] if state else []
 
     def send(self, subject, body):
         if self.observer in self.mail_fails:
@@ -88,16 +94,20 @@ def site(settings, monkeypatch):
     monkeypatch.setattr(monitor, "time", clock)
     monkeypatch.setattr(monitor, "run_concurrently", lambda calls: [overview])
     monkeypatch.setattr(monitor, "build_site_view", site.view)
-    monkeypatch.setattr(monitor, "without_rehearsals", lambda view: view)
+    monkeypatch.setattr(proxies, "probe", site.probe)
+    monkeypatch.setattr(recorder, "write_record", lambda *arguments: None)
+    monkeypatch.setattr(recorder.connections, "close_all", lambda: None)
+    relevant = [check for check in checks.CHECKS if check.name in {"proxy", "backup"}]
+    monkeypatch.setattr(checks, "CHECKS", relevant)
     monkeypatch.setattr(monitor, "send_to_admins", site.send)
     monkeypatch.setattr(monitor, "read_audit_trail", lambda alias: site.events)
-    monkeypatch.setattr(monitor, "_submit", lambda alias, event: site.events.append(event))
-    monkeypatch.setattr(proxy_watch, "start_threads", site.start_probe)
+    monkeypatch.setattr(monitor, "submit", lambda alias, event: site.events.append(event))
+    monkeypatch.setattr(recorder, "start_threads", site.start_probe)
     return site
 
 
 def test_alert_reminder_expiry_and_recovery(site):
-    site.states["n2"] = State.RENEWAL_OVERDUE
+    site.states["n2"] = ProblemKind.OVERDUE_RENEWAL
     assert site.run(170) == []
     assert site.run() == [OVERDUE]
     assert "n2 is broken." in site.body
@@ -105,7 +115,7 @@ def test_alert_reminder_expiry_and_recovery(site):
     assert site.run() == []
     site.now += DAY_S
     assert site.run() == [OVERDUE]
-    site.states["n2"] = State.INVALID_CERTIFICATE
+    site.states["n2"] = ProblemKind.INVALID_CERTIFICATE
     assert site.run() == ["A certificate is missing or invalid on n2"]
     site.states.clear()
     site.now -= DAY_S  # The alert was recorded by a machine whose clock is ahead.
@@ -115,7 +125,7 @@ def test_alert_reminder_expiry_and_recovery(site):
 
 
 def test_one_working_machine_sends_one_email_about_all_machines(site):
-    site.states = dict.fromkeys(NAMES, State.RENEWAL_OVERDUE)
+    site.states = dict.fromkeys(NAMES, ProblemKind.OVERDUE_RENEWAL)
     site.mail_fails = {"n1", "n2"}
     assert site.run() == ["A certificate is not being renewed on n1, n2, n3"]
 
@@ -123,9 +133,9 @@ def test_one_working_machine_sends_one_email_about_all_machines(site):
 def test_dead_machine_is_reported_once_and_hides_nothing(site):
     site.dead = {"n3"}
     assert site.run() == [DEGRADED]
-    site.states["n1"] = State.RENEWAL_OVERDUE
+    site.states["n1"] = ProblemKind.OVERDUE_RENEWAL
     assert len(site.run()) == 1
-    site.states["n2"] = State.RENEWAL_OVERDUE
+    site.states["n2"] = ProblemKind.OVERDUE_RENEWAL
     assert site.run() == [OVERDUE]
     site.dead = {"n2"}
     assert site.run() == []
@@ -133,14 +143,14 @@ def test_dead_machine_is_reported_once_and_hides_nothing(site):
 
 def test_probes_are_infrequent_and_are_never_awaited(site):
     site.hanging = {"n3"}
-    site.states["n2"] = State.UNREACHABLE
+    site.states["n2"] = ProblemKind.UNRESPONSIVE_PROXY
     assert site.run(600) == [UNREACHABLE]
-    assert site.probes.count(("n1", "n2", None)) == 10
+    assert site.probes.count(("n2", "n1", None)) == 10
     assert site.probes.count(("n1", "n3", None)) == 1
 
 
 def test_disagreement_causes_no_false_recovery(site):
-    site.views_of_n1["n2"] = State.UNREACHABLE
+    site.views_of_n1["n2"] = ProblemKind.UNRESPONSIVE_PROXY
     assert site.run(1200) == [UNREACHABLE]
     assert site.run() == []
     site.views_of_n1.clear()
@@ -148,14 +158,14 @@ def test_disagreement_causes_no_false_recovery(site):
 
 
 def test_another_machine_takes_over_from_a_dead_reporter(site):
-    site.views_of_n1["n2"] = State.UNREACHABLE
+    site.views_of_n1["n2"] = ProblemKind.UNRESPONSIVE_PROXY
     assert site.run() == [UNREACHABLE]
     site.dead = {"n1"}
     assert sorted(site.run()) == [DEGRADED, RECOVERED]
 
 
 def test_another_machine_takes_over_from_a_stopped_alert_service(site):
-    site.views_of_n1["n2"] = State.UNREACHABLE
+    site.views_of_n1["n2"] = ProblemKind.UNRESPONSIVE_PROXY
     assert site.run() == [UNREACHABLE]
     site.stopped_services = {"n1"}
     site.now += 2 * DAY_S
@@ -163,9 +173,10 @@ def test_another_machine_takes_over_from_a_stopped_alert_service(site):
 
 
 def test_events_of_other_releases_change_nothing(site):
-    site.states["n2"] = State.RENEWAL_OVERDUE
+    site.states["n2"] = ProblemKind.OVERDUE_RENEWAL
     assert site.run() == [OVERDUE]
     assert [event.kind for event in site.events] == ["proxy-alert"]
+    assert site.events[0].key.split(".")[1] == "renewal-overdue"  # As in release 0.6.
     site.events.append(files.new_event("alert", "n2", "A recovery, as release 0.5 records it."))
     site.events.append(files.new_event("proxy-alert", "n2", "", key="0.new-state.n1"))
     assert site.run() == []
@@ -173,7 +184,7 @@ def test_events_of_other_releases_change_nothing(site):
 
 def test_each_machine_probes_only_itself_behind_a_load_balancer(site):
     site.deploy = {"BALANCER": [], "PORT": 9000}
-    site.states["n2"] = State.UNREACHABLE
+    site.states["n2"] = ProblemKind.UNRESPONSIVE_PROXY
     assert site.run() == [UNREACHABLE]
     assert set(site.probes) == {(name, name, 9000) for name in NAMES}
 

@@ -1,0 +1,209 @@
+"""The list of checks that, together with the state of the cluster, decides the site's health.
+
+To add a check, add an entry to `CHECKS`, with a `ProblemKind` for each problem that it can find.
+The status, its JSON, the admin, the metrics and the emails then report those problems:
+
+* The alert service runs every check, records the results for the raftnodes, and sends the emails.
+* The status and the admin run the checks that they can afford, and take the remaining results,
+  including those of the other machines, from the raftnode (see `check_site()`).
+* The metrics show the recorded results (see `node/status/site_checks.py`).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from enum import Enum, IntEnum, auto
+from typing import TYPE_CHECKING
+
+from raftdjango.conf import get_settings
+from raftdjango.consistency import local
+from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.node.status.site_checks import problems_by_check
+from raftdjango.ops.health import backup_age, proxies, services
+from raftdjango.ops.health.verdict import add_problems
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from raftdjango.ops.health.services import Findings
+    from raftdjango.ops.health.site_view import SiteView
+
+
+class Cost(IntEnum):
+    """How long a check can take, which determines who runs it."""
+
+    QUICK = auto()
+    """The check reads only local data. The admin runs it at every refresh."""
+    MODERATE = auto()
+    """The check starts a program or loads code. The admin uses its recorded result."""
+    SLOW = auto()
+    """The check can take seconds. The alert service runs it in the background, once a minute."""
+    NETWORK = auto()
+    """The check waits for other machines. Even `raftctl status` uses its recorded result."""
+
+
+class Scope(Enum):
+    """What a check inspects."""
+
+    SITE = auto()
+    """Replicated data, so all machines get the same result."""
+    THIS_MACHINE = auto()
+    EACH_MACHINE = auto()
+    """The machine that is the check's target. Two observers can get different results."""
+
+
+@dataclass(frozen=True)
+class Check:
+    """One check. In the subjects of its emails, `{}` stands for the machine or the job."""
+
+    name: str
+    """The name is stored in the audit trail and must not change."""
+    find: Callable[..., Findings]
+    """Takes the `SiteView` and, if the check has `targets`, one target."""
+    cost: Cost = Cost.QUICK
+    scope: Scope = Scope.SITE
+    alerts: Mapping[ProblemKind, str] = field(default_factory=dict)
+    """The subject of the email for each kind of problem, worst first."""
+    recovery: str = ""
+    affects_exit_status: bool = False
+    """Whether `status --check` fails. Scripts wait on it, so never set this for a new check."""
+    targets: Callable[[], Iterable[str]] | None = None
+    target: str = ""
+    """The machine or job to inspect. `list_checks()` sets this field."""
+
+    @property
+    def key(self) -> str:
+        """Identifies the check and its target across all machines."""
+        return f"{self.name}:{self.target}"
+
+    def run(self, site: SiteView) -> Findings:
+        """Run the check, and report any exception as a problem."""
+        try:
+            with local():
+                return self.find(site, self.target) if self.targets else self.find(site)
+        except Exception as error:  # One broken check must not hide the results of the others.
+            return [self.describe_failure(f"It raised {repr(error)[:500]}.")]
+
+    def describe_failure(self, reason: str) -> Problem:
+        """Return the problem that stands in for the result of a check that could not finish."""
+        node = get_settings().node_id
+        detail = f"{node} could not complete the health check {self.name!r}. {reason}"
+        return Problem.create(ProblemKind.FAILED_CHECK, detail, machine=node)
+
+
+CHECKS = (
+    Check(
+        "web",
+        services.check_web_server,
+        Cost.MODERATE,
+        Scope.THIS_MACHINE,
+        alerts={
+            ProblemKind.MAINTENANCE: "A deploy has left the maintenance page on {}",
+            ProblemKind.CUTOVER: "A deploy is still showing the maintenance page on {}",
+            ProblemKind.WEB_SERVER: "The web server is not running on {}",
+        },
+        recovery="The web server has recovered on {}",
+        affects_exit_status=True,
+    ),
+    Check(
+        "proxy",
+        proxies.check_proxy,
+        Cost.NETWORK,
+        Scope.EACH_MACHINE,
+        alerts={
+            ProblemKind.UNRESPONSIVE_PROXY: "The proxy is not responding on {}",
+            ProblemKind.INVALID_CERTIFICATE: "A certificate is missing or invalid on {}",
+            ProblemKind.OVERDUE_RENEWAL: "A certificate is not being renewed on {}",
+        },
+        recovery="The proxy has recovered on {}",
+        targets=proxies.probed_machines,
+    ),
+    Check(
+        "release",
+        services.check_release,
+        Cost.MODERATE,
+        Scope.THIS_MACHINE,
+        alerts={
+            ProblemKind.UNFIT_RELEASE: "The release on {} does not fit the data",
+            ProblemKind.OUTDATED_RELEASE: "{} has missed a deploy",
+        },
+        recovery="The release on {} fits the data again",
+    ),
+    Check(
+        "unit",
+        services.check_units,
+        Cost.SLOW,
+        Scope.THIS_MACHINE,
+        alerts={ProblemKind.STOPPED_UNIT: "A service is not running on {}"},
+        recovery="The services have recovered on {}",
+    ),
+    Check(
+        "task",
+        services.check_tasks,
+        Cost.SLOW,
+        alerts={ProblemKind.UNTAKEN_TASKS: "No worker is taking tasks"},
+        recovery="Tasks are no longer waiting for a worker",
+        affects_exit_status=True,
+    ),
+    Check(
+        "dead-letter",
+        services.check_dead_letters,
+        alerts={ProblemKind.DEAD_LETTERS: "Tasks have been dead-lettered"},
+        recovery="The dead-lettered tasks have been sent again or canceled",
+    ),
+    Check(
+        "job",
+        services.check_job,
+        alerts={ProblemKind.FAILED_JOB: "The job {} has failed"},
+        recovery="The job {} has succeeded again",
+        targets=services.declared_jobs,
+    ),
+    # The emails about the cluster report this problem, as machines with release 0.6 expect.
+    Check("backup", backup_age.check_backups),
+    Check(
+        "rehearsal",
+        services.check_rehearsals,
+        alerts={ProblemKind.FAILED_REHEARSAL: "The restore rehearsal has failed"},
+        recovery="The restore rehearsal is no longer failing",
+    ),
+    Check(
+        "checks",
+        services.check_alert_service,
+        scope=Scope.EACH_MACHINE,
+        alerts={ProblemKind.STALE_CHECKS: "The alert service has stopped on {}"},
+        recovery="The alert service has recovered on {}",
+        targets=lambda: get_settings().nodes,
+    ),
+    Check("coverage", services.check_coverage),
+)
+
+Results = dict[str, list[Problem]]
+"""The problems that each check has found, by `Check.key`."""
+
+
+def list_checks() -> list[Check]:
+    """Return this machine's checks, with a separate check for each target."""
+    checks: list[Check] = []
+    for check in CHECKS:
+        default = get_settings().node_id if check.scope is Scope.THIS_MACHINE else ""
+        targets = check.targets() if check.targets else [default]
+        checks += (replace(check, target=target) for target in targets)
+    return checks
+
+
+def run_checks(site: SiteView, cost_max: Cost) -> Results:
+    """Run the checks up to the given cost, and omit those that cannot tell at present."""
+    results = {check.key: check.run(site) for check in list_checks() if check.cost <= cost_max}
+    return {key: findings for key, findings in results.items() if findings is not None}
+
+
+def check_site(site: SiteView, results: Results | None = None) -> SiteView:
+    """Return the health of the whole site, given the view of all of its databases.
+
+    `results` take precedence over the recorded results. By default, the quick checks are run.
+    """
+    if results is None:
+        results = run_checks(site, Cost.QUICK)
+    merged = problems_by_check(site.statuses) | results
+    problems = dict.fromkeys(problem for key in sorted(merged) for problem in merged[key])
+    return add_problems(site, sorted(problems, key=lambda problem: problem.kind.value))

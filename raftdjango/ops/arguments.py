@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import ArgumentTypeError
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -26,6 +27,16 @@ TOPICS = Argument(
     metavar="TOPIC",
     help="A problem's code, a page, or PAGE/SECTION. Omit it to list the topics.",
 )
+
+
+def positive_int(text: str) -> int:
+    """Parse a number that must be at least 1."""
+    value = int(text)
+    if value < 1:
+        raise ArgumentTypeError(f"The value must be at least 1, not {text}.")
+    return value
+
+
 YES = Argument("--yes", action="store_true", help="Do not prompt for confirmation.")
 TIME_EXAMPLES = '14:02, "2026-12-26 14:02:59", 2026-12-26T14:02+01:00 or "10 minutes ago"'
 EXCLUDE = Argument(

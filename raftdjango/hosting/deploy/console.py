@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.wire.advice import site_option
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -34,6 +36,7 @@ class Console:
         self._dialog = dialog
         self._lock = threading.Lock()
         self._secrets: set[str] = set()
+        self._verbatim = {site_option()}
 
     def hide(self, values: Iterable[str]) -> None:
         """Never display these values."""
@@ -41,10 +44,23 @@ class Console:
             spellings = [*value.splitlines(), repr(value)[1:-1]]
             self._secrets.update(text for text in spellings if len(text) >= SECRET_LENGTH_MIN)
 
+    def show_verbatim(self, phrases: Iterable[str]) -> None:
+        """Display these public phrases intact, even if they contain the value of a variable.
+
+        For example, `ENVIRONMENT=staging` must not garble `--site staging` in a suggested command.
+        """
+        self._verbatim.update(phrases)
+
+    def _hide_secret(self, secret: str, text: str) -> str:
+        phrases = [phrase for phrase in self._verbatim if secret in phrase]
+        pattern = "|".join(map(re.escape, [*phrases, secret]))
+        return re.sub(pattern, lambda match: "[hidden]" if match[0] == secret else match[0], text)
+
     def redact(self, text: str) -> str:
         """Return the text without secrets and without characters that a terminal interprets."""
         for secret in sorted(self._secrets, key=len, reverse=True):
-            text = text.replace(secret, "[hidden]")
+            if secret in text:
+                text = self._hide_secret(secret, text)
         return "\n".join(map(escape_unprintable, text.expandtabs(4).split("\n")))
 
     def say(self, text: str) -> None:

@@ -54,6 +54,8 @@ class Machine:
         """Displays a line of progress for this machine."""
         self.event_handlers: dict[str, Callable[[], object]] = {}
         """What to do for each event that the machine may report during a call."""
+        self.handle_output: Callable[[str, str], None] = lambda _stream, line: say(line)
+        """Receives the name of the stream and the text of each line that a command prints."""
         self._connection = connection
         self._sudo: list[str] = []
         self._send_lock = threading.Lock()
@@ -180,6 +182,8 @@ class Machine:
                 raise OperationAborted(message["error"])
             if "progress" in message:
                 self.say(message["progress"])
+            if "output" in message:
+                self.handle_output(*message["output"])
             if "event" in message:
                 self._handle(message["event"])
         self.close()

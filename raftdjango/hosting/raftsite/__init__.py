@@ -5,9 +5,12 @@ commands of the installed release. Only an import and a rollback, which is an or
 retained release, take the deploy lock.
 
 session.py      logs in to the machines that are up, and chooses one for a command
+relay.py        runs `raftctl` on a machine, with its output and questions on this computer
+private_files.py  chooses the default location of saved secrets and backups
 status.py       status and releases
 logs.py         logs
 manage.py       manage
+listings.py     history and backups
 downloads.py    backup and secrets
 importing.py    import
 """

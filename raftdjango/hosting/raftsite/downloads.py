@@ -1,4 +1,4 @@
-"""`raftsite backup` and `raftsite secrets`, which save private files on this computer."""
+"""The `backup` and `secrets` commands, which save private files on this computer."""
 
 from __future__ import annotations
 
@@ -14,21 +14,31 @@ from typing import TYPE_CHECKING
 from raftdjango.fileio import durable, unsynced
 from raftdjango.hosting.deploy import environment
 from raftdjango.hosting.deploy.console import errors_of
-from raftdjango.hosting.deploy.remote import commands, transfers
-from raftdjango.hosting.deploy.remote.releases import parse_json
-from raftdjango.hosting.deploy.remote.system import quote_output
+from raftdjango.hosting.deploy.remote import transfers
+from raftdjango.hosting.raftsite import private_files
+from raftdjango.hosting.raftsite.relay import run_raftctl
 from raftdjango.ops.backups.storage import check_private_path
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.formatting import format_size
 from raftdjango.ops.text.systemd_quoting import format_assignment
+from raftdjango.wire.advice import site_command
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftdjango.hosting.deploy.config import Config
+    from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.ops.dialog import Dialog
+
+SECRETS_HEADER = "# The secrets of "
+"""The start of a file of saved secrets, in every release."""
 
 
-def download_backup(session: Session, destination: Path) -> None:
+def download_backup(session: Session, destination: Path | None, dialog: Dialog) -> None:
     """Back up all databases to a new directory, which appears only when it is complete."""
+    destination = destination or private_files.new_dated_path(session.config, "backup")
     _check_is_new(destination)
     check_private_path(destination)
     prefix = f".{destination.name}.partial-"
@@ -38,39 +48,45 @@ def download_backup(session: Session, destination: Path) -> None:
         machine = session.choose(session.machines())
         with errors_of(machine.node):
             directory = machine.call(transfers.create)
-            for name, size in _make_backup(machine, directory).items():
-                machine.say(f"Downloading {name} ({format_size(size)}).")
-                _download(machine, f"{directory}/{name}", partial / name, size)
+            machine.call(transfers.give_to_site, directory)
+        sizes = _make_backup(session, machine, directory, dialog)
+        with errors_of(machine.node):
+            for name, size in sizes.items():
+                _download(machine, f"{directory}/{name}", partial / name, size, dialog)
             machine.call(transfers.delete, directory)
         durable.rename(partial, destination)
-    session.console.say(f"Saved a backup of the site in {destination}.")
-    _warn_unless_ignored(session, destination)
+    session.console.show_verbatim([str(destination)])
+    session.console.say(
+        f"Saved a backup of the site in {destination}. To replace the site's data with it, run:\n"
+        f"    {site_command('import')} {shlex.quote(str(destination))} --replace"
+    )
+    _warn_unless_ignored(session.console, destination)
 
 
-def _make_backup(machine: Machine, directory: str) -> dict[str, int]:
+def _make_backup(
+    session: Session, machine: Machine, directory: str, dialog: Dialog
+) -> dict[str, int]:
     """Write a verified backup on the machine, and return the size of each file by its name."""
     machine.say("Making a backup.")
-    machine.call(transfers.give_to_site, directory)
-    arguments = ["raftctl", "backup", directory, "--all", "--json", "--skip-checks", "--timeout=30"]
-    result = machine.call(commands.manage, arguments)
-    reports = parse_json(result["stdout"])
-    if result["status"] or not reports:
+    result = run_raftctl(session, machine, ["backup", directory, "--all", "--json"], dialog)
+    if result.status or not result.report:
         raise OperationAborted(
-            f"The backup failed, and nothing was saved:\n{quote_output(result['stderr'])}\n"
-            "Fix the cause, or choose another machine with --node."
+            f"{result.error}\nThe backup failed, and nothing was saved. Fix the cause, or choose "
+            "another machine with --node.".lstrip()
         )
-    if warnings := result["stderr"].strip():
-        machine.say(warnings)
-    return {Path(report["file"]).name: report["bytes"] for report in reports.values()}
+    return {Path(report["file"]).name: report["bytes"] for report in result.report.values()}
 
 
-def _download(machine: Machine, source: str, path: Path, size: int) -> None:
+def _download(machine: Machine, source: str, path: Path, size: int, dialog: Dialog) -> None:
+    machine.say(f"Downloading {path.name} ({format_size(size)}).")
+    progress = dialog.step(f"Downloading {path.name}")
     with (
         durable.replacing(path, path.with_suffix(".partial")) as temporary_path,
         unsynced.open_file(temporary_path, "wb") as file,
     ):
         while chunk := machine.call(transfers.read, source, file.tell()):
             file.write(base64.b64decode(chunk))
+            progress(file.tell(), size)
         if file.tell() != size:
             raise OperationAborted(
                 f"The download of {path.name} has {file.tell():,} bytes instead of {size:,}, so "
@@ -78,22 +94,68 @@ def _download(machine: Machine, source: str, path: Path, size: int) -> None:
             )
 
 
+def default_secrets_path(config: Config) -> Path:
+    """Return the file in which `save_secrets()` saves the secrets by default."""
+    return private_files.site_directory(config) / "secrets.env"
+
+
 def export_secrets(session: Session, destination: Path) -> None:
-    """Write the variables that all machines share to a new private file."""
+    """Fetch the secrets into a file that must not exist yet."""
     _check_is_new(destination)
+    fetch_secrets(session, destination)
+
+
+def fetch_secrets(session: Session, destination: Path | None) -> None:
+    """Read the variables from the machines, and save them."""
     installed = session.ask_all(lambda machine: session.variables[machine.node])
+    save_secrets(session.config, session.console, installed, destination)
+
+
+def save_secrets(
+    config: Config,
+    console: Console,
+    installed: Mapping[str, Mapping[str, str]],
+    destination: Path | None = None,
+) -> None:
+    """Write the variables that all nodes in `installed` share to a private file."""
     try:
         shared = environment.merge(installed, copied={}, removed=environment.PUBLIC_VARIABLES)
     except OperationAborted as error:
         raise OperationAborted(f"{error} To save one machine's values, add --node.") from None
     lines = [format_assignment(name, value) for name, value in shared.variables.items()]
-    header = f"# The secrets of {session.config.name}, for 'manage.py raftctl deploy --env-file'."
-    durable.create_file(destination, "\n".join([header, *lines, ""]).encode())
-    session.console.say(
-        f"Saved {', '.join(shared.variables)} in {destination}, which only you can read. If you "
-        f"lose all machines, deploy with: --env-file {shlex.quote(str(destination))}"
+    header = f"{SECRETS_HEADER}{config.name}, for the --env-file option of a deploy."
+    content = "\n".join([header, *lines, ""]).encode()
+    if destination is None:
+        private_files.create_site_directory(config)
+        destination = default_secrets_path(config)
+    if destination.is_file() and destination.read_bytes().startswith(SECRETS_HEADER.encode()):
+        _update_secrets(config, console, destination.resolve(), content)
+    else:
+        _check_is_new(destination)
+        durable.create_file(destination, content)
+    console.show_verbatim([str(destination)])
+    console.say(
+        f"Saved {', '.join(shared.variables)} in {destination}, which only you can read. Keep a "
+        "copy elsewhere, such as in a password manager. If you lose all machines, deploy with: "
+        f"--env-file {shlex.quote(str(destination))}"
     )
-    _warn_unless_ignored(session, destination)
+    _warn_unless_ignored(console, destination)
+
+
+def _update_secrets(config: Config, console: Console, path: Path, content: bytes) -> None:
+    """Replace a file of secrets, and keep its contents, which older backups may still need."""
+    earlier_content = path.read_bytes()
+    if earlier_content != content:
+        # A copy beside the file might not match the pattern that hides the file from Git.
+        copy = private_files.new_dated_path(config, "secrets-before", ".env")
+        durable.create_file(copy, earlier_content)
+        console.show_verbatim([str(copy)])
+        console.say(f"The secrets that you saved earlier are kept in {copy}.")
+    with (
+        durable.replacing(path, path.with_name(f".{path.name}.new")) as temporary_path,
+        unsynced.open_file(temporary_path, "wb") as file,
+    ):
+        file.write(content)
 
 
 def _check_is_new(path: Path) -> None:
@@ -103,12 +165,12 @@ def _check_is_new(path: Path) -> None:
         raise OperationAborted(f"The directory {path.parent} does not exist. Create it first.")
 
 
-def _warn_unless_ignored(session: Session, path: Path) -> None:
+def _warn_unless_ignored(console: Console, path: Path) -> None:
     with suppress(FileNotFoundError):  # Git is not installed.
         command = ["git", "check-ignore", "--quiet", "--", path.name]
         result = subprocess.run(command, cwd=path.parent, capture_output=True, check=False)  # noqa: S603
         if result.returncode == 1:  # Outside a repository, the status is 128.
-            session.console.warn(
+            console.warn(
                 f"{path} is in a Git repository, where it could be committed by accident. Move it "
                 "elsewhere, or add it to .gitignore."
             )

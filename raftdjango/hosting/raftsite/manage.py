@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy import ssh
 from raftdjango.hosting.deploy.machine import PYTHON
+from raftdjango.hosting.raftsite.relay import advice_variables
 
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.machine import Machine
@@ -15,7 +16,8 @@ if TYPE_CHECKING:
 
 LAUNCHER = (
     "import base64, json, os, signal, sys; "
-    "command = json.loads(base64.b64decode(sys.argv[1])); "
+    "assignments, *command = json.loads(base64.b64decode(sys.argv[1])); "
+    'command = ["env", *assignments, *command] if assignments else command; '
     'command = ["sudo", "-n", *command] if os.getuid() else command; '
     "signal.signal(signal.SIGPIPE, signal.SIG_DFL); "
     'os.execvp(command[0], [word.encode("utf-8", "surrogateescape") for word in command])'
@@ -25,7 +27,8 @@ LAUNCHER = (
 
 def run_on(session: Session, machine: Machine, arguments: list[str]) -> int:
     """Run a command, and return its exit status. Never retry, because it may have had effects."""
-    command = json.dumps([str(machine.site.manage_script), *arguments])
+    assignments = [f"{name}={value}" for name, value in advice_variables(arguments).items()]
+    command = json.dumps([assignments, str(machine.site.manage_script), *arguments])
     status = ssh.run_attached(
         session.config.ssh_destination(machine.node),
         [PYTHON, "-I", "-c", LAUNCHER, base64.b64encode(command.encode()).decode()],

@@ -8,6 +8,7 @@ invalid or the raftnode is unreachable. Error messages should tell the operator 
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from argparse import ArgumentTypeError
 from contextlib import suppress
@@ -25,6 +26,7 @@ from raftdjango.hosting.subcommands.deploy import Deploy
 from raftdjango.hosting.subcommands.systemd import Systemd
 from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import CommandWithSubcommands
+from raftdjango.management.relayed_terminal import RelayedTerminal
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops import subcommands
 from raftdjango.ops.arguments import JSON
@@ -32,6 +34,7 @@ from raftdjango.ops.errors import EXIT_FAILED, EXIT_NOT_ATTEMPTED, OperationAbor
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.wire import relay
 
 DEFAULT_TIMEOUT_S = 3.0
 TIMEOUT_MAX_S = 3600
@@ -95,7 +98,11 @@ class Command(CommandWithSubcommands):
     def handle(self, *, verb: str, **options: Any) -> None:
         """Run the selected operation, and map its exceptions to exit statuses."""
         operation = SUBCOMMANDS[verb]
-        terminal = Terminal(self, wants_json=options["json"], assume_yes=bool(options.get("yes")))
+        # The variable is removed, because child processes have other readers.
+        terminal_class = RelayedTerminal if os.environ.pop(relay.VARIABLE, None) else Terminal
+        terminal = terminal_class(
+            self, wants_json=options["json"], assume_yes=bool(options.get("yes"))
+        )
         try:
             for option in operation.unsupported_options:
                 if options[option.name] is not None:

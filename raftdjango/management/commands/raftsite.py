@@ -136,7 +136,7 @@ def _run(session: Session, terminal: Terminal, options: Namespace) -> None:
             if exit_status := manage.run_on(session, machine, arguments):
                 sys.exit(exit_status)
         case "backup":
-            downloads.download_backup(session, options.directory)
+            downloads.download_backup(session, options.directory, terminal)
         case "secrets":
             downloads.export_secrets(session, options.file)
         case "import":

@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.entries import Statement
+from raftdjango.ops.history.cleared_files import ClearedFiles
 from raftdjango.ops.history.terms import TERMS_BY_TABLE
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, names, objects
@@ -63,6 +64,8 @@ class Counts(NamedTuple):
     tables: dict[str, TableCount]
     counts_by_row_name: dict[tuple[str, str], TableCount]
     """A breakdown of the counts for the tables in `TERMS_BY_TABLE`, keyed by table and row name."""
+    first_index: int | None = None
+    """The index of an earlier entry that cleared a file of a row that this entry deletes."""
 
 
 class RowCounter:
@@ -74,6 +77,7 @@ class RowCounter:
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
         self._connection = replay.connection
+        self._cleared_files = ClearedFiles(replay)
         self._tables: dict[str, SchemaObject] = {}
         self._counted_tables: list[str] = []
         """Names of the tables that have triggers. `COUNTS_TABLE` refers to them by list index."""
@@ -91,6 +95,13 @@ class RowCounter:
 
     def apply(self, entries: Sequence[FeedEntry]) -> dict[int, Counts]:
         """Apply entries that contain no SQL statements, and return their counts by log index."""
+        self._cleared_files.watch(entries)
+        counts_by_index = self._apply(entries)
+        for index, first_index in self._cleared_files.first_indexes.items():
+            counts_by_index[index] = counts_by_index[index]._replace(first_index=first_index)
+        return counts_by_index
+
+    def _apply(self, entries: Sequence[FeedEntry]) -> dict[int, Counts]:
         self._replay.apply(entries)
         counts_by_index: dict[int, Counts] = defaultdict(lambda: Counts({}, {}))
         rows = self._connection.execute(f"SELECT * FROM temp.{COUNTS_TABLE}").fetchall()
@@ -98,7 +109,7 @@ class RowCounter:
         for index, table_number, row_name, inserted, updated, deleted in rows:
             table = self._counted_tables[table_number]
             count = TableCount(inserted, updated, deleted)
-            tables, counts_by_row_name = counts_by_index[index]
+            tables, counts_by_row_name, _ = counts_by_index[index]
             tables[table] = tables[table].plus(count) if table in tables else count
             if row_name:
                 counts_by_row_name[table, row_name] = count
@@ -111,7 +122,11 @@ class RowCounter:
         possible_table_names = _possible_table_names(write_set)
         old_tables = self._tables
         old_sizes = self._count_rows(possible_table_names)
-        counts = self.apply([entry])[entry.index]
+        if possible_table_names.isdisjoint({"alter", "create", "drop"}):
+            counts = self.apply([entry])[entry.index]
+        else:
+            self._cleared_files.pause()
+            counts = self._apply([entry])[entry.index]
         self._sync_triggers()
         new_sizes = self._count_rows(possible_table_names)
         for name in sorted({*old_sizes, *new_sizes}):

@@ -70,6 +70,8 @@ class Change:
     """Counts for individual files, tasks and shard keys, keyed by table and name."""
     last_index: int
     last_time_ms: int
+    restore_point: int
+    """The log index from which to restore the rows that the change has deleted."""
     transactions: int = 1
 
     @property
@@ -182,6 +184,7 @@ class HistoryReader:
             counts_by_row_name=counts.counts_by_row_name,
             last_index=entry.index,
             last_time_ms=entry.time_ms,
+            restore_point=(counts.first_index or entry.index) - 1,
         )
 
     def _record_members_and_tables(self, connection: sqlite3.Connection) -> None:

@@ -45,7 +45,7 @@ class Summary(NamedTuple):
     def most_destructive_change(self) -> Change | None:
         """The change that deleted or overwrote the most rows, or None if no rows were lost."""
         worst = max(self.changes, key=_rank, default=None)
-        return worst if worst and _destroyed_row_count(worst) else None
+        return worst if worst and destroyed_row_count(worst) else None
 
 
 def describe_change(
@@ -111,7 +111,7 @@ def summarize(
 
     def merge_and_count() -> Iterator[Change]:
         nonlocal transactions, bookkeeping_transactions
-        for change in _merge_series(changes):
+        for change in merge_series(changes):
             transactions += change.transactions
             if not is_displayed(change):
                 bookkeeping_transactions += change.transactions
@@ -154,7 +154,8 @@ def _descendants_of_roots(parents: Mapping[str, set[str]]) -> set[str]:
     return reached - roots
 
 
-def _destroyed_row_count(change: Change) -> int:
+def destroyed_row_count(change: Change) -> int:
+    """Return the number of rows that a change has deleted or overwritten."""
     # Use the average number of updated rows per transaction, because long series of small updates
     # are normal on a busy site.
     total = change.total
@@ -169,7 +170,7 @@ def _rank(change: Change) -> tuple[int, bool, int, int, int]:
     total = change.total
     is_unusual = bool(total.schema) or change.kind == "restore"
     return (
-        _destroyed_row_count(change),
+        destroyed_row_count(change),
         is_unusual,
         total.inserted + total.updated,
         _changed_row_count(change),
@@ -177,7 +178,7 @@ def _rank(change: Change) -> tuple[int, bool, int, int, int]:
     )
 
 
-def _merge_series(changes: Iterable[Change]) -> Iterator[Change]:
+def merge_series(changes: Iterable[Change]) -> Iterator[Change]:
     """Merge each series of small, similar transactions from one process into a single change.
 
     The changes are not necessarily yielded in log order.
@@ -222,6 +223,7 @@ def _extend_series(series: Change, change: Change) -> None:
         series.counts_by_row_name[key] = series.counts_by_row_name.get(key, TableCount()).plus(
             count
         )
+    series.restore_point = min(series.restore_point, change.restore_point)
     series.last_index = change.index
     series.last_time_ms = change.time_ms
     series.transactions += 1

@@ -9,13 +9,14 @@ from raftdjango.fileio.locations import is_alias
 from raftdjango.ops.arguments import Argument
 from raftdjango.ops.backups.runs.catalog import Catalog
 from raftdjango.ops.backups.runs.grouping import group_into_runs
-from raftdjango.ops.backups.runs.selection import format_backup_time
-from raftdjango.ops.errors import UsageError
+from raftdjango.ops.backups.runs.selection import LATEST, format_backup_time
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.subcommands.archive_range import show_archive_range
 from raftdjango.ops.subcommands.backup_text import format_backup_age
 from raftdjango.ops.subcommands.formatting import format_table, shell_quote
 from raftdjango.ops.subcommands.operation import DATABASE_OPTION, NOTHING_CHANGED, Operation
 from raftdjango.ops.text.times import local_time
-from raftdjango.wire.advice import MANAGE
+from raftdjango.wire.advice import MANAGE, is_for_console_script, site_command
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -76,12 +77,33 @@ def _repeated_arguments(values: dict[str, Any]) -> list[str]:
 
 
 def _command(subcommand: str, options: Namespace, *arguments: str) -> str:
+    if is_for_console_script() and _has_site_spelling(subcommand, options):
+        return _site_command(subcommand, options, *(word for word in arguments if word != "--all"))
     words = [subcommand]
     if options.storage is None or options.file != ".":
         words.append(options.file)
     if options.storage is not None:
         words += ["--storage", options.storage]
     return f"    {MANAGE} raftctl " + " ".join(map(shell_quote, [*words, *arguments]))
+
+
+def _has_site_spelling(subcommand: str, options: Namespace) -> bool:
+    """Return whether the console script's command reads the same backups and databases."""
+    values = vars(options)
+    if subcommand == "clone" or not (values.get("all", True) or values.get("missing_rows")):
+        return False
+    where = str(get_settings().backups)
+    return (options.file, options.storage) in {(where, None), (".", where)}
+
+
+def _site_command(subcommand: str, options: Namespace, *arguments: str) -> str:
+    words = [subcommand, *arguments]
+    if subcommand == "restore" and "--run" not in words:
+        words += ["--run", LATEST]
+    settings = get_settings()
+    if options.storage is None and len(settings.nodes) > 1:
+        words += ["--node", settings.node_id]  # The other machines may not share the directory.
+    return f"    {site_command(' '.join(map(shell_quote, words)))}"
 
 
 class ListBackups(Operation):
@@ -99,24 +121,67 @@ class ListBackups(Operation):
             help="Directory that contains the backups. Defaults to the BACKUPS setting.",
         ),
         Argument("--storage", metavar="ALIAS", help="Alias of the storage in STORAGES to list."),
+        Argument(
+            "--overview",
+            action="store_true",
+            help="Also show the period that the archive covers, as 'raftdjango backups' does.",
+        ),
     )
     unsupported_options = (DATABASE_OPTION,)
     works_on_replica = True
     interrupt_message = NOTHING_CHANGED
 
     def run(self) -> None:
+        if self.options.overview:
+            self._show_overview()
+            return
+        runs = self._list_runs()
+        self.dialog.report({"runs": list(map(_run_json, runs))})
+        if runs:
+            self.dialog.say(
+                "To preview a restore, replace RUN with a date or a name in this command:"
+            )
+            self.dialog.say(_command("restore", self.options, "--all", "--run", "RUN", "--dry-run"))
+
+    def _list_runs(self) -> list[Run]:
         options = self.options
         default_to_backups_setting(options)
         catalog = Catalog.open(options.file, options.storage)
         runs = group_into_runs(catalog.files(backed_up_aliases()))
-        self.dialog.report({"runs": list(map(_run_json, runs))})
-        if not runs:
+        if runs:
+            headings = ["time", "age", "run", "contents"]
+            self.dialog.say(format_table(headings, list(map(_table_row, runs))))
+        else:
             self.dialog.say(f"No backups were found in {catalog.location.label}.")
-            return
-        headings = ["time", "age", "run", "contents"]
-        self.dialog.say(format_table(headings, list(map(_table_row, runs))))
-        self.dialog.say("To preview a restore, replace RUN with a date or a name in this command:")
-        self.dialog.say(_command("restore", options, "--all", "--run", "RUN", "--dry-run"))
+        return runs
+
+    def _show_overview(self) -> None:
+        """Show the backups and the archive. If either cannot be read, the other matters more."""
+        failures = []
+        parts = {"runs": self._show_runs, "archive": lambda: show_archive_range(self.dialog)}
+        for key, show in parts.items():
+            self.dialog.say("")
+            self.result[key] = None
+            try:
+                self.result[key] = show()
+            except OperationAborted as error:
+                failures.append(str(error))
+        self.dialog.report(self.result)
+        if failures:
+            raise OperationAborted("\n".join(failures))
+
+    def _show_runs(self) -> list[dict[str, Any]]:
+        if not any([get_settings().backups, self.options.file, self.options.storage]):
+            self.dialog.say(
+                "The site makes no daily backups, because RAFTDJANGO['BACKUPS'] is not set. To "
+                f"download a backup now, run: {site_command('backup')}"
+            )
+            return []
+        runs = self._list_runs()
+        if complete := [run for run in runs if not run.missing(backed_up_aliases())]:
+            self.dialog.say("To restore the newest complete backup, run:")
+            self.dialog.say(_command("restore", self.options, "--all", "--run", complete[-1].name))
+        return list(map(_run_json, runs))
 
 
 def _table_row(run: Run) -> list[str]:

@@ -190,7 +190,7 @@ def format_history(window: Window, summary: Summary, problems: Sequence[str]) ->
     rows = []
     for change in summary.changes:
         if items := describe_change(change, summary.requested_tables):
-            rows += _change_rows(change, items, include_date=spans_days)
+            rows += change_rows(change, items, include_date=spans_days)
             omitted_count -= change.transactions
     if rows:
         lines += ["", _format_history_table(summary, rows), ""]
@@ -216,7 +216,7 @@ def _format_history_table(summary: Summary, rows: Sequence[Sequence[str]]) -> st
     return format_table(headings, rows, right_aligned={"index", "inserted", "updated", "deleted"})
 
 
-def _change_rows(
+def change_rows(
     change: Change, items: Sequence[tuple[str, TableCount]], *, include_date: bool
 ) -> list[list[str]]:
     """Return the output rows for a change.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-from argparse import ArgumentTypeError
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -29,7 +28,7 @@ from raftdjango.fileio.locations import (
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
 from raftdjango.fileio.space import FULL_ERRNOS
-from raftdjango.ops.arguments import TIME_EXAMPLES, Argument
+from raftdjango.ops.arguments import TIME_EXAMPLES, Argument, positive_int
 from raftdjango.ops.backups.backup import back_up, backup_order
 from raftdjango.ops.backups.mixed_marker import replacing_backups
 from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
@@ -74,6 +73,7 @@ from raftdjango.ops.subcommands.operation import (
     Operation,
 )
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
+from raftdjango.ops.subcommands.site_history import show_site_history
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import local_time, parse_index
 from raftdjango.ops.timelines.resolver import Scope
@@ -583,13 +583,6 @@ def is_too_large_to_download(*aliases: str) -> bool:
         return False
 
 
-def _positive_int(text: str) -> int:
-    value = int(text)
-    if value < 1:
-        raise ArgumentTypeError(f"The value must be at least 1, not {text}.")
-    return value
-
-
 class ShowHistory(Operation):
     """Lists past transactions and shows how to undo the most destructive change."""
 
@@ -621,7 +614,7 @@ class ShowHistory(Operation):
         ),
         Argument(
             "--limit",
-            type=_positive_int,
+            type=positive_int,
             default=20,
             metavar="LINES",
             help="Maximum number of changes to list. Changes that deleted or updated the most rows "
@@ -630,10 +623,21 @@ class ShowHistory(Operation):
         ARCHIVE,
         TIMELINE,
         ALL_DATABASES,
+        Argument(
+            "--overview",
+            action="store_true",
+            help="List all databases together, as 'raftdjango history' does.",
+        ),
     )
     works_on_replica = True
     skips_cache = True
     interrupt_message = NOTHING_CHANGED
+
+    def run_in_terminal(self) -> None:
+        if self.options.overview:
+            show_site_history(self.dialog, self.aliases, self._parse_times(), self.options)
+        else:
+            super().run_in_terminal()
 
     def run(self) -> None:
         options = self.options

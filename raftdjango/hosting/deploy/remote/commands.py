@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import selectors
+import subprocess
+from contextlib import suppress
 from typing import TYPE_CHECKING, TypedDict
 
-from .system import try_run
+from .system import process_options, send, try_run
 
 if TYPE_CHECKING:
     from .site import Site
+
+READ_BYTES = 65536
 
 
 class Result(TypedDict):
@@ -20,3 +26,71 @@ def manage(site: Site, arguments: list[str]) -> Result:
     """Run a management command without any input."""
     result = try_run([site.manage_script, *arguments], user=site.name)
     return {"status": result.returncode, "stdout": result.stdout, "stderr": result.stderr}
+
+
+class _Command:
+    """A running command, whose output is sent to the developer's computer line by line."""
+
+    def __init__(self, process: subprocess.Popen[str], question_prefix: str) -> None:
+        self._process = process
+        self._question_prefix = question_prefix
+        self._selector = selectors.DefaultSelector()
+        self._partial_lines = {"stdout": b"", "stderr": b""}
+        for stream in self._partial_lines:
+            self._selector.register(getattr(process, stream), selectors.EVENT_READ, stream)
+
+    def write(self, line: str) -> None:
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):  # `follow()` reports that the command has exited.
+            os.write(self._process.stdin.fileno(), f"{line}\n".encode())
+
+    def follow(self) -> int | str:
+        question = None
+        while self._selector.get_map() and question is None:
+            for key, _ in self._selector.select():
+                for line in self._read_lines(key):
+                    if key.data == "stdout" and line.startswith(self._question_prefix):
+                        question = line.removeprefix(self._question_prefix)
+                    else:
+                        send({"output": [key.data, line]})
+        if question is not None:
+            _waiting_commands.append(self)
+            return question
+        with self._selector, self._process:
+            return self._process.wait()
+
+    def _read_lines(self, key: selectors.SelectorKey) -> list[str]:
+        # Only whole lines are sent, because a part of a secret would not be redacted.
+        data = os.read(key.fd, READ_BYTES)
+        *lines, rest = (self._partial_lines[key.data] + data).split(b"\n")
+        self._partial_lines[key.data] = rest
+        if not data:
+            self._selector.unregister(key.fileobj)
+            if rest:
+                lines.append(rest)
+        return [line.decode(errors="replace") for line in lines]
+
+
+_waiting_commands: list[_Command] = []
+
+
+def start(
+    site: Site, arguments: list[str], variables: dict[str, str], question_prefix: str
+) -> int | str:
+    """Run a management command until it exits or asks. Return its status or its question."""
+    environment = {"PYTHONUNBUFFERED": "1", **variables}
+    process = subprocess.Popen(  # noqa: S603
+        [site.manage_script, *arguments],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        **process_options(user=site.name, cwd="/", environment=environment),
+    )
+    return _Command(process, question_prefix).follow()
+
+
+def reply(site: Site, line: str) -> int | str:
+    """Answer the latest question. Return the command's exit status or its next question."""
+    command = _waiting_commands.pop()
+    command.write(line)
+    return command.follow()

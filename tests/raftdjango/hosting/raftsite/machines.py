@@ -28,7 +28,8 @@ pwd.getpwnam = lambda name: pwd.getpwuid(os.getuid())
 shutil.chown = lambda *args: None
 real_run = subprocess.run
 subprocess.run = lambda command, user, group, extra_groups, env, **rest: real_run(command, **rest)
-from remote import inspection, probes, survey
+from remote import commands, inspection, probes, survey
+commands.process_options = lambda user, cwd, environment: {"env": os.environ | environment}
 inspection.PAGE_SIZE = 2
 probes.web_status = lambda site: "ok"
 probes.is_serving = lambda site: True

@@ -8,7 +8,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.needs("ssh")
 
 BACKUP = """
-printf data > "$3/default.sqlite3"
+printf data > "$5/default.sqlite3"
 echo '{"default": {"file": "default.sqlite3", "bytes": %d}}'
 echo The latest writes may be missing. >&2
 """

@@ -1,0 +1,48 @@
+"""Where this computer keeps a site's secrets and backups unless the operator names a location.
+
+The directory is outside the project, so its files are not committed, deployed, copied into an image
+or deleted with the checkout.
+"""
+
+from __future__ import annotations
+
+import os
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftdjango.fileio import durable
+
+if TYPE_CHECKING:
+    from raftdjango.hosting.deploy.config import Config
+
+
+def site_directory(config: Config) -> Path:
+    """Return the directory for a site, without creating it."""
+    data_home = Path(os.environ.get("XDG_DATA_HOME", ""))
+    if not data_home.is_absolute():
+        data_home = Path.home() / ".local/share"
+    # Production and staging often have the same name.
+    qualifier = config.domains[0] if config.domains else os.environ.get("DJANGO_SETTINGS_MODULE")
+    return data_home / "raftdjango" / "-".join(filter(None, [config.name, qualifier]))
+
+
+def create_site_directory(config: Config) -> Path:
+    """Create the private directory for a site unless it exists, and return it."""
+    directory = site_directory(config)
+    durable.make_directory(directory, parents=True)
+    # The home directory may be a repository too.
+    durable.write_atomically(directory / ".gitignore", "*\n")
+    return directory
+
+
+def new_dated_path(config: Config, prefix: str, suffix: str = "") -> Path:
+    """Return an unused path in the site's directory, with the current time in its name."""
+    directory = create_site_directory(config)
+    stem = f"{prefix}-{datetime.now(UTC):%Y-%m-%dT%H%M%SZ}"
+    path = directory / f"{stem}{suffix}"
+    numbers = count(2)
+    while os.path.lexists(path):
+        path = directory / f"{stem}-{next(numbers)}{suffix}"
+    return path

@@ -1,0 +1,180 @@
+"""Run `raftctl` on a machine, with its output, progress and questions on this computer.
+
+`wire/relay.py` describes the protocol. The output of an earlier release is shown line by line.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from raftdjango.hosting.deploy.console import errors_of
+from raftdjango.hosting.deploy.remote import commands
+from raftdjango.hosting.deploy.remote.releases import parse_json
+from raftdjango.ops.errors import EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
+from raftdjango.wire import relay
+from raftdjango.wire.advice import SITE_OPTION_VARIABLE, is_for_console_script, site_command
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raftdjango.hosting.deploy.console import Console
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.ops.dialog import Dialog
+
+COMMON_OPTIONS = ("--skip-checks", "--timeout=30")
+ERROR_PREFIX = "CommandError: "
+USAGE_PREFIX = "usage: "
+UNKNOWN_ARGUMENT = re.compile(r"error: (unrecognized arguments|argument \w+: invalid choice)")
+STORING_SUBCOMMANDS = {"alerts", "autobackup"}
+"""The subcommands whose messages are stored or emailed, and therefore have other readers."""
+
+
+class OutdatedRelease(OperationAborted):
+    """The machine's `raftctl` did not run, because it does not know a subcommand or an option."""
+
+
+@dataclass(frozen=True)
+class Result:
+    """The outcome of `run_raftctl()`."""
+
+    status: int
+    error: str
+    """The redacted reason for a nonzero status. It has not been displayed."""
+    report: Any
+    """The unredacted result for `--json`. Releases before 0.7 send it only with that option."""
+
+    def check(self) -> None:
+        """If the command has failed, raise the error that leads to the same exit status."""
+        if self.status == EXIT_NOT_ATTEMPTED:
+            raise UsageError(self.error)
+        if self.status:
+            raise OperationAborted(self.error)
+
+
+def advice_variables(command: Sequence[str]) -> dict[str, str]:
+    """Return the variables that make a management command advise this computer's commands."""
+    # The project's own commands could store any message, for example in a task's result.
+    if (
+        is_for_console_script()
+        and "raftctl" in command[:1]
+        and STORING_SUBCOMMANDS.isdisjoint(command)
+    ):
+        return {SITE_OPTION_VARIABLE: os.environ[SITE_OPTION_VARIABLE]}
+    return {}
+
+
+def run_raftctl(
+    session: Session,
+    machine: Machine,
+    arguments: Sequence[str],
+    dialog: Dialog,
+    *,
+    confirm: Callable[[str], None] | None = None,
+) -> Result:
+    """Run a subcommand once. If this computer disconnects, the subcommand runs to its end.
+
+    `confirm` replaces `dialog.confirm()`. It may make calls on any machine, including this machine.
+    """
+    command = ["raftctl", arguments[0], *COMMON_OPTIONS, *arguments[1:]]
+    variables = {relay.VARIABLE: "1", **advice_variables(command)}
+    output = _Output(session.console, machine, dialog, wants_json="--json" in arguments)
+    machine.handle_output = output.handle
+    with errors_of(machine.node), dialog.working(f"Waiting for {machine.node}"):
+        outcome = machine.call(commands.start, command, variables, relay.QUESTION_PREFIX)
+        while isinstance(outcome, str):
+            reply = _reply(session.console, json.loads(outcome), confirm or dialog.confirm)
+            outcome = machine.call(commands.reply, json.dumps(reply))
+    return output.finish(outcome)
+
+
+def _reply(console: Console, call: list[Any], confirm: Callable[[str], None]) -> dict[str, Any]:
+    try:
+        match call:
+            case ["confirm", question]:
+                confirm(console.redact(question))
+            case ["require", question, flag]:
+                console.require(question, flag=flag)
+            case ["choose", question, choices]:
+                return {"answer": console.choose(question, choices)}
+            case _:
+                return {"error": "Upgrade raftdjango on your computer to the site's version."}
+    except OperationAborted as error:
+        return {"error": str(error)}
+    return {"answer": None}
+
+
+class _Output:
+    """Displays a command's output as it arrives, and holds back its final error."""
+
+    def __init__(
+        self, console: Console, machine: Machine, dialog: Dialog, *, wants_json: bool
+    ) -> None:
+        self._console = console
+        self._node = machine.node
+        self._script = machine.site.manage_script.name
+        self._dialog = dialog
+        self._wants_json = wants_json
+        self._report = None
+        self._json_lines: list[str] = []
+        self._error_lines: list[str] = []
+        self._mentions_script = False
+
+    def handle(self, stream: str, line: str) -> None:
+        if stream == "stderr":
+            if self._error_lines or line.startswith((ERROR_PREFIX, USAGE_PREFIX)):
+                self._error_lines.append(line)
+            else:
+                self._show(self._console.warn, line)
+        elif line.startswith(relay.MESSAGE_PREFIX):
+            self._handle_call(json.loads(line.removeprefix(relay.MESSAGE_PREFIX)))
+        elif self._wants_json:
+            self._json_lines.append(line)
+        else:
+            self._show(self._console.say, line)
+
+    def _handle_call(self, call: list[Any]) -> None:
+        match call:
+            case ["say", text] if not self._wants_json:
+                self._show(self._console.say, text)
+            case ["warn", text]:
+                self._show(self._console.warn, text)
+            case ["step", label, done, total]:
+                self._dialog.step(self._console.redact(label))(done, total)
+            case ["report", report]:
+                self._report = report
+
+    def _show(self, display: Callable[[str], None], text: str) -> None:
+        self._mentions_script |= self._script in text
+        display(text)
+
+    def finish(self, status: int) -> Result:
+        error = "\n".join(self._error_lines).removeprefix(ERROR_PREFIX)
+        if error.startswith(USAGE_PREFIX) and UNKNOWN_ARGUMENT.search(error):
+            raise OutdatedRelease(
+                f"{self._node} runs an earlier version of raftdjango, which does not support this "
+                f"command. Nothing was changed. To upgrade the site, run: {site_command('deploy')}"
+            )
+        if status and not error:
+            error = f"The command exited with status {status}."
+        if self._script in error:
+            error += f"\n{self._script_note()}"
+        elif self._mentions_script:
+            self._console.warn(self._script_note())
+        report = self._report
+        if self._json_lines and report is None:
+            report = parse_json("\n".join(self._json_lines))
+        return Result(
+            status, self._console.redact(f"{self._node}: {error}") if status else "", report
+        )
+
+    def _script_note(self) -> str:
+        # The advice is not rewritten, because it may be meant for another machine.
+        return (
+            f"{self._script} is a command on the machines. To run it on {self._node} from this "
+            f"computer, use this command in its place: {site_command('manage')} --node {self._node}"
+        )

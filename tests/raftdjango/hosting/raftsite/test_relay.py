@@ -1,0 +1,91 @@
+"""A machine's `raftctl` shows its output, progress and questions on the developer's computer."""
+
+import shlex
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from raftdjango.hosting.deploy.console import Console
+from raftdjango.hosting.deploy.remote import inspection
+from raftdjango.hosting.raftsite.relay import OutdatedRelease, run_raftctl
+from raftdjango.hosting.raftsite.session import Session
+from raftdjango.management.commands import raftsite
+from raftdjango.ops.dialog import Dialog
+from raftdjango.ops.errors import UsageError
+from raftdjango.wire.advice import SITE_OPTION_VARIABLE
+from tests.raftdjango.hosting.raftsite.machines import run
+
+pytestmark = pytest.mark.needs("ssh")
+
+CONVERSATION = """
+from django.core.management import BaseCommand
+from raftdjango.management.relayed_terminal import RelayedTerminal
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.advice import site_command
+terminal = RelayedTerminal(BaseCommand(), wants_json=False, assume_yes=False)
+terminal.say("top-secret staging: " + site_command("status"))
+progress = terminal.step("Copying")
+for done in range(1001):
+    progress(done, 1000)
+terminal.confirm("Use top-secret?")
+try:
+    terminal.require("Skip it?", "--skip")
+except OperationAborted as error:
+    terminal.report({"reason": str(error)})
+"""
+
+
+@pytest.fixture
+def dialog():
+    return Dialog()
+
+
+@pytest.fixture
+def session(hosts, dialog, monkeypatch):
+    monkeypatch.setenv(SITE_OPTION_VARIABLE, "--site staging")
+    hosts[0].write("etc/shop.env", "SECRET_KEY=top-secret\nSTAGE=staging\n")
+    with ExitStack() as cleanup:
+        yield Session(raftsite.read_config(), Console(dialog), cleanup)
+
+
+def test_output_progress_and_questions_arrive_while_the_command_runs(hosts, session, dialog):
+    hosts[0].on_manage(shlex.join([sys.executable, "-c", CONVERSATION]))
+    machine = next(session.machines())
+    steps = []
+    dialog.step = lambda label: lambda done, total: steps.append((label, done))
+
+    def confirm(question):
+        dialog.say(question)
+        assert machine.call(inspection.read_env_file)
+
+    result = run_raftctl(session, machine, ["restore"], dialog, confirm=confirm)
+
+    result.check()
+    assert dialog.messages == [
+        "[hidden] [hidden]: raftdjango status --site staging",
+        "Use [hidden]?",
+    ]
+    assert steps == [("Copying", done) for done in range(0, 1001, 10)]
+    assert "Pass --skip" in result.report["reason"]
+
+
+def test_the_output_and_errors_of_an_earlier_release(hosts, session, dialog):
+    machine = next(session.machines())
+    hosts[0].on_manage(
+        "printf top-; printf secret; echo CommandError: On n2, run shop-manage x >&2; exit 2"
+    )
+    with pytest.raises(UsageError, match=r"^n1: On n2, run shop-manage x\n.*staging --node n1$"):
+        run_raftctl(session, machine, ["history"], dialog).check()
+    hosts[0].on_manage("printf 'usage: x\\nx: error: unrecognized arguments: --y' >&2; exit 2")
+    with pytest.raises(OutdatedRelease, match="raftdjango deploy --site staging"):
+        run_raftctl(session, machine, ["history", "--y"], dialog)
+    assert dialog.messages == ["[hidden]"]
+
+
+def test_commands_that_store_their_messages_do_not_get_the_site_option(hosts, session, capfd):
+    hosts[0].on_manage(f'echo "${{{SITE_OPTION_VARIABLE}-unset}}"')
+    run("manage", "raftctl", "status")
+    run("manage", "raftctl", "alerts")
+    run("manage", "shell")
+    assert capfd.readouterr().out.splitlines() == ["--site staging", "unset", "unset"]

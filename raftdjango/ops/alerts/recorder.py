@@ -98,6 +98,9 @@ class Recorder:
 
     def record(self, now: float) -> None:
         """Write the results if they have changed, and regularly to show that they are current."""
+        is_unconfirmed = any(item.findings and not item.confirmed for item in self.probes.values())
+        if is_unconfirmed and not self._written:
+            return  # A restart of the service must not erase a problem that still exists.
         results = {key: probe.confirmed for key, probe in self.probes.items()}
         if results != self._written or now - self._written_at >= INTERVAL_MAX_S:
             with suppress(OSError):  # If the error persists, the raftnode reports stale results.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from concurrent.futures import Future
 from dataclasses import replace
 from types import SimpleNamespace
@@ -235,3 +236,48 @@ def test_polls_are_frequent_only_from_a_failure_until_its_recovery_is_reported(s
             state[key] = value
             assert intervals_until_email() == {5}
         assert intervals_until_email() == {15}
+
+
+def recorded_codes(site, service):
+    site.now += 60
+    service.poll()
+    record = json.loads((get_settings().group_dir("default") / "checks.json").read_text())
+    return [problem["code"] for problem in record["problems"]]
+
+
+def test_lasting_problems_are_recorded_without_email_and_across_restarts(site, web_unit):
+    service = monitor.Monitor(log=print, sends_email=False)
+    assert recorded_codes(site, service) == []
+    web_unit["ActiveState"] = "inactive"
+    assert recorded_codes(site, service) == []
+    assert recorded_codes(site, service) == ["web_server"]
+    service = monitor.Monitor(log=print, sends_email=False)
+    for _ in range(5):
+        assert recorded_codes(site, service) == ["web_server"]
+    web_unit["ActiveState"] = "active"
+    assert recorded_codes(site, service) == []
+    assert not site.emails
+
+
+def test_hanging_check_is_recorded_as_a_problem(site, monkeypatch):
+    monkeypatch.setattr(recorder, "start_threads", lambda function, items: [Future()])
+    service = monitor.Monitor(log=print)
+    assert any("failed_check" in recorded_codes(site, service) for _ in range(10))
+
+
+def test_broken_check_is_not_mistaken_for_a_recovery(site, web_unit):
+    web_unit["ActiveState"] = "inactive"
+    assert site.run_new_service()
+    del web_unit["ActiveState"]
+    assert site.run_new_service() == []
+    assert recorded_codes(site, monitor.Monitor(log=print)) == ["failed_check"]
+
+
+def test_stopped_alert_service_is_reported_by_another_machine(site, settings):
+    nodes = dict.fromkeys(["n1", "n2"], "https://127.0.0.1:7001")
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"NODE_ID": "n1", "NODES": nodes}
+    record = {"stale": True, "problems": []}
+    site.status |= {"members": [{"id": "n2", "state": "up"}], "checks": {"n2": record}}
+    assert site.run_new_service() == ["The alert service has stopped on n2"]
+    record["stale"] = False
+    assert site.run_new_service() == ["The alert service has recovered on n2"]

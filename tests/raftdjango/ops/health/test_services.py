@@ -1,18 +1,26 @@
 """Health checks report tasks that no worker consumes, but not tasks waiting for a busy worker."""
 
+import fcntl
+import io
+import json
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from django.core.management import CommandError, call_command
 from django.db.models import F
 from django.utils import timezone
 
+from raftdjango.celery.broker.queues import send_again
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from raftdjango.celery.unit_status import FINISHING_PREFIX
 from raftdjango.hosting.deploy.remote.paths import SitePaths
+from raftdjango.hosting.deploy.remote.site import ownership_line
+from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health import services, untaken_tasks
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import build_site_view
+from raftdjango.ops.restore.tasks import HELD_REASON
 from raftdjango.ops.subcommands import health
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -85,3 +93,55 @@ def test_no_alarm_during_a_deploy_or_in_development(units, monkeypatch):
     assert check() is None
     monkeypatch.delenv("RAFTDJANGO_SERVICE")
     assert check() == []
+
+
+def checked_summary(monkeypatch, **status):
+    """Return the site's health, and fail the test if `--check` fails."""
+    overview = OVERVIEW._replace(status=OVERVIEW.status | status)
+    monkeypatch.setattr(health, "get_command_overview", lambda alias, **options: overview)
+    output = io.StringIO()
+    call_command("raftctl", "status", "--summary", "--check", "--json", stdout=output)
+    return json.loads(output.getvalue())
+
+
+def test_dead_letters_degrade_the_site_but_held_tasks_do_not(monkeypatch):
+    add(1, state=State.ASIDE)
+    QueuedTask.objects.update(error=HELD_REASON)
+    summary = checked_summary(monkeypatch)
+    assert summary["state"] == "healthy"
+    assert summary["notes"][0]["code"] == "held_tasks"
+    add(1, state=State.ASIDE)
+    assert checked_summary(monkeypatch)["headline"] == "Degraded: Celery has dead-lettered 1 task."
+    send_again(QueuedTask.objects.all())
+    assert checked_summary(monkeypatch)["state"] == "healthy"
+
+
+def test_recorded_results_yield_to_fresh_results_and_never_fail_the_command(monkeypatch):
+    kinds = {"web:n9": ProblemKind.WEB_SERVER, "task:": ProblemKind.UNTAKEN_TASKS}
+    problems = [{"check": key, **Problem.create(kinds[key]).to_health_json()} for key in kinds]
+    summary = checked_summary(monkeypatch, checks={"n9": {"stale": False, "problems": problems}})
+    assert [problem["code"] for problem in summary["problems"]] == ["web_server"]
+
+
+def test_only_the_sites_own_permanent_units_are_reported(units, monkeypatch, tmp_path):
+    monkeypatch.setattr(services, "UNIT_DIRECTORY", tmp_path)
+    monkeypatch.setattr(SitePaths, "runtime_root", tmp_path)
+    texts = {
+        "celery.service": "",
+        "job-bill.timer": ownership_line("shop", "shop-job-bill.timer") + "[Install]",
+        "job-bill.service": ownership_line("shop", "shop-job-bill.service"),
+        "staging-celery.service": "\n[Install]",
+    }
+    for name, text in texts.items():
+        (tmp_path / f"shop-{name}").write_text(text)
+        units[name] = {
+            "UnitFileState": "enabled",
+            "ActiveState": "failed",
+            "ActiveEnterTimestampMonotonic": "0",
+        }
+    with SitePaths("shop").lock_file.open("w") as lock:
+        names = [item["text"].split()[0] for item in checked_summary(monkeypatch)["problems"]]
+        assert names == ["shop-celery.service", "shop-job-bill.timer"]
+        if Path("/proc/locks").exists():
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            assert checked_summary(monkeypatch)["state"] == "healthy"

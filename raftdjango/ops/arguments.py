@@ -6,7 +6,7 @@ from argparse import ArgumentTypeError
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from argparse import Action, ArgumentParser
+    from argparse import Action, ArgumentParser, _ArgumentGroup
 
 
 class Argument:
@@ -16,7 +16,7 @@ class Argument:
         self.name = name
         self._options = options
 
-    def add_to(self, parser: ArgumentParser) -> Action:
+    def add_to(self, parser: ArgumentParser | _ArgumentGroup) -> Action:
         """Add this argument to a parser."""
         return parser.add_argument(self.name, **self._options)
 

@@ -41,6 +41,7 @@ strategy.py       decides between a rolling deploy and a cutover
 skipping.py       pauses the machines that a deploy skips
 cutover.py        migrates while requests wait, and switches all machines at once
 retained.py       finds the release for a rollback
+rollback_variables.py  decides which variables that release gets
 dry_run.py        describes what a deploy would do
 cluster.py        decides from the cluster's status whether a step is safe
 console.py        shows each machine's progress and errors, without secrets

@@ -37,6 +37,7 @@ from raftdjango.middleware import HealthCheckMiddleware
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.proxy import DOMAIN_PATTERN
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.wire.advice import site_option
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -288,6 +289,7 @@ class Config:
             check_hosts=[host.lower() for host in (*self.domains, *_allowed_hosts())],
             acme_url=self.acme_url,
             has_balancer=self.has_balancer,
+            site_option=site_option(),
         )
 
 

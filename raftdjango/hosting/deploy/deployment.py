@@ -15,6 +15,7 @@ import os
 import tempfile
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -37,6 +38,7 @@ from raftdjango.hosting.deploy import (
     proxy_ports,
     restarts,
     retained,
+    rollback_variables,
     skipping,
     source,
     staging,
@@ -57,33 +59,45 @@ from raftdjango.hosting.deploy.request import DeployRequest
 from raftdjango.hosting.deploy.rollout import Rollout, check_has_safe_order
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.settings.missing_variables import add_machine_advice
+from raftdjango.wire.advice import site_command
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
+    from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.environment import Environment
     from raftdjango.hosting.deploy.live_data import DataChanges
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.deploy.remote.records import Release
+    from raftdjango.hosting.deploy.remote.records import Build, Release
     from raftdjango.hosting.deploy.remote.survey import MachineState
     from raftdjango.ops.dialog import Dialog
+
+    FirstStartHandler = Callable[[Config, Console, dict[str, dict[str, str]]], None]
+    """Receives each machine's variables after a deploy with `safe_defaults` starts a new site."""
 
 
 __all__ = ["DeployRequest", "deploy"]
 
 
-def deploy(request: DeployRequest, dialog: Dialog) -> dict[str, object]:
+def deploy(
+    request: DeployRequest, dialog: Dialog, *, on_first_start: FirstStartHandler | None = None
+) -> dict[str, object]:
     """Deploy the project, and return the result for `--json`."""
     console = Console(dialog)
     try:
         with ExitStack() as cleanup:
-            return _Deployment(request, console, cleanup).run()
+            deployment = _Deployment(request, console, cleanup)
+            result = deployment.run()
     except OperationAborted as error:
         raise OperationAborted(console.redact(add_machine_advice(str(error)))) from None
+    # The locks have been released, so an unanswered question blocks no other deploy.
+    if on_first_start:
+        deployment.report_first_start(on_first_start)
+    return result
 
 
 class _Deployment:
-    """One run of `raftctl deploy`."""
+    """One deploy or rollback."""
 
     def __init__(self, request: DeployRequest, console: Console, cleanup: ExitStack) -> None:
         self._request = request
@@ -100,6 +114,10 @@ class _Deployment:
         self._missing_certificates: dict[str, list[str]] = {}
         self._dependency_warnings: list[str] = []
         self._has_lock_file = False
+        self._installed: dict[str, dict[str, str]] = {}
+        """The variables that each machine had before the deploy."""
+        self._first_variables: dict[str, dict[str, str]] = {}
+        """The variables of each machine, if this deploy starts the site for the first time."""
         self._unbuilt: list[missing_files.Missing] = []
         """The missing files that the build commands may still produce."""
         self._checkout = source.find_checkout()
@@ -108,15 +126,15 @@ class _Deployment:
 
     def run(self) -> dict[str, object]:
         code_digest = None if self._request.release else self._pack()
-
         self._console.say(f"Checking {', '.join(self._nodes)}.")
-        machines = self._connect()
-        states = self._survey(machines)
-        config = self._config
-        new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
-        on_each(new_machines, live_data.check_site_name)
-        self._check_network(machines, states)
-        capacity.warn_if_too_small(config, machines, self._console)
+        with self._console.working("Checking the machines"):
+            machines = self._connect()
+            states = self._survey(machines)
+            config = self._config
+            new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
+            on_each(new_machines, live_data.check_site_name)
+            self._check_network(machines, states)
+            capacity.warn_if_too_small(config, machines, self._console)
         user_id = preflight.choose_user_id(config.name, states.values())
         shared = self._merge_environment(machines, states)
         if code_digest:
@@ -132,10 +150,17 @@ class _Deployment:
 
         if self._request.dry_run:
             preview = dry_run.DryRun(config, self._request, self._console, release, states)
-            return preview.describe(machines, shared.generated, self._missing_certificates)
+            with self._console.working("Planning the migrations"):
+                return preview.describe(machines, shared.generated, self._missing_certificates)
         self._console.say(f"Deploying {release['description']} as release {release['id']}.")
-        on_each(machines, lambda item: staging.provision(item, states[item.node], user_id, config))
-        with missing_files.named_on_failure(self._unbuilt, self._console.warn):
+        with self._console.working("Setting up the machines"):
+            on_each(
+                machines, lambda item: staging.provision(item, states[item.node], user_id, config)
+            )
+        with (
+            self._console.working("Preparing the release"),
+            missing_files.named_on_failure(self._unbuilt, self._console.warn),
+        ):
             changes = self._stage(machines, release_by_node)
         self._report_missing(missing_files.after_build(self._unbuilt, machines, release_by_node))
         preflight.decide_restarts(machines, release_by_node, self._request)
@@ -155,12 +180,17 @@ class _Deployment:
         )
         self._roll_out(rollout, shared)
         if self._request.new_certificates:
-            tls.replace_certificates(machines, release["id"])
+            with self._console.working("Replacing the certificates"):
+                tls.replace_certificates(machines, release["id"])
             self._console.say(
                 "The earlier node certificates are no longer trusted. If a replica or Prometheus "
                 "has a copy of CA_FILE, update that copy now."
             )
         return {"release": release["id"], "nodes": self._nodes}
+
+    def report_first_start(self, handler: FirstStartHandler) -> None:
+        if self._first_variables:
+            handler(self._config, self._console, self._first_variables)
 
     def _pack(self) -> str:
         """Write the archive of the checkout, and return a digest of its contents."""
@@ -216,14 +246,26 @@ class _Deployment:
     ) -> dict[str, Release]:
         assert self._request.release
         builds = retained.find_builds(machines, self._request.release, self._config)
-        release_by_node = {node: build["release"] for node, build in builds.items()}
-        node, release = next(iter(release_by_node.items()))
-        self._console.hide(environment.secret_values(release["environment"]))
-        if names := retained.changed_variables(release, shared, node):
-            self._console.warn(f"This also undoes your later changes to {', '.join(names)}.")
+        build = builds[machines[0].node]
+        release = build["release"]
+        for recorded in (release["environment"], *build.get("earlier_environments", [])):
+            self._console.hide(environment.secret_values(recorded))
+        variables = self._variables_for(builds, shared)
         if not self._request.dry_run:
             self._console.confirm(f"Return to release {release['id']} ({release['description']})?")
-        return release_by_node
+        return {
+            node: rollback_variables.with_variables(builds[node]["release"], variables, node)
+            for node in builds
+        }
+
+    def _variables_for(self, builds: Mapping[str, Build], shared: Environment) -> Mapping[str, str]:
+        request = self._request
+        build = next(iter(builds.values()))
+        if not request.safe_defaults:
+            return rollback_variables.bring_back_recorded(build, shared.variables, self._console)
+        for record, name in product(builds.values(), request.reverted_variables):
+            rollback_variables.check_can_revert(record, name, self._installed.values())
+        return rollback_variables.keep_current(build, shared.variables, request, self._console)
 
     def _check_network(
         self, machines: Sequence[Machine], states: Mapping[str, MachineState]
@@ -275,7 +317,9 @@ class _Deployment:
         staging.stage(
             machines, release_by_node, installations, locations.unavailable, self._console
         )
-        if not is_rollback:
+        if is_rollback:
+            retained.check_staged(machines, release_by_node[machines[0].node]["id"], self._config)
+        else:
             locations.check_are_shared(self._config.shared_directories)
         # A restore only has to read the backups.
         if not self._request.raftnodes_only and not is_rollback:
@@ -308,9 +352,13 @@ class _Deployment:
         }
         for variables in installed.values():
             environment.check_keeps_secrets(variables, self._copied, self._request.copied_variables)
-        shared = environment.merge(
-            installed, copied=self._copied, removed=self._request.removed_variables
-        )
+        removed = [*self._request.removed_variables, *self._request.reverted_variables]
+        shared = environment.merge(installed, copied=self._copied, removed=removed)
+        if warnings := environment.describe_partly_set(installed, [*self._copied, *removed]):
+            self._console.warn("\n".join(warnings))
+            if self._request.safe_defaults and not self._request.dry_run:
+                self._console.confirm("Copy these variables to all machines?")
+        self._installed = installed
         for variables in (*installed.values(), shared.variables):
             self._console.hide(environment.secret_values(variables))
         return shared
@@ -353,35 +401,41 @@ class _Deployment:
 
     def _roll_out(self, rollout: Rollout, shared: Environment) -> None:
         name = self._config.name
-        joining.start_raftnodes(rollout)
+        with self._console.working("Starting the raftnodes"):
+            joining.start_raftnodes(rollout)
         if shared.generated:
             self._console.say(
                 f"Generated {', '.join(shared.generated)}. These secrets exist only in "
                 f"{SitePaths(name).env_file} on the machines, so save a copy with "
-                "'raftsite secrets FILE'."
+                f"'{site_command('secrets')}'."
             )
         if self._request.raftnodes_only:
             self._console.say("The raftnodes are ready for a restore. The site was not started.")
             return
-        rollout.plan_migrations()
-        restarts.check_can_switch(rollout)
-        rollout.prepare_proxies()
-        rollout.add_databases()
-        rollout.import_uploads()
-        rollout.migrate()
-        with skipping.pausing_skipped(rollout):
+        if self._request.safe_defaults and preflight.is_first_start(rollout.machines):
+            self._first_variables = {node: shared.for_node(node) for node in self._nodes}
+        with self._console.working("Planning the migrations"):
+            rollout.plan_migrations()
+        with self._console.working("Preparing the switch"):
+            restarts.check_can_switch(rollout)
+            rollout.prepare_proxies()
+            rollout.add_databases()
+            rollout.import_uploads()
+        with self._console.working("Migrating"):
+            rollout.migrate()
+        with self._console.working("Switching the machines"), skipping.pausing_skipped(rollout):
             switching.switch_machines(rollout)
-        rollout.complete_proxies()
-        rollout.verify()
+        with self._console.working("Checking the site"):
+            rollout.complete_proxies()
+            rollout.verify()
         self._console.say(
             f"Release {rollout.release_id} is running on {', '.join(self._nodes)}. "
             f"{self._describe_address()}"
         )
         if len(self._config.nodes) == 1:
+            # The status that precedes this message has recommended more machines.
             self._console.say(
-                "The site does not yet survive the loss of its only machine, which also cannot "
-                "alert you while it is down. For high availability, add two machines to your "
-                "production settings and deploy."
+                "A single machine cannot alert you while it is down, so monitor it from outside."
             )
 
     def _describe_address(self) -> str:

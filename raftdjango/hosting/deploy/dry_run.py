@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.deploy import migration_plan, strategy
+from raftdjango.hosting.deploy import environment, migration_plan, strategy
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.ops.errors import OperationAborted
 
@@ -80,6 +80,8 @@ class DryRun:
                 strategy.check_can_cut_over(plan, self.config, self.request, machines, self.states)
             except OperationAborted as error:
                 self.console.warn(f"The deploy would stop. {error}")
+        if strategy.unconfirmed_drops(plan, self.request):
+            self.console.say("Would ask before dropping data. In a script, add --drop-data.")
         return {"migrations": plan.steps, "cutover": is_cutover}
 
     def _describe_machine(self, node: str, missing_certificates: Sequence[str]) -> list[str]:
@@ -105,7 +107,13 @@ class DryRun:
             if not self.request.release:
                 steps.append("install the code and its requirements")
             steps += self._switch_steps(state)
+        elif names := self._changed_variables(state):
+            steps += [f"change {', '.join(names)}", *self._switch_steps(state)]
         return steps
+
+    def _changed_variables(self, state: MachineState) -> list[str]:
+        installed = environment.parse_env_file(state["env_file"] or "", "the environment file")
+        return environment.differing_names(installed, self.release["environment"])
 
     def _switch_steps(self, state: MachineState) -> list[str]:
         if state["has_proxy"] and self.config.has_proxy:

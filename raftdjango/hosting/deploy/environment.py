@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 GENERATED_VARIABLES = (SECRET_VARIABLE, "MONITORING_TOKEN", "SECRET_KEY")
 PUBLIC_VARIABLES = (NODE_ID_VARIABLE, SERVICE_VARIABLE, ENVIRONMENT_VARIABLE)
 HEADER = "# To change a variable on all machines, run 'manage.py raftctl deploy --env NAME'."
+"""Don't reword this. It identifies saved files, and a change would restart every raftnode."""
 ENV_FILE_LINE = re.compile(
     r"""
     [ \t]*
@@ -116,6 +117,27 @@ def secret_values(variables: Mapping[str, str]) -> list[str]:
     return [value for name, value in variables.items() if name not in PUBLIC_VARIABLES]
 
 
+def differing_names(first: Mapping[str, str], second: Mapping[str, str]) -> list[str]:
+    """Return the variables that differ, apart from the node's id."""
+    return sorted({name for name, _ in first.items() ^ second.items()} - {NODE_ID_VARIABLE})
+
+
+def describe_partly_set(
+    installed: Mapping[str, Mapping[str, str]], named: Collection[str]
+) -> list[str]:
+    """Return a warning for each variable whose addition or removal has missed a machine."""
+    existing = {node: variables for node, variables in installed.items() if variables}
+    warnings = []
+    for name in sorted(set().union(*existing.values()) - {*named, *PUBLIC_VARIABLES}):
+        nodes = [node for node in existing if name in existing[node]]
+        if len(nodes) < len(existing):
+            warnings.append(
+                f"{name} is set only on {', '.join(nodes)}, and will be copied to the other "
+                f"machines. To remove it instead, add: --unset-env {name}"
+            )
+    return warnings
+
+
 def merge(
     installed: Mapping[str, Mapping[str, str]],
     *,
@@ -134,7 +156,7 @@ def merge(
             if variables.setdefault(name, value) != value:
                 raise OperationAborted(
                     f"The variable {name} has different values on {source_nodes[name]} and {node}. "
-                    f"Set it to the correct value on your computer, and deploy with --env {name}."
+                    f"Set it to the correct value on your computer, and add --env {name}."
                 )
     variables.update(copied)
     # A site that exists already has its secrets, possibly as defaults in its settings.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
 from raftdjango.conf import NODE_ID_VARIABLE
-from raftdjango.hosting.deploy import cluster, ssh
+from raftdjango.hosting.deploy import cluster, ssh, staging
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.machine import Machine
@@ -83,6 +83,9 @@ def skip_problem(
     for machine in machines:
         release = release_by_node[machine.node]
         with errors_of(machine.node):
+            build = machine.call(releases.find_build, release["id"])
+            if build and staging.has_other_variables(build, release):
+                continue  # The record is outdated until the release has been staged.
             reason = machine.call(raftnode.restart_reason, release["id"])
             if reason is None:
                 continue
@@ -190,3 +193,8 @@ def choose_user_id(name: str, states: Iterable[MachineState]) -> int:
     start = zlib.crc32(name.encode()) % len(USER_IDS)
     candidates = [*existing_ids, *USER_IDS[start:], *USER_IDS[:start]]
     return next(user_id for user_id in candidates if user_id not in used_ids)
+
+
+def is_first_start(machines: Sequence[Machine]) -> bool:
+    """Return whether no release has served yet, which is also true after a failed deploy."""
+    return not any(on_each(machines, lambda machine: machine.call(releases.history)).values())

@@ -1,4 +1,4 @@
-"""The options of `raftctl deploy`."""
+"""The options of a deploy or a rollback."""
 
 from __future__ import annotations
 
@@ -35,6 +35,9 @@ class DeployRequest:
     """The retained release to deploy instead of the checkout."""
     safe_defaults: bool = False
     """Whether to ask before dropping data, and to keep the current variables in a rollback."""
+    drop_data: bool = False
+    reverted_variables: Sequence[str] = ()
+    """The variables that get the values with which the retained release was built."""
 
     def __post_init__(self) -> None:
         if self.reverse_migrations and (self.keep_migrations or self.rolling):
@@ -52,8 +55,11 @@ class DeployRequest:
 
     def _check_release(self) -> None:
         if self.release == "":
-            raise UsageError("--release needs the id of a release, or the word 'previous'.")
-        if self.release and (self.copied_variables or self.env_file or self.removed_variables):
+            raise UsageError("Specify the id of a release, or the word 'previous'.")
+        named = {*self.copied_variables, *self.removed_variables}
+        if named.intersection(self.reverted_variables):
+            raise UsageError("--revert-env cannot name the same variable as --env or --unset-env.")
+        if self.release and not self.safe_defaults and (named or self.env_file):
             raise UsageError(
                 "A retained release keeps its own environment variables. To change them, check "
                 "out its commit and deploy without --release."

@@ -5,20 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import on_each
-from raftdjango.hosting.deploy.environment import GENERATED_VARIABLES
 from raftdjango.hosting.deploy.remote import proxy_config, releases, visitors
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.wire.advice import site_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftdjango.hosting.deploy.config import Config
-    from raftdjango.hosting.deploy.environment import Environment
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.deploy.remote.records import Build, Release
+    from raftdjango.hosting.deploy.remote.records import Build
 
 PREVIOUS = "previous"
-_LIST_ADVICE = "Run 'raftsite releases', and name the release that you want."
 _CHECKOUT_ADVICE = "Revert your changes in Git instead, and deploy the result."
 
 
@@ -26,7 +24,7 @@ def find_builds(machines: Sequence[Machine], name: str, config: Config) -> dict[
     """Return each machine's build of the release with the given id, or of the previous release."""
     release_id = _previous_release(machines) if name == PREVIOUS else name
     if not releases.RELEASE_ID_PATTERN.fullmatch(release_id):
-        raise UsageError(f"{name!r} is not the id of a release. {_LIST_ADVICE}")
+        raise UsageError(f"{name!r} is not the id of a release. {_list_advice()}")
 
     def find(machine: Machine) -> Build:
         build = machine.call(releases.find_build, release_id)
@@ -34,10 +32,18 @@ def find_builds(machines: Sequence[Machine], name: str, config: Config) -> dict[
             raise OperationAborted(f"Release {release_id} is not retained. {_CHECKOUT_ADVICE}")
         if "release" not in build:
             raise OperationAborted(f"Release {release_id} has raftdjango 0.5. {_CHECKOUT_ADVICE}")
-        _check_same_setup(build, config, machine)
+        # If a failed rollback has recorded faulty variables, this rollback may correct them.
+        if "earlier_environments" not in build:
+            _check_same_setup(build, config, machine)
         return build
 
     return on_each(machines, find)
+
+
+def check_staged(machines: Sequence[Machine], release_id: str, config: Config) -> None:
+    """Check the release again, now that it has the variables with which it will run."""
+    builds = find_builds(machines, release_id, config)
+    on_each(machines, lambda machine: _check_same_setup(builds[machine.node], config, machine))
 
 
 def _previous_release(machines: Sequence[Machine]) -> str:
@@ -48,10 +54,10 @@ def _previous_release(machines: Sequence[Machine]) -> str:
 
     histories = on_each(machines, earlier_releases).values()
     if not all(histories):
-        raise OperationAborted(f"Some machines have no previous release. {_LIST_ADVICE}")
+        raise OperationAborted(f"Some machines have no previous release. {_list_advice()}")
     candidates = {history[0] for history in histories}
     if len(candidates) > 1:
-        raise OperationAborted(f"The machines have different previous releases. {_LIST_ADVICE}")
+        raise OperationAborted(f"The machines have different previous releases. {_list_advice()}")
     return candidates.pop()
 
 
@@ -71,13 +77,5 @@ def _check_same_setup(build: Build, config: Config, machine: Machine) -> None:
         )
 
 
-def changed_variables(release: Release, installed: Environment, node: str) -> list[str]:
-    """Return the variables that the release would set back. Reject a change to a secret of ours."""
-    differences = release["environment"].items() ^ installed.for_node(node).items()
-    names = sorted({name for name, _ in differences})
-    if secrets := [name for name in names if name in GENERATED_VARIABLES]:
-        raise OperationAborted(
-            f"Release {release['id']} would bring back an earlier {', '.join(secrets)}. "
-            f"{_CHECKOUT_ADVICE}"
-        )
-    return names
+def _list_advice() -> str:
+    return f"Run '{site_command('releases')}', and name the release that you want."

@@ -40,6 +40,7 @@ from raftdjango.hosting.deploy.remote import (
 )
 from raftdjango.hosting.deploy.rollout_context import OUTAGE_ADVICE, RolloutContext, wait_until
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.advice import site_command
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -126,6 +127,26 @@ class Rollout(RolloutContext):
         """Decide how to migrate, and stop if that cannot be done safely."""
         machine = self._find_ready_machine()
         cutover.end_interrupted(self.machines, self.console, is_required=True)
+        self._migrating_machine = machine
+        self._make_plan(machine)
+        was_keeping = self.request.keep_migrations
+        self.request = strategy.ask_about_reversal(self._plan, self.request, machine, self.console)
+        if self.request.keep_migrations and not was_keeping:
+            self._make_plan(machine)
+        plan = self._plan
+        if self._is_cutover:
+            strategy.check_may_reverse(plan, self.request, machine)
+            strategy.check_can_cut_over(plan, self.config, self.request, self.machines, self.states)
+        strategy.confirm_drops(plan, self.request, self.console, is_cutover=self._is_cutover)
+        if self._is_cutover:
+            self._confirm_other_machines(machine)
+            self.console.say("Checking that the new code loads.")
+            on_each(
+                self.machines,
+                lambda item: item.call(cutover_command.check_code_loads, self.release_id),
+            )
+
+    def _make_plan(self, machine: Machine) -> None:
         with errors_of(machine.node):
             plan = migration_plan.make_plan(
                 machine,
@@ -135,18 +156,8 @@ class Rollout(RolloutContext):
                 warn_only=self.request.warn_only,
             )
         self._plan = plan
-        self._migrating_machine = machine
         self._is_cutover = strategy.needs_cutover(plan, self.request, self.states)
         strategy.show(plan, self.console, is_cutover=self._is_cutover)
-        if self._is_cutover:
-            strategy.check_may_reverse(plan, self.request, machine)
-            strategy.check_can_cut_over(plan, self.config, self.request, self.machines, self.states)
-            self._confirm_other_machines(machine)
-            self.console.say("Checking that the new code loads.")
-            on_each(
-                self.machines,
-                lambda item: item.call(cutover_command.check_code_loads, self.release_id),
-            )
 
     def _confirm_other_machines(self, machine: Machine) -> None:
         with errors_of(machine.node):
@@ -225,7 +236,7 @@ class Rollout(RolloutContext):
         try:
             wait_until(
                 lambda: cluster.archive_scan_problem(self.wait_for_statuses(machine)),
-                "If you meant to restore a site, run 'raftsite status' before you use it.",
+                f"If you meant to restore a site, run '{site_command('status')}' before using it.",
                 ARCHIVE_SCAN_TIMEOUT_S,
             )
         except OperationAborted as error:
@@ -294,7 +305,8 @@ class Rollout(RolloutContext):
         for summary in dict.fromkeys(status["health"]["summary"] for status in statuses.values()):
             self.console.say(summary)
         for node in cluster.unlisted_members(statuses, self.config.nodes):
+            command = site_command(f"manage raftctl remove {node}")
             self.console.warn(
                 f"{node} is a member of the cluster, but it is not in NODES and was not deployed "
-                f"to. To remove it, run '{self.config.name}-manage raftctl remove {node}'."
+                f"to. To remove it, run '{command}'."
             )

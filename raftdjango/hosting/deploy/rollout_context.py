@@ -10,6 +10,7 @@ from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import activation, databases, releases
 from raftdjango.manual import help_command
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.advice import site_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -88,7 +89,8 @@ class RolloutContext:
             statuses.update(self.statuses(machine))
             return None if statuses else "The raftnode does not report its status."
 
-        advice = f"To find out why, run '{self.config.name}-manage raftctl status' on this machine."
+        command = site_command(f"manage --node {machine.node} raftctl status")
+        advice = f"To find out why, run '{command}'."
         wait_until(find_problem, advice)
         return statuses
 

@@ -11,6 +11,7 @@ from raftdjango.hosting.deploy.remote import (
     caddy_choice,
     caddy_package,
     provisioning,
+    reconfiguring,
     releases,
 )
 from raftdjango.hosting.deploy.remote.virtualenvs import parse_versions
@@ -45,7 +46,7 @@ def install(
     machines: Sequence[Machine], release_by_node: Mapping[str, Release], archive: Path
 ) -> dict[str, Installation]:
     """Install the release's code and requirements on the machines that don't have them."""
-    done: dict[str, Installation] = dict(_find_builds(machines, release_by_node))
+    done = _find_installations(machines, release_by_node)
     pending = [machine for machine in machines if machine.node not in done]
     if not pending:
         return done
@@ -80,6 +81,26 @@ def install(
     return done
 
 
+def has_other_variables(build: Build, release: Release) -> bool:
+    """Return whether a complete release must get other variables before it is deployed."""
+    return build.get("release", release)["environment"] != release["environment"]
+
+
+def _find_installations(
+    machines: Sequence[Machine], release_by_node: Mapping[str, Release]
+) -> dict[str, Installation]:
+    builds = _find_builds(machines, release_by_node)
+
+    def update_layout(machine: Machine) -> Installation:
+        build = builds[machine.node]
+        release = release_by_node[machine.node]
+        if has_other_variables(build, release):
+            build["layout"] = machine.call(releases.layout_of, release)
+        return build
+
+    return on_each([machine for machine in machines if machine.node in builds], update_layout)
+
+
 def _differences(versions: Mapping[str, str], others: Mapping[str, str]) -> str:
     return ", ".join(
         f"{name} {version} instead of {others[name]}"
@@ -112,8 +133,17 @@ def stage(
     def finish(machine: Machine) -> str:
         return machine.call(releases.finish, release_by_node[machine.node], builds[machine.node])
 
+    def reconfigure(machine: Machine) -> Build:
+        node = machine.node
+        release = release_by_node[node]
+        if not has_other_variables(builds[node], release):
+            return builds[node]
+        layout = installations[node]["layout"]
+        return machine.call(reconfiguring.replace_variables, release, layout, sorted(unavailable))
+
     builds = _find_builds(machines, release_by_node)
     pending = [machine for machine in machines if machine.node not in builds]
+    builds.update(on_each([item for item in machines if item not in pending], reconfigure))
     builds.update(on_each(pending, build))
     _show_warnings(builds, console)
     # The system checks require the certificates, but only a built release can tell their paths.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
@@ -9,6 +10,7 @@ from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import cutover, releases
 from raftdjango.manual import help_command
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.advice import site_command
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -51,6 +53,45 @@ def show(plan: MigrationPlan, console: Console, *, is_cutover: bool) -> None:
     else:
         how = "Plan: switch one machine at a time."
     console.say("\n".join([*plan.describe(), how]))
+
+
+def ask_about_reversal(
+    plan: MigrationPlan, request: DeployRequest, machine: Machine, console: Console
+) -> DeployRequest:
+    """Return the request with the operator's choice, if there is a choice and someone to ask."""
+    is_open = _has_backward_steps(plan) and not (request.reverse_migrations or request.rolling)
+    if not (is_open and request.safe_defaults and console.can_ask) or _reversal_problem(
+        plan, machine
+    ):
+        return request
+    flag = console.choose(
+        "The databases have migrations that this code does not have. What should happen to them?",
+        {
+            "--reverse-migrations": "Reverse them, and drop any data that is listed above.",
+            "--keep-migrations": "Keep them, although the code may fail.",
+        },
+    )
+    keep = flag == "--keep-migrations"
+    return replace(request, keep_migrations=keep, reverse_migrations=not keep)
+
+
+def unconfirmed_drops(plan: MigrationPlan, request: DeployRequest) -> list[str]:
+    """Return the data that forward migrations drop, if the operator has yet to agree to that."""
+    if request.drop_data or not request.safe_defaults:
+        return []
+    labels = [label for step in plan.steps if not step["is_backward"] for label in step["drops"]]
+    return list(dict.fromkeys(labels))
+
+
+def confirm_drops(
+    plan: MigrationPlan, request: DeployRequest, console: Console, *, is_cutover: bool
+) -> None:
+    """Raise `OperationAborted` unless the operator agrees to lose the data that the plan drops."""
+    if drops := unconfirmed_drops(plan, request):
+        note = (
+            "A restore point is recorded first." if is_cutover else "No restore point is recorded."
+        )
+        console.require(f"Drop the data in {', '.join(drops)}? {note}", flag="--drop-data")
 
 
 def check_may_reverse(plan: MigrationPlan, request: DeployRequest, machine: Machine) -> None:
@@ -111,8 +152,8 @@ def _check_completes_partial_step(plan: MigrationPlan, machines: Sequence[Machin
                 f"The non-atomic migration {step['app']}.{step['name']} failed, and may have "
                 f"changed some of the data in {step['alias']}. This deploy would neither complete "
                 "nor undo those changes, so the site was not started. Unless they are harmless, "
-                "restore the data with the command that 'raftsite status' shows. Then add "
-                "--keep-migrations."
+                f"restore the data with the command that '{site_command('status')}' shows. Then "
+                "add --keep-migrations."
             )
 
 

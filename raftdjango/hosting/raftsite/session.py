@@ -9,6 +9,7 @@ from raftdjango.hosting.deploy import environment, ssh
 from raftdjango.hosting.deploy.machine import Machine
 from raftdjango.hosting.deploy.remote import inspection
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.wire.advice import site_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-NOT_INSTALLED = "The site is not installed on this machine. Run 'manage.py raftctl deploy'."
 NO_MACHINE = "No machine is available. Fix the errors shown above, and run the command again."
 
 
@@ -81,7 +81,7 @@ class Session:
             with self.tolerating_failure(machine.node):
                 state = machine.call(inspection.get_availability)
                 if not state["is_installed"]:
-                    raise OperationAborted(NOT_INSTALLED)
+                    raise _not_installed()
                 ranks[machine] = (state["is_raftnode_ready"], state["is_in_service"])
                 if all(ranks[machine]):
                     return machine
@@ -109,11 +109,17 @@ class Session:
         machine = Machine(site, connection, lambda text: self.console.warn(f"{node}: {text}"))
         self._cleanup.callback(machine.close)
         if not machine.check_system():
-            raise OperationAborted(NOT_INSTALLED)
+            raise _not_installed()
         machine.start()
         text = machine.call(inspection.read_env_file)
         if not text:
-            raise OperationAborted(NOT_INSTALLED)
+            raise _not_installed()
         self.variables[node] = environment.parse_env_file(text, str(site.env_file))
         self.console.hide(environment.secret_values(self.variables[node]))
         return machine
+
+
+def _not_installed() -> OperationAborted:
+    return OperationAborted(
+        f"The site is not installed on this machine. Run '{site_command('deploy')}'."
+    )

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentTypeError
+from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from typing import Any
 
+from raftdjango.hosting.deploy.request import DeployRequest
 from raftdjango.ops.arguments import TIME_EXAMPLES, YES, Argument
 
 
@@ -19,6 +21,46 @@ def deploy_arguments(*names: str) -> list[Argument]:
     return [by_name[name] for name in names]
 
 
+def add_migration_arguments(parser: ArgumentParser) -> None:
+    """Add the section of the console script's options that decide about migrations."""
+    group = parser.add_argument_group("migrations")
+    group.add_argument(
+        "--drop-data",
+        action="store_true",
+        help="Apply migrations that drop tables or columns without asking. --yes does not allow "
+        "that.",
+    )
+    for argument in deploy_arguments("--reverse-migrations", "--keep-migrations", "--rolling"):
+        argument.add_to(group)
+
+
+def add_repair_arguments(parser: ArgumentParser, *other_names: str) -> None:
+    """Add the section of the console script's options that a deploy rarely needs."""
+    group = parser.add_argument_group("repairs and maintenance")
+    for argument in deploy_arguments("--skip", "--allow-downtime", "--leave-behind", *other_names):
+        argument.add_to(group)
+
+
+def make_request(options: Namespace, **fields: Any) -> DeployRequest:
+    """Return a request with the options that all deploys and rollbacks have, and with `fields`."""
+    return DeployRequest(
+        copied_variables=options.copied,
+        removed_variables=options.removed,
+        skipped_nodes=options.skipped,
+        left_behind=options.left_behind,
+        dry_run=options.dry_run,
+        allow_downtime=options.allow_downtime,
+        rolling=options.rolling,
+        reverse_migrations=options.reverse_migrations,
+        keep_migrations=options.keep_migrations,
+        **fields,
+    )
+
+
+DEPLOY_INTERRUPTED = (
+    "Each machine finishes the step that it has begun. To complete the deploy, run the same "
+    "command again."
+)
 NODE = Argument("--node", help="Use only this machine.")
 LOGS_ARGUMENTS = [
     Argument("--follow", action="store_true", help="Keep showing new entries."),
@@ -55,8 +97,8 @@ DEPLOY_ARGUMENTS = (
     Argument(
         "--env-file",
         metavar="FILE",
-        help="Copy the variables in a file that 'raftsite secrets' has written to the "
-        "machines. Later deploys keep them.",
+        help="Copy the variables in a .env file, or in a file of saved secrets, to the machines. "
+        "Later deploys keep them.",
     ),
     Argument(
         "--unset-env",

@@ -6,7 +6,11 @@ import shutil
 from importlib.util import find_spec
 
 from raftdjango.fileio.unix import IS_UNIX
-from raftdjango.hosting.subcommands.arguments import DEPLOY_ARGUMENTS
+from raftdjango.hosting.subcommands.arguments import (
+    DEPLOY_ARGUMENTS,
+    DEPLOY_INTERRUPTED,
+    make_request,
+)
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.operation import DATABASE_OPTION, Operation, UnsupportedOption
 
@@ -30,29 +34,18 @@ class Deploy(Operation):
     )
     # The system checks need the machines' secrets and files, so they run there.
     needs_settings = False
-    interrupt_message = (
-        "Each machine finishes the step that it has begun. To complete the deploy, run the same "
-        "command again."
-    )
+    interrupt_message = DEPLOY_INTERRUPTED
 
     def run(self) -> None:
         check_can_deploy()
-        from raftdjango.hosting.deploy.deployment import DeployRequest, deploy
+        from raftdjango.hosting.deploy.deployment import deploy
 
         options = self.options
-        request = DeployRequest(
-            copied_variables=options.copied,
+        request = make_request(
+            options,
             env_file=options.env_file,
-            removed_variables=options.removed,
-            skipped_nodes=options.skipped,
-            left_behind=options.left_behind,
-            dry_run=options.dry_run,
             raftnodes_only=options.raftnodes_only,
-            allow_downtime=options.allow_downtime,
             trust_new_hosts=options.yes,
-            rolling=options.rolling,
-            reverse_migrations=options.reverse_migrations,
-            keep_migrations=options.keep_migrations,
             new_certificates=options.new_certificates,
             restart_raftnodes=options.restart_raftnodes,
             release=options.release,

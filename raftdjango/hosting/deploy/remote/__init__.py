@@ -30,6 +30,7 @@ caddy_package.py  keeps the package of Caddy from starting a service of its own
 caddy_download.py  downloads and verifies the pinned Caddy
 caddy_choice.py   chooses the Caddy that runs a release's proxy
 releases.py       builds a release beside the running one, and runs its management commands
+reconfiguring.py  gives a retained release other environment variables
 records.py        the types of a release's record
 build_commands.py  runs `collectstatic` and the project's other build commands
 command_lines.py  recognizes the management commands among the build commands

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
     from .caddy_download import Source
     from .records import Release
+    from .services import Files
     from .site import Site
 
 OLDEST_CURRENT = (2, 11)
@@ -78,17 +79,29 @@ def _use(site: Site, release: Release, program: Path) -> None:
     build = releases.find_build(site, release["id"])
     assert build is not None
     files = build["files"]
-    unit = services.unit_in(files, site.proxy_unit)
-    unit = unit.replace(f"={proxy.program_in(unit)} ", f"={program} ")
-    if DIRECTIVES not in unit:
-        unit = unit.replace("[Service]\n", f"[Service]\n{DIRECTIVES}", 1)
-    build["files"] = files | {
-        str(UNIT_DIRECTORY / site.proxy_unit): unit,
-        str(site.proxy_file): proxy_config.for_current_caddy(files[str(site.proxy_file)]),
-    }
+    build["files"] = _with_program(site, files, program)
     if build["files"] == files:
         return
     proxy.validate(site, build["files"])
     if program.is_relative_to(site.toolchain):
         build["tools"].append(program.parent.name)
     releases.write_record(site, release["id"], build)
+
+
+def with_earlier_choice(site: Site, files: Files, earlier_files: Files) -> Files:
+    """Return regenerated files of a release with the Caddy that was chosen for that release."""
+    unit = services.unit_in(earlier_files, site.proxy_unit)
+    if proxy_config.is_for_current_caddy(earlier_files.get(str(site.proxy_file))):
+        return _with_program(site, files, proxy.program_in(unit))
+    return files
+
+
+def _with_program(site: Site, files: Files, program: Path) -> Files:
+    unit = services.unit_in(files, site.proxy_unit)
+    unit = unit.replace(f"={proxy.program_in(unit)} ", f"={program} ")
+    if DIRECTIVES not in unit:
+        unit = unit.replace("[Service]\n", f"[Service]\n{DIRECTIVES}", 1)
+    return files | {
+        str(UNIT_DIRECTORY / site.proxy_unit): unit,
+        str(site.proxy_file): proxy_config.for_current_caddy(files[str(site.proxy_file)]),
+    }

@@ -42,16 +42,9 @@ if TYPE_CHECKING:
 
 PARTIAL_STEP_RECORD = "partial-migration"
 UPGRADED_NODES_RECORD = "upgraded-nodes"
-RECOVERY_ADVICE = (
-    "On your computer, fix the cause and run 'raftctl deploy' again. To return to the previous "
-    "release instead, run 'raftsite rollback'."
-)
 NON_ATOMIC_ADVICE = (
     "A non-atomic migration may be partly applied. A deploy would repeat that part, and a rollback "
     "would not undo it. Unless that is harmless, restore the data first."
-)
-AFTER_RESTORE_ADVICE = (
-    "A restore stops the new release, so run 'raftsite rollback' or deploy again afterwards."
 )
 
 
@@ -227,7 +220,11 @@ def _describe_failure(site: Site, record: Record, result: CutoverResult, error: 
         return record["earlier_problem"]
     lines = [
         f"The cutover to release {record['job']['release']} failed. {error}",
-        f"Visitors get the maintenance page, unless another machine works. {RECOVERY_ADVICE}",
+        (
+            "Visitors get the maintenance page, unless another machine works. On your computer, "
+            f"fix the cause and run '{site.command('deploy')}' again. To return to the previous "
+            f"release instead, run '{site.command('rollback')}'."
+        ),
     ]
     if result.get("partial_step"):
         lines.append(NON_ATOMIC_ADVICE)
@@ -247,7 +244,12 @@ def describe_restore_points(site: Site, result: CutoverResult) -> list[str]:
             f"To restore {alias} to its state before this cutover, run this on "
             f"{point['node'] or 'any machine'}: sudo {site.name}-manage raftctl restore {arguments}"
         )
-    return [*sentences, AFTER_RESTORE_ADVICE] if sentences else []
+    if sentences:
+        sentences.append(
+            f"A restore stops the new release, so run '{site.command('rollback')}' or deploy again "
+            "afterwards."
+        )
+    return sentences
 
 
 def finish(site: Site) -> None:

@@ -38,6 +38,8 @@ def examine(site: Site, release: Release, *, is_requested: bool, can_spare: bool
     _findings[key] = None
     if is_requested and services.is_active(site.raftnode_unit):
         _findings[key] = "You passed --restart-raftnodes."
+    elif name := _replaced_variable(site):
+        _findings[key] = f"It was started with another value for {name}."
     elif site.current_link.resolve().name != release["id"] and fits(site, release["id"]):
         _findings[key] = _process_problem(site, release, can_spare=can_spare)
 
@@ -54,8 +56,7 @@ def _process_problem(site: Site, release: Release, *, can_spare: bool) -> str | 
         if time.monotonic() > deadline:
             return f"It is not ready ({problem.rstrip('.')})."
         time.sleep(1)
-    assignments = _read_process_file(site, "environ").split("\0")
-    variables = dict(item.split("=", 1) for item in assignments if "=" in item)
+    variables = _process_variables(site)
     for name, value in release["environment"].items():
         if variables.get(name, value) != value:
             return f"It was started with another value for {name}."
@@ -63,6 +64,26 @@ def _process_problem(site: Site, release: Release, *, can_spare: bool) -> str | 
     if can_spare and (match := REPLACED_LIBRARY.search(_read_process_file(site, "maps"))):
         return f"A system update has replaced {match[1]}."
     return None
+
+
+def _replaced_variable(site: Site) -> str | None:
+    """Return a variable that was replaced in the raftnode's release after the raftnode started."""
+    running_id = services.running_release(site, site.raftnode_unit)
+    build = releases.find_build(site, running_id) if running_id else None
+    if build is None or "earlier_environments" not in build:
+        return None
+    recorded = build["release"]["environment"]
+    variables = _process_variables(site)
+    for earlier in build["earlier_environments"]:
+        for name in recorded | earlier:
+            if variables.get(name) == earlier.get(name) != recorded.get(name):
+                return name
+    return None
+
+
+def _process_variables(site: Site) -> dict[str, str]:
+    assignments = _read_process_file(site, "environ").split("\0")
+    return dict(item.split("=", 1) for item in assignments if "=" in item)
 
 
 def _read_process_file(site: Site, name: str) -> str:

@@ -65,3 +65,5 @@ class Build(Installation):
     """Identifies the collected static files, if possible. Releases 0.5 and 0.6 have no such key."""
     fingerprint: NotRequired[Fingerprint]
     """This key is missing from the records of releases 0.5 and 0.6."""
+    earlier_environments: NotRequired[list[dict[str, str]]]
+    """The variables that `reconfiguring.py` has replaced, starting with those of the build."""

@@ -157,10 +157,9 @@ def install(site: Site, release: Release, packages: str) -> Installation:
     python = _python(site, release)
     earlier = [site.releases / release_id for release_id in _builds(site)]
     try_run([python, "-I", "-c", _script("bytecode.py"), directory, *earlier[:1]], user=site.name)
-    cwd = _project_directory(site, release)
     return {
         "packages": installed_packages,
-        "layout": load_layout(python, user=site.name, cwd=cwd, environment=release["environment"]),
+        "layout": layout_of(site, release),
         "tools": virtualenv.tools.directory_names(site),
         "reuse_key": virtualenv.reuse_key,
     }
@@ -168,6 +167,16 @@ def install(site: Site, release: Release, packages: str) -> Installation:
 
 def _script(name: str) -> str:
     return package_files(__package__).joinpath(name).read_text(encoding="utf-8")
+
+
+def layout_of(site: Site, release: Release) -> Layout:
+    """Return where an installed release stores data."""
+    return load_layout(
+        _python(site, release),
+        user=site.name,
+        cwd=_project_directory(site, release),
+        environment=release["environment"],
+    )
 
 
 def load_layout(python: str | Path, *, cwd: str | Path, **options: Any) -> Layout:
@@ -183,12 +192,12 @@ def build(
 ) -> Build:
     """Create the directories of an installed release, and generate its units."""
     # Every management command opens the log files, including the command that generates the units.
-    _create_directories(site, log_directories(installation["layout"]))
-    files, report = _generate_files(site, release)
+    create_directories(site, log_directories(installation["layout"]))
+    files, report = generate_files(site, release)
     paths = report["paths"]
     # Creating a directory below an empty mount point would hide the outage.
     skipped = {Path(path).resolve() for path in unavailable}
-    _create_directories(site, sorted(set(map(Path, paths["writable"])) - skipped))
+    create_directories(site, sorted(set(map(Path, paths["writable"])) - skipped))
     if release["has_static_files"] and paths["static_root"]:
         create_directory(site, Path(paths["static_root"]))
     result = {
@@ -225,7 +234,8 @@ def _check_version(release: Release, packages: str) -> None:
         )
 
 
-def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]]:
+def generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]]:
+    """Return the files that select a release, and the report of `raftctl systemd`."""
     with tempfile.TemporaryDirectory() as output:
         shutil.chown(output, site.name)
         arguments = ["raftctl", "systemd", output, "--json", *release["systemd_options"]]
@@ -289,7 +299,8 @@ def parse_json(output: str) -> dict[str, Any]:
     return {}
 
 
-def _create_directories(site: Site, directories: list[Path]) -> None:
+def create_directories(site: Site, directories: list[Path]) -> None:
+    """Create directories for the site's data."""
     for directory in map(Path.resolve, directories):
         if directory.is_relative_to(site.releases.resolve()):
             raise StepFailed(
@@ -316,11 +327,12 @@ def finish(site: Site, release: Release, result: Build) -> str:
     check = _run_python(site, checked, ["manage.py", "check", "--deploy"])
     proxy.validate(site, result["files"])
     make_read_only(site, site.releases / release["id"])
-    write_record(site, release["id"], {**result, "fingerprint": _fingerprint(site, release)})
+    write_record(site, release["id"], {**result, "fingerprint": read_fingerprint(site, release)})
     return check.stderr.strip()
 
 
-def _fingerprint(site: Site, release: Release) -> Fingerprint:
+def read_fingerprint(site: Site, release: Release) -> Fingerprint:
+    """Return what the release's raftnode uses."""
     arguments = ["manage.py", "raftnode", f"--fingerprint={site.releases / release['id']}"]
     try:
         output = _run_python(site, release, arguments, advice="").stdout

@@ -53,6 +53,13 @@ class Site(SitePaths):
     """Whether a load balancer would send this machine's visitors elsewhere if it were drained."""
     stop_timeout_s: int = field(default=STOP_TIMEOUT_S, kw_only=True)
     """How long a deploy waits for running tasks and jobs."""
+    site_option: str = field(default="", kw_only=True)
+    """The option with which the console script selects this site."""
+
+    def command(self, arguments: str) -> str:
+        """Return a command line for the developer's computer, like `wire.advice.site_command()`."""
+        name, _, rest = arguments.partition(" ")
+        return " ".join(filter(None, ["raftdjango", name, self.site_option, rest]))
 
     @property
     def raftnode_unit(self) -> str:

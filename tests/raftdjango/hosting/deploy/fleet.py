@@ -29,6 +29,7 @@ from raftdjango.hosting.deploy import (
     ssh,
 )
 from raftdjango.hosting.deploy.config import Config
+from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import (
     acme,
     activation,
@@ -47,6 +48,7 @@ from raftdjango.hosting.deploy.remote import (
     probes,
     proxy,
     raftnode,
+    reconfiguring,
     releases,
     server,
     services,
@@ -106,6 +108,7 @@ REAL_CALLS = {
     proxy.reload_if_outdated,
     raftnode.examine,
     raftnode.restart_reason,
+    reconfiguring.replace_variables,
     releases.current_packages,
     releases.by_importance,
     releases.find_build,
@@ -306,15 +309,28 @@ class Host:
             files[str(self.site.proxy_file)] = self.caddy.generate_config()
         static_root = self.site.releases / release["id"]
         (static_root / f"{project['version']}.css").touch()
-        paths = {"tls": tls, "static_root": str(static_root)}
+        paths = {"tls": tls, "static_root": str(static_root), "writable": []}
         return {**installation, "files": files, "paths": paths, "release": release}
 
+    def layout_of(self, release):
+        return self.fleet.projects[release["id"]]["layout"] | self.fleet.layout
+
+    def generate_files(self, release):
+        build = self.build(release, {})
+        return build["files"], {"paths": build["paths"]}
+
+    def fingerprint(self, release):
+        project = self.fleet.projects[release["id"]]
+        digests = {
+            "users.py": project["raftnode_code"],
+            "DATABASES": str(project["layout"]["databases"]),
+            "NODES": str(project["layout"]["nodes"]),
+        }
+        return {"digests": digests, "restart_reason": None}
+
     def finish(self, release, build):
-        if code := self.fleet.projects[release["id"]]["raftnode_code"]:
-            databases = str(build["layout"]["databases"])
-            nodes = str(build["layout"]["nodes"])
-            digests = {"users.py": code, "DATABASES": databases, "NODES": nodes}
-            build["fingerprint"] = {"digests": digests, "restart_reason": None}
+        if self.fleet.projects[release["id"]]["raftnode_code"]:
+            build["fingerprint"] = self.fingerprint(release)
         self.write(self.site.records / f"{release['id']}.json", json.dumps(build))
         return ""
 
@@ -484,6 +500,9 @@ class Host:
             project = self.fleet.projects[text.split()[0]]
             env_file = Path(text.partition("EnvironmentFile=")[2].splitlines()[0])
             self.environments[unit] = env_file.read_text()
+            if unit == RAFTNODE:
+                variables = parse_env_file(self.environments[unit], "")
+                self.proc_files["environ"] = "\0".join(map("=".join, variables.items()))
             if project["crashes"] != unit:
                 self.running[unit] = project
 
@@ -872,7 +891,13 @@ class Fleet:
             migration_plan: {"make_plan": self.schema.make_plan},
             watchdog: {"run": run, "UNIT_DIRECTORY": None},
             installed: {"UNIT_DIRECTORY": None},
-            releases: {"import_uploads": import_uploads},
+            reconfiguring: {"progress": self._progress},
+            releases: {
+                "import_uploads": import_uploads,
+                "generate_files": lambda site, release: self.current.generate_files(release),
+                "log_directories": lambda layout: [],
+                "read_fingerprint": lambda site, release: self.current.fingerprint(release),
+            },
             console: {"start_threads": _run_in_turn},
             ssh: {"Connection": self._connect},
             preflight: {"Machine": lambda site, host, say: host},

@@ -33,6 +33,7 @@ class Schema:
         self.applied = 0
         self.failing_migration = None
         self.is_atomic = True
+        self.drops = []
         self.retired = {}
         self.preloaded = None
         self.applied_on = {}
@@ -45,7 +46,10 @@ class Schema:
         if wanted >= self.applied or keep_migrations or warn_only:
             numbers = range(self.applied + 1, wanted + 1)
             return MigrationPlan(
-                [migration_step(number, is_atomic=self.is_atomic) for number in numbers]
+                [
+                    migration_step(number, is_atomic=self.is_atomic, drops=self.drops)
+                    for number in numbers
+                ]
             )
         numbers = range(self.applied, wanted, -1)
         newest = max(projects, key=lambda release: projects[release]["schema"])

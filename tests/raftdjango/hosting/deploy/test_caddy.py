@@ -203,3 +203,13 @@ def test_rate_limit_is_reported_without_waiting(new_fleet):
     with pytest.raises(OperationAborted, match=r"reports a rate limit:\n.*retry after 9:00"):
         fleet.deploy(1)
     assert fleet.now < fleet.config.timeout_s
+
+
+def test_rollback_with_other_variables_keeps_the_chosen_caddy(fleet, publish, monkeypatch):
+    fleet.configure(caddy=publish("2.11.1"))
+    release = fleet.deploy(2)["release"]
+    caddy = fleet.hosts["n1"].caddy
+    chosen = (caddy.program, caddy.loaded)
+    monkeypatch.setenv("API_KEY", "rotated")
+    fleet.deploy(2, release=release, copied_variables=["API_KEY"], safe_defaults=True)
+    assert (caddy.program, caddy.loaded) == chosen

@@ -45,7 +45,9 @@ def state_of(host):
     assert not host.site.holding_file.exists()
     assert host.site.cutover_unit not in host.enabled
     if host.site.maintenance_file.exists():
-        assert "run 'raftctl deploy' again" in host.site.maintenance_file.read_text()
+        assert (
+            "'raftdjango deploy --site shop.production'" in host.site.maintenance_file.read_text()
+        )
         assert host.caddy.loaded
         assert {WEB, CELERY}.isdisjoint({*host.running, *host.enabled})
         return "maintenance"
@@ -199,7 +201,7 @@ def test_a_rollback_works_if_only_one_machine_is_in_maintenance(fleet):
 
     with (
         mock.patch.object(activation, "start_after_cutover", fail_on_n2),
-        pytest.raises(OperationAborted, match="raftsite rollback"),
+        pytest.raises(OperationAborted, match="raftdjango rollback"),
     ):
         fleet.deploy(2, schema=1)
     assert states(fleet) == {2, "maintenance"}
@@ -329,7 +331,7 @@ def test_a_rollback_does_not_silently_undo_other_changes(fleet, monkeypatch):
     monkeypatch.setenv("API_KEY", "a new key")
     fleet.deploy(2, copied_variables=["API_KEY"])
     fleet.deploy(2, release="previous")
-    assert "This also undoes your later changes to API_KEY." in fleet.dialog.messages
+    assert "This also undoes your later changes to API_KEY." in "".join(fleet.dialog.messages)
 
     monkeypatch.setenv("SECRET_KEY", "replaces a leaked key")
     fleet.deploy(2, copied_variables=["SECRET_KEY"])

@@ -53,4 +53,4 @@ def test_renamed_site_does_not_start_without_its_data(fleet):
 def test_data_is_not_stored_in_a_release_that_will_be_deleted(fleet):
     site = fleet.hosts["n1"].site
     with pytest.raises(StepFailed, match="replaced at every deploy"):
-        releases._create_directories(site, [site.current_link / "media"])
+        releases.create_directories(site, [site.current_link / "media"])

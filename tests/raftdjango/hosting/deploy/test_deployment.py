@@ -442,12 +442,13 @@ def test_only_a_site_of_one_machine_is_reminded_of_its_risk(new_fleet):
     lines = []
     fleet.dialog.say = lines.append
     fleet.deploy(1)
-    assert "does not yet survive" in lines[-1]
+    assert "cannot alert you" in lines[-1]
+    assert "does not yet survive" not in "".join(lines)  # The real status says this.
     fleet.add_host("n2")
     fleet.add_host("n3")
     fleet.configure(nodes=dict(reversed(fleet.config.nodes.items())))
     fleet.deploy(1)
-    assert "does not yet survive" not in lines[-1]
+    assert "cannot alert you" not in lines[-1]
     assert fleet.clusters_formed == 1
 
 

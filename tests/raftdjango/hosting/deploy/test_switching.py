@@ -124,8 +124,8 @@ def test_workers_resume_after_an_interruption_until_the_deploy_is_repeated(fleet
     ("unit", "schema", "moment", "advice"),
     [
         (WEB, 0, "n2: Restarting", "not started on n3"),
-        (CELERY, 0, "n3: Running release", "raftsite rollback"),
-        (WEB, 1, "Requests were held", "raftsite rollback"),
+        (CELERY, 0, "n3: Running release", "raftdjango rollback"),
+        (WEB, 1, "Requests were held", "raftdjango rollback"),
     ],
 )
 def test_crash_fails_only_the_deploy_in_which_it_happens(fleet, unit, schema, moment, advice):

@@ -14,7 +14,7 @@ STOP = printed(RECOVERY, "systemctl stop")
 START = printed(RECOVERY, "systemctl start")
 DRY_RUN = printed(RECOVERY, "manage raftctl recover --dry-run")
 RECOVER = DRY_RUN.removesuffix(" --dry-run")
-SAVE_SECRETS = printed("guides/deploy#", "raftsite secrets ~")
+SAVE_SECRETS = printed("guides/deploy#", "raftdjango secrets ~")
 
 
 def wait_for_status(host: Host, pattern: str) -> str:

@@ -65,9 +65,9 @@ def test_code_fails_after_its_migration_and_is_rolled_back(site: ShopSite) -> No
         result = site.checkout.deploy()
 
         assert result.status == 1, result.output
-        assert "raftsite rollback" in result.output
+        assert "raftdjango rollback" in result.output
         assert_in_maintenance(site)
-        wait_for_alert(site, "raftsite rollback", alert_count)
+        wait_for_alert(site, "raftdjango rollback", alert_count)
 
         offer = site.checkout.raftsite("rollback", "--yes")
 

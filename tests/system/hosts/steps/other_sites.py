@@ -54,7 +54,7 @@ def test_staging_is_created_and_refreshed_and_the_refresh_is_undone(site: Manual
 
 def install_by_hand(site: ManualSite, host: Host) -> None:
     """Give an empty machine a member's code, its CA certificate and the saved secrets."""
-    site.type(None, f"rm -f ~/mysite.env; {printed('guides/deploy#', 'raftsite secrets ~')}")
+    site.type(None, f"rm -f ~/mysite.env; {printed('guides/deploy#', 'raftdjango secrets ~')}")
     site.hosts[0].run(
         f"tar -cf /mnt/nas/code.tar --exclude={DATA} /srv/mysite /etc/mysite/tls/ca.crt"
     )

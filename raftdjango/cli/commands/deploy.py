@@ -1,0 +1,62 @@
+"""`raftdjango deploy`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftdjango.cli.parser import local_path
+from raftdjango.hosting.subcommands.arguments import (
+    DEPLOY_INTERRUPTED,
+    add_migration_arguments,
+    add_repair_arguments,
+    deploy_arguments,
+    make_request,
+)
+from raftdjango.ops.arguments import JSON, YES
+
+if TYPE_CHECKING:
+    from argparse import ArgumentParser, Namespace
+
+    from raftdjango.cli.context import Context
+
+EXAMPLES = [
+    "raftdjango deploy",
+    "raftdjango deploy --dry-run",
+    "raftdjango deploy --env STRIPE_KEY",
+]
+DESCRIPTION = (
+    "Installs this Git checkout on the site's machines, migrates, and switches to the new code "
+    "without downtime. Use the same command for the first installation, for an update, after "
+    "adding or replacing a machine, and after an interruption."
+)
+ARGUMENTS = [*deploy_arguments("--dry-run", "--env", "--env-file", "--unset-env"), YES, JSON]
+INTERRUPT_MESSAGE = DEPLOY_INTERRUPTED
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    """Add the options that the help lists after the everyday options."""
+    add_migration_arguments(parser)
+    add_repair_arguments(parser, "--raftnodes-only", "--restart-raftnodes", "--new-certificates")
+
+
+def check(options: Namespace) -> None:
+    """Combine the options into a request, which rejects contradictory options."""
+    options.request = make_request(
+        options,
+        safe_defaults=True,
+        trust_new_hosts=options.trust_new_hosts,
+        drop_data=options.drop_data,
+        env_file=options.env_file and str(local_path(options.env_file)),
+        raftnodes_only=options.raftnodes_only,
+        restart_raftnodes=options.restart_raftnodes,
+        new_certificates=options.new_certificates,
+    )
+
+
+def run(context: Context, options: Namespace) -> None:
+    """Deploy the checkout."""
+    from raftdjango.hosting.deploy.deployment import deploy
+    from raftdjango.hosting.raftsite.secrets_offer import offer_to_save_secrets
+
+    result = deploy(options.request, context.terminal, on_first_start=offer_to_save_secrets)
+    context.terminal.report(result)

@@ -1,0 +1,198 @@
+"""The safe defaults of `raftdjango deploy` and `raftdjango rollback`, on simulated machines."""
+
+import io
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from django.core.management.base import BaseCommand
+
+from raftdjango.cli.catalog import COMMANDS
+from raftdjango.cli.parser import Parser
+from raftdjango.hosting.deploy.environment import parse_env_file
+from raftdjango.hosting.raftsite.downloads import default_secrets_path
+from raftdjango.management.terminal import Terminal
+from raftdjango.ops.errors import OperationAborted, UsageError
+from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB, Interrupted
+
+
+class Operator:
+    """A user of the console script. The site is staging, so that advice must name it."""
+
+    def __init__(self, fleet, monkeypatch):
+        self.fleet = fleet
+        self._monkeypatch = monkeypatch
+        monkeypatch.setenv("RAFTDJANGO_SITE_OPTION", "--site staging")
+        monkeypatch.setenv("XDG_DATA_HOME", str(fleet.directory / "data"))
+        monkeypatch.setenv("HOME", str(fleet.directory / "home"))
+
+    def release(self, version, **variables):
+        """Deploy a version with changed variables, and return its id."""
+        for name, value in variables.items():
+            self._monkeypatch.setenv(name, value)
+        return self.fleet.deploy(version, copied_variables=list(variables))["release"]
+
+    def type(self, line, *answers):
+        """Run a command, on a terminal if there are answers, and return its output."""
+        name, *words = line.split()
+        options = Parser(COMMANDS[name]).parse(words)
+        output = io.StringIO()
+        command = BaseCommand(stdout=output, stderr=output)
+        terminal = Terminal(command, wants_json=False, assume_yes=options.yes)
+        with (
+            mock.patch("sys.stdin", SimpleNamespace(isatty=lambda: bool(answers))),
+            mock.patch("builtins.input", side_effect=answers),
+        ):
+            COMMANDS[name].module.run(SimpleNamespace(terminal=terminal), options)
+        return output.getvalue()
+
+    def values(self, name):
+        """Return the values that a variable has in the running services."""
+        hosts = self.fleet.hosts.values()
+        texts = [host.environments[unit] for host in hosts for unit in host.running]
+        return {parse_env_file(text, "").get(name) for text in texts}
+
+
+@pytest.fixture
+def operator(new_fleet, monkeypatch, request):
+    fleet = new_fleet(getattr(request, "param", 1))
+    fleet.raftnode_code = "unchanged"
+    return Operator(fleet, monkeypatch)
+
+
+@pytest.mark.parametrize("name", ["deploy", "rollback"])
+def test_yes_does_not_trust_a_new_host(name):
+    parse = Parser(COMMANDS[name]).parse
+    assert not parse(["--yes"]).request.trust_new_hosts
+    assert parse(["--trust-new-hosts"]).request.trust_new_hosts
+
+
+@pytest.mark.parametrize("code", ["unchanged", None], ids=["fingerprint", "built by 0.6"])
+def test_revoked_key_does_not_come_back(operator, code):
+    fleet = operator.fleet
+    fleet.raftnode_code = code
+    operator.release(1, KEY="revoked")
+    operator.release(2, KEY="valid", RAFTDJANGO_SECRET="rotated")
+    fleet.hosts["n1"].starts.clear()
+    assert "current values: KEY, RAFTDJANGO_SECRET." in operator.type("rollback --yes")
+    fleet.assert_runs(1)
+    assert (RAFTNODE in fleet.hosts["n1"].starts) == (code is None)
+    assert operator.values("KEY") == {"valid"}
+    operator.release(3)
+    fleet.deploy(3, release="previous")
+    assert operator.values("KEY") == {"valid"}
+    assert operator.values("RAFTDJANGO_SECRET") == {"rotated"}
+
+
+def test_only_named_variables_and_the_settings_module_are_reverted(operator):
+    first = operator.release(1, HOST="good", KEY="revoked", NEEDED="1")
+    operator.release(2, HOST="typo", ADDED="1", DJANGO_SETTINGS_MODULE="shop.renamed")
+    operator.type("deploy --unset-env KEY --unset-env NEEDED")
+    assert "stay unset: KEY, NEEDED." in operator.type(f"rollback {first} --yes")
+    assert operator.values("DJANGO_SETTINGS_MODULE") == {"shop.production"}
+    operator.fleet.deploy(None, release=first, restart_raftnodes=True)
+
+    line = f"rollback {first} --yes --revert-env HOST --revert-env NEEDED --revert-env ADDED"
+    assert "Would change ADDED, HOST, NEEDED." in operator.type(f"{line} --dry-run")
+    operator.type(line)
+    expected = {"HOST": {"good"}, "NEEDED": {"1"}, "ADDED": {None}, "KEY": {None}}
+    assert {name: operator.values(name) for name in expected} == expected
+
+
+def test_unsafe_reversions_are_rejected(operator):
+    operator.release(1, KEY="revoked")
+    operator.release(2, KEY="valid")
+    operator.type("rollback --yes")
+    operator.release(3, KEY="typo")
+    with pytest.raises(OperationAborted, match="pass --env KEY"):
+        operator.type("rollback --yes --revert-env KEY")
+    for name in ("KYE", "RAFTDJANGO_SECRET", "KEY --env KEY"):
+        with pytest.raises(UsageError, match="--revert-env"):
+            operator.type(f"rollback --yes --revert-env {name}")
+
+
+def test_deploy_of_the_original_inputs_does_not_use_the_replaced_variables(operator):
+    first = operator.release(1, KEY="first")
+    operator.release(2, KEY="second")
+    operator.type("rollback --yes")
+    assert operator.release(1, KEY="first") == first
+    assert operator.values("KEY") == {"first"}
+
+
+def test_variable_that_would_move_the_data_stops_the_rollback(operator):
+    operator.release(1, PLACE="data")
+    operator.release(2, PLACE="other")
+    operator.fleet.layout = {"databases": {"default": "/other/default"}}
+    with pytest.raises(OperationAborted, match="/other/default"):
+        operator.type("rollback --yes")
+    operator.fleet.assert_runs(2)
+
+
+@pytest.mark.parametrize("operator", [3], indirect=True)
+def test_skipped_machine_loses_the_old_key_although_the_rollback_is_interrupted(
+    operator, monkeypatch
+):
+    def interrupt(text):
+        if "Restarting" in text:
+            raise Interrupted
+
+    first = operator.release(1, KEY="revoked", OLD="revoked")
+    monkeypatch.setenv("KEY", "valid")
+    operator.type("deploy --env KEY --unset-env OLD --skip n3")
+    with pytest.raises(OperationAborted, match="add --env KEY"):
+        operator.type(f"rollback {first} --yes")
+    with pytest.raises(OperationAborted, match="Copy these variables"):
+        operator.type("deploy --env KEY")
+    line = f"rollback {first} --yes --env KEY --unset-env OLD"
+    with (
+        mock.patch.object(operator.fleet.hosts["n3"], "say", interrupt),
+        pytest.raises(Interrupted),
+    ):
+        operator.type(line)
+    operator.fleet.require_availability()
+    operator.type(line)
+    assert (operator.values("KEY"), operator.values("OLD")) == ({"valid"}, {None})
+
+
+@pytest.mark.parametrize("operator", [3], indirect=True)
+def test_rollback_keeps_the_variables_while_a_machine_is_down(operator):
+    operator.release(1, KEY="revoked")
+    operator.release(2, KEY="valid")
+    operator.fleet.hosts["n3"].power_off()
+    operator.fleet.require_availability()
+    operator.type("rollback --yes --skip n3")
+    assert operator.values("KEY") == {"valid"}
+
+
+@pytest.mark.parametrize(("answer", "applied"), [("1", 0), ("2", 1)])
+def test_dropping_data_needs_more_than_yes(operator, answer, applied):
+    fleet = operator.fleet
+    operator.release(1)
+    fleet.project |= {"version": 2, "schema": 1}
+    fleet.schema.drops = ["the column shop.Order.note"]
+    with pytest.raises(OperationAborted, match=r"--drop-data .* shop\.Order\.note"):
+        operator.type("deploy --yes")
+    assert fleet.schema.applied == 0
+    operator.type("deploy --drop-data")
+
+    with pytest.raises(OperationAborted, match="--reverse-migrations"):
+        operator.type("rollback --yes --drop-data")
+    operator.type("rollback", "y", answer)
+    assert fleet.schema.applied == applied
+    fleet.assert_runs(1)
+    fleet.deploy(2, schema=1)  # `raftctl deploy` does not ask.
+
+
+@pytest.mark.parametrize("answers", [["y"], ["n"], []])
+def test_first_successful_deploy_offers_to_save_the_secrets(operator, answers):
+    with pytest.raises(OperationAborted):
+        operator.fleet.deploy(1, crashes=WEB)
+    operator.fleet.project["crashes"] = ""
+    output = operator.type("deploy", *answers)
+    path = default_secrets_path(operator.fleet.config)
+    if answers == ["y"]:
+        assert operator.values("SECRET_KEY").pop() in path.read_text()
+    else:
+        assert not path.exists()
+        assert output.endswith("raftdjango secrets --site staging\n")
+    assert "secrets" not in operator.type("deploy")

@@ -240,10 +240,10 @@ def describe_restore_points(site: Site, result: CutoverResult) -> list[str]:
     sentences = []
     for alias, point in result["restore_points"].items():
         arguments = shlex.join([point["source"], f"--database={alias}"])
-        sentences.append(
-            f"To restore {alias} to its state before this cutover, run this on "
-            f"{point['node'] or 'any machine'}: sudo {site.name}-manage raftctl restore {arguments}"
-        )
+        # Unlike `raftdjango restore`, this can read a file on a machine, for one database.
+        node_option = f"--node {point['node']} " if point["node"] else ""
+        command = site.command(f"manage {node_option}raftctl restore {arguments}")
+        sentences.append(f"To restore {alias} to its state before this cutover, run: {command}")
     if sentences:
         sentences.append(
             f"A restore stops the new release, so run '{site.command('rollback')}' or deploy again "

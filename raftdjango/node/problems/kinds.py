@@ -329,7 +329,7 @@ class ProblemKind(Enum):
     OUTDATED_RELEASE = Row(
         Severity.NOTE,
         text="{machine} has missed a deploy, so it leaves visitors and tasks to other machines.",
-        next_step="Run 'raftctl deploy' on your computer, and include this machine.",
+        next_step=_DETAIL_ONLY,
     )
     UNTAKEN_TASKS = Row(
         Severity.NOTE,

@@ -18,6 +18,7 @@ from raftdjango.migration_analysis.history import MigrationHistory, load_files
 from raftdjango.migration_analysis.reports import format_keys
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.sql.schema import has_table
+from raftdjango.wire.advice import site_command
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -93,21 +94,22 @@ def _migrated_aliases() -> list[str]:
 
 def explain(differences: Differences) -> str:
     """Return sentences that name the differences and say what to deploy."""
+    deploy = site_command("deploy")
     sentences = []
     if differences.missing:
         sentences.append(
             f"The data is missing these migrations: {format_keys(differences.missing)}. To apply "
-            "them, run 'raftctl deploy' on your computer. Alternatively, return to a release "
-            "without them with 'raftsite rollback'."
+            f"them, run '{deploy}' on your computer. Alternatively, return to a release "
+            f"without them with '{site_command('rollback')}'."
         )
     if differences.unknown:
         sentences.append(
             "The data has migrations that the release does not have: "
-            f"{format_keys(differences.unknown)}. Run 'raftctl deploy' on your computer with code "
+            f"{format_keys(differences.unknown)}. Run '{deploy}' on your computer with code "
             "that has them. If you deploy code without them, the deploy tells you whether they "
             "must be reversed."
         )
-    return " ".join(sentences) or "Run 'raftctl deploy' on your computer, and include all machines."
+    return " ".join(sentences) or f"Run '{deploy}' on your computer, and include all machines."
 
 
 def find_release_problems() -> list[Problem]:
@@ -128,7 +130,8 @@ def find_release_problems() -> list[Problem]:
     if is_retired or differences.missing:
         return [Problem.create(ProblemKind.UNFIT_RELEASE, explain(differences), machine=node)]
     if is_retired_in(records, skipped_id(node, release)):
-        return [Problem.create(ProblemKind.OUTDATED_RELEASE, machine=node)]
+        advice = f"Run '{site_command('deploy')}' on your computer, and include this machine."
+        return [Problem.create(ProblemKind.OUTDATED_RELEASE, advice, machine=node)]
     return []
 
 

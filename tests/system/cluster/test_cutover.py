@@ -251,7 +251,7 @@ def test_a_backup_from_before_a_cutover_needs_only_its_migrations(cluster, tmp_p
     job = new_job()
     new = job["release"]
     worker.call("raftcutover", "migrate", job)
-    advice = "prices.0002_cents. To apply them, run 'raftctl deploy'"
+    advice = "prices.0002_cents. To apply them, run 'raftdjango deploy"
 
     assert advice in raftctl_as(new, cluster, "restore", str(tmp_path), "--all", "--yes")
 

@@ -74,7 +74,7 @@ def find_shortages(config: Config, resources: Resources) -> Iterator[str]:
 def _needed_memory(config: Config, size: MachineSize) -> int:
     services = ["raftnode", "web", *config.processes]
     forked = size.web_workers if config.workers == AUTO else int(config.workers)
-    if settings.ADMINS:
+    if settings.ADMINS or config.site_checks:
         services.append("alerts")
     if config.celery or getattr(settings, "CELERY_BROKER_URL", ""):
         services.append("celery")

@@ -154,6 +154,7 @@ VALIDATORS = {
     "READMIT_S": Validator(_is_integer_between(0, 3600), "a whole number of seconds up to 3600"),
     "ACCESS_LOG": Validator(lambda value: isinstance(value, bool), "True or False"),
     "DRAIN_S": Validator(_is_integer_between(0, 600), "a whole number of seconds up to 600"),
+    "SITE_CHECKS": Validator(lambda value: isinstance(value, bool), "True or False"),
     "PAUSE_SKIPPED": Validator(lambda value: isinstance(value, bool), "True or False"),
     "HOLD_S": Validator(_is_integer_between(1, 600), "a whole number of seconds from 1 to 600"),
     "FINISH_S": Validator(_is_integer_between(1, 60), "a whole number of seconds from 1 to 60"),
@@ -208,6 +209,7 @@ class Config:
     has_readmit_s: bool = False
     access_log: bool = False
     drain_s: int = 10
+    site_checks: bool = False
     pause_skipped: bool = False
     hold_s: int = 20
     finish_s: int = 10

@@ -78,7 +78,7 @@ class Project:
     backup_command: list[str] = field(default_factory=list)
     """The command line of the backup service, or an empty list if `BACKUPS` is not set."""
     alerts_command: list[str] = field(default_factory=list)
-    """The command line of the alert service, or an empty list if `ADMINS` is not set."""
+    """The command line of the alert service, or an empty list if the site has none."""
     notes: list[str] = field(default_factory=list)
     """Messages for the operator about the generated configuration."""
     warnings: list[str] = field(default_factory=list)
@@ -294,6 +294,8 @@ def _add_backups_and_alerts(
     if settings.ADMINS:
         # A failing check keeps the raftnode from starting, which this service has to report.
         project.alerts_command = [*raftctl, "alerts", "--skip-checks"]
+    elif read_deploy_setting().get("SITE_CHECKS"):
+        project.alerts_command = [*raftctl, "alerts", "--skip-checks", "--no-email"]
     if backups := raft_settings.valid.get("BACKUPS"):
         project.backup_command = [*raftctl, "autobackup"]
         project.backup_directories = _local_directories([backups])

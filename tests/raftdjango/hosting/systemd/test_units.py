@@ -387,6 +387,12 @@ def test_backup_and_alert_units(write: Write, out: Path, settings: Any) -> None:
     assert "raftnode.service" not in alerts
 
 
+def test_health_checks_run_without_admins(write: Write, out: Path, settings: Any) -> None:
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"SITE_CHECKS": True}}
+    write()
+    assert directives(out, "alerts")["ExecStart"].endswith("--no-email")
+
+
 # -- Jobs, processes and Celery --------------------------------------------------------------------
 
 

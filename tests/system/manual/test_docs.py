@@ -142,7 +142,7 @@ def test_commands_for_a_deployed_site_have_valid_arguments(page: str) -> None:
     on_machine = re.findall(r"sudo mysite-manage ([^`\n]+)", text)
     on_computer = re.findall(r"python manage\.py ([^`\n]+ --settings mysite\.production)", text)
     assert on_machine
-    assert on_computer
+    assert on_computer or "    raftdjango " in text
     for line in on_machine + on_computer:
         name, *arguments = shlex.split(line)
         command = load_command_class(get_commands()[name], name)

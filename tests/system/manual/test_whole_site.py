@@ -56,6 +56,7 @@ from raftdjango.ops.health.overview import get_overview
 from raftdjango.ops.health.site_view import build_site_view
 backup_age.BACKUP_AGE_MAX_S = -60
 site = build_site_view([get_overview("cache"), get_overview("files")])
+backup_age.expect_backups(site)
 (problem,) = backup_age.check_backups(site)
 assert "files" in problem.text and "cache" not in problem.text
 """

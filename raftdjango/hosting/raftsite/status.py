@@ -1,79 +1,167 @@
-"""`raftsite status` and `raftsite releases`."""
+"""Show the site's health and its releases on the operator's computer."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.hosting.deploy.console import errors_of
-from raftdjango.hosting.deploy.remote import commands, inspection
+from raftdjango.hosting.deploy.remote import inspection
+from raftdjango.hosting.raftsite.machine_problems import find_machine_problems, find_mixed_releases
+from raftdjango.hosting.raftsite.site_status import Answer, ask
+from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.overview import Overview
+from raftdjango.ops.health.site_view import UNKNOWN_HEALTH, build_site_view
+from raftdjango.ops.health.verdict import add_problems, from_json, to_json
+from raftdjango.ops.subcommands.formatting import UNKNOWN, format_table
+from raftdjango.ops.subcommands.status_text import STATE_LABELS, format_health
+from raftdjango.wire.advice import site_command
+from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.remote.inspection import Report
     from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.ops.dialog import Dialog
+    from raftdjango.ops.health.site_view import SiteView
+    from raftdjango.wire.status import HealthStatus
 
-STATUS_ARGUMENTS = ["raftctl", "status", "--check", "--skip-checks", "--timeout=10"]
-STATE_PHRASES = {"failed": "has failed", "inactive": "is stopped"}
+NO_ANSWER_TEXT = "No machine returned the site's status."
+FREE_TEXT_KEYS = {"headline", "text", "next_step", "error", "description"}
+"""The keys of the JSON output whose values may quote a machine's output."""
 
 
-def show_status(session: Session) -> None:
-    """Show the machines and the cluster. Raise `OperationAborted` if anything is wrong."""
-    reports = session.ask_all(lambda machine: machine.call(inspection.get_report))
-    has_problems = False
-    for node in session.nodes:
-        problems = ["This machine is unavailable."]
-        if report := reports.get(node):
-            session.console.say(f"{node}: {_describe_release(report)}")
-            problems = _find_problems(report)
-        for problem in problems:
-            has_problems = True
-            session.console.say(f"{node}: {problem}")
-    if len({report["release"] for report in reports.values()}) > 1:
-        has_problems = True
-        session.console.say(
-            "The machines run different releases. Unless a deploy is in progress, deploy again."
-        )
-    if not _show_cluster(session) or has_problems:
+class Outcome(NamedTuple):
+    """What decides the exit status of each spelling of the command."""
+
+    is_healthy: bool
+    passes_raftsite: bool
+    """Whether `raftsite status` succeeds. Scripts rely on that, so new checks don't affect it."""
+
+
+def show_status(session: Session, dialog: Dialog) -> Outcome:
+    """Show the site's health, its problems and its machines."""
+    session.warns_of_failures = False
+    reports: dict[str, Report] = {}
+    answer = _no_answer()
+    # The session raises an error if every machine has failed, but it records each failure.
+    with session.console.working("Checking the site"), suppress(OperationAborted):
+        reports = session.ask_all(lambda machine: machine.call(inspection.get_report))
+        answer = _ask_best_machine(session, reports)
+    site = _combine(session, reports, answer)
+    result = to_json(site) | {
+        "survives": answer.summary["survives"],
+        "reported_by": answer.node,
+        "machines": [
+            _describe_machine(node, answer, reports.get(node), session.failures.get(node))
+            for node in session.nodes
+        ],
+    }
+    # The console would escape the colors, so the secrets are removed before formatting.
+    result = _redact(result, session.console.redact)
+    dialog.report(result, indent=2)
+    dialog.say("\n".join(format_health(from_json(result), dialog.style)))
+    session.console.say(_format_machines(result))
+    return Outcome(
+        is_healthy=site.state == Health.HEALTHY,
+        passes_raftsite=answer.passes_check and not session.failures and _are_in_service(reports),
+    )
+
+
+def check_status(session: Session, dialog: Dialog) -> None:
+    """Run `raftsite status`, which raises `OperationAborted` if the site has a problem."""
+    if not show_status(session, dialog).passes_raftsite:
         raise OperationAborted(
-            "The site has the problems shown above. To read its logs, run this command with "
-            "'logs' instead of 'status'."
+            f"The site has the problems shown above. For its logs, run '{site_command('logs')}'."
         )
 
 
-def _describe_release(report: Report) -> str:
-    if report["release"] is None:
-        return "No release has been started yet."
-    description = f" ({report['description']})" if report["description"] else ""
-    return f"Release {report['release']}{description}."
+def _ask_best_machine(session: Session, reports: dict[str, Report]) -> Answer:
+    def rank(machine: Machine) -> tuple[bool, bool, bool]:
+        report = reports[machine.node]
+        has_raftnode = machine.site.raftnode_unit not in report["stopped_units"]
+        return report["is_raftnode_ready"], has_raftnode, report["is_in_service"]
+
+    for machine in sorted(session.machines(), key=rank, reverse=True):
+        with session.tolerating_failure(machine.node):
+            return ask(machine)
+    return _no_answer()
 
 
-def _find_problems(report: Report) -> list[str]:
+def _no_answer() -> Answer:
+    """Describe a site that may well be working, for example if this computer is offline."""
+    problem = replace(Problem.create(ProblemKind.UNAVAILABLE_MACHINE), text=NO_ANSWER_TEXT)
+    health: HealthStatus = {**UNKNOWN_HEALTH, "problems": [problem.to_health_json()]}
+    overview = Overview("default", {"members": [], "health": health}, source=None)
+    return Answer(node=None, summary=to_json(build_site_view([overview])))
+
+
+def _combine(session: Session, reports: dict[str, Report], answer: Answer) -> SiteView:
     problems = [
-        f"{unit} {STATE_PHRASES.get(state, f'is {state}')}."
-        for unit, state in report["unit_states"].items()
+        Problem.create(ProblemKind.UNAVAILABLE_MACHINE, machine=node)
+        for node in session.failures
+        if answer.node and not answer.reports_down(node)
     ]
-    if report["maintenance"] is not None:
-        problems.append(f"This machine is in maintenance. {report['maintenance']}".strip())
-    elif report["has_missed_deploy"]:
-        problems.append(
-            "This machine has missed a deploy, so it leaves visitors and tasks to other machines. "
-            "Deploy again without --skip."
-        )
-    elif not report["is_in_service"]:
-        problems.append("The web server is not serving visitors.")
-    return problems
+    for node, report in reports.items():
+        problems += find_machine_problems(session.config.site(node), report, answer)
+    return add_problems(from_json(answer.summary), [*problems, *find_mixed_releases(reports)])
 
 
-def _show_cluster(session: Session) -> bool:
-    """Show the output of `raftctl status`, and return whether the cluster is healthy."""
-    machine = session.choose(session.machines())
-    with errors_of(machine.node):
-        result = machine.call(commands.manage, STATUS_ARGUMENTS)
-    session.console.say(f"\nThe cluster, as seen from {machine.node}:\n{result['stdout']}".rstrip())
-    error = result["stderr"].strip().removeprefix("CommandError: ")
-    if error not in result["stdout"]:  # The error of --check repeats the first line.
-        session.console.warn(error)
-    return result["status"] == 0
+def _are_in_service(reports: dict[str, Report]) -> bool:
+    return not find_mixed_releases(reports) and all(
+        report["is_in_service"]
+        and report["maintenance"] is None
+        and not (report["stopped_units"] or report["failed_runs"] or report["has_missed_deploy"])
+        for report in reports.values()
+    )
+
+
+def _describe_machine(
+    node: str, answer: Answer, report: Report | None, error: str | None
+) -> dict[str, Any]:
+    fields = ("is_in_service", "release", "description", "stopped_units", "failed_runs")
+    return {
+        "id": node,
+        "state": answer.raftnode_states.get(node),
+        **{field: report.get(field) if report else None for field in fields},
+        "error": error,
+    }
+
+
+def _redact(value: Any, redact: Callable[[str], str], key: str = "") -> Any:
+    if isinstance(value, dict):
+        return {name: _redact(item, redact, name) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_redact(item, redact) for item in value]
+    return redact(value) if value and key in FREE_TEXT_KEYS else value
+
+
+def _format_machines(result: dict[str, Any]) -> str:
+    machines = result["machines"]
+    headings = ["machine", "raftnode", "web server", "release"]
+    lines = ["", format_table(headings, [_machine_cells(machine) for machine in machines])]
+    # A problem's text may refer to "this machine", and a partitioned machine has its own view.
+    if result["reported_by"] and result["state"] != Health.HEALTHY:
+        lines.append(f"\nThis is the view from machine {result['reported_by']}.")
+    for machine in machines:
+        if machine["failed_runs"] and not result["problems"]:
+            units = ", ".join(machine["failed_runs"])
+            lines.append(f"\n{machine['id']}: The last run of these units failed: {units}.")
+        if machine["error"]:
+            lines.append(f"\n{machine['id']}: {machine['error']}")
+    return "\n".join(lines)
+
+
+def _machine_cells(machine: dict[str, Any]) -> list[str]:
+    state = machine["state"] or UNKNOWN
+    web_server = {True: "serving", False: "not serving", None: UNKNOWN}[machine["is_in_service"]]
+    release = machine["release"] or UNKNOWN
+    if machine["description"]:
+        release += f" ({machine['description']})"
+    return [machine["id"], STATE_LABELS.get(state, state), web_server, release]
 
 
 def show_releases(session: Session) -> None:

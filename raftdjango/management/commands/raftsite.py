@@ -117,7 +117,7 @@ def _run(session: Session, terminal: Terminal, options: Namespace) -> None:
 
     match options.subcommand:
         case "status":
-            status.show_status(session)
+            status.check_status(session, terminal)
         case "releases":
             status.show_releases(session)
         case "logs":

@@ -371,6 +371,17 @@ class ProblemKind(Enum):
         text="No alert service reports on the web server and other services of {peer}.",
     )
 
+    # -- Problems that only the operator's computer detects, in `hosting/raftsite`. -------------
+
+    UNAVAILABLE_MACHINE = Row(
+        Severity.NOTE,
+        text="{machine} could not be inspected over SSH.",
+        next_step="Fix the error that is shown for each machine, and run this command again.",
+    )
+    DIFFERENT_RELEASES = Row(
+        Severity.NOTE, text="The machines run different releases.", next_step=_DETAIL_ONLY
+    )
+
     UNKNOWN = Row(Severity.NOTICE)
     """The fallback for any code that is not defined here, such as a code from a newer release."""
 

@@ -98,11 +98,7 @@ def check_web_server(site: SiteView) -> Findings:
     """Return the reason why this machine's web server serves no visitors, if there is one."""
     node = get_settings().node_id
     if (explanation := _read_maintenance_file()) is not None:
-        if not explanation:
-            return [Problem.create(ProblemKind.CUTOVER, machine=node)]
-        # The explanation may end with a command, to which no period must be added.
-        problem = Problem.create(ProblemKind.MAINTENANCE, machine=node)
-        return [replace(problem, next_step=explanation)]
+        return [describe_maintenance(explanation, node)]
     unit = _show_unit("web")
     if not unit:
         return None
@@ -122,6 +118,14 @@ def check_units(site: SiteView) -> Findings:
         if _is_permanent_unit(name, path)
         and _is_stopped(_show_unit(path.name.removeprefix(f"{name}-")))
     ]
+
+
+def describe_maintenance(explanation: str, node: str) -> Problem:
+    """Return the problem for a maintenance file, which is empty while a cutover is in progress."""
+    if not explanation:
+        return Problem.create(ProblemKind.CUTOVER, machine=node)
+    # The explanation may end with a command, to which no period must be added.
+    return replace(Problem.create(ProblemKind.MAINTENANCE, machine=node), next_step=explanation)
 
 
 def describe_stopped_unit(unit: str, node: str) -> Problem:

@@ -25,7 +25,12 @@ def add_problems(site: SiteView, findings: Sequence[Problem]) -> SiteView:
     notes = [note for note in findings if note.kind in NOTE_KINDS]
     problems = [problem for problem in findings if problem.kind not in NOTE_KINDS]
     if problems and site.state == Health.HEALTHY:
-        site = site._replace(state=Health.DEGRADED.value, headline=f"Degraded: {problems[0].text}")
+        site = site._replace(
+            state=Health.DEGRADED.value,
+            headline=f"Degraded: {problems[0].text}",
+            # The healthy headline says which failures the cluster survives, which is still true.
+            impact=f"The databases are working. {site.headline.removeprefix('Healthy: ')}",
+        )
     return site._replace(problems=[*site.problems, *problems], notes=[*site.notes, *notes])
 
 

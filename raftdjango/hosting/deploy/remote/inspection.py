@@ -28,12 +28,15 @@ class Availability(TypedDict):
 
 
 class Report(TypedDict):
-    """What `raftsite status` shows for a machine."""
+    """What the status shows for a machine."""
 
     release: str | None
     description: str
-    unit_states: dict[str, str]
-    """The state of each unit that has failed, or that should be running and is not."""
+    stopped_units: list[str]
+    """The units that should be running and are not."""
+    failed_runs: list[str]
+    """The other units, such as jobs, whose last run failed."""
+    is_raftnode_ready: bool
     maintenance: str | None
     has_missed_deploy: bool
     is_in_service: bool
@@ -71,11 +74,13 @@ def get_report(site: Site) -> Report:
     return {
         "release": release,
         "description": list_releases(site).get(release or "", ""),
-        "unit_states": {
-            unit: state
-            for unit, state in states.items()
-            if state == "failed" or (unit in permanent and state != "active")
-        },
+        "stopped_units": [
+            unit for unit in states if unit in permanent and states[unit] != "active"
+        ],
+        "failed_runs": [
+            unit for unit in states if unit not in permanent and states[unit] == "failed"
+        ],
+        "is_raftnode_ready": probes.raftnode_problem(site) is None,
         "has_missed_deploy": probes.web_status(site) == "outdated",
         "maintenance": read_text(site.maintenance_file),
         "is_in_service": _is_in_service(site),

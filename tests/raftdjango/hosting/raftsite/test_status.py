@@ -1,42 +1,121 @@
 import fcntl
+import json
 
 import pytest
 from django.core.management import CommandError
 
+from raftdjango.management.commands import raftsite
+from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.ops.health.overview import Overview
+from raftdjango.ops.health.services import describe_stopped_unit
+from raftdjango.ops.health.site_view import build_site_view
+from raftdjango.ops.health.verdict import add_problems, to_json
+from tests.raftdjango.admin.statuses import member, status
+from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite.machines import NEW, OLD, run
 
 pytestmark = pytest.mark.needs("ssh")
 
+PRINT_ANSWER = 'echo Printed by the settings; cat "$MACHINE/answer"'
+REJECT_SUMMARY = 'case "$*" in *--summary) echo unrecognized arguments: --summary >&2; exit 2; esac'
 
-def test_a_healthy_site_is_shown_while_a_deploy_has_the_lock(hosts, capfd):
+
+@pytest.fixture(autouse=True)
+def _same_site_for_both_spellings(hosts, monkeypatch):
+    monkeypatch.setattr("raftdjango.cli.context.read_config", raftsite.read_config)
+
+
+def answer(host, *problems, cluster=None, exit_status=0):
+    site = build_site_view([Overview("default", cluster or status(), "n1")])
+    host.write("answer", json.dumps(to_json(add_problems(site, problems))))
+    host.on_manage(f"{PRINT_ANSWER}; exit {exit_status}")
+
+
+def read_problems(state="degraded"):
+    result = raftdjango("status", "--json")
+    site = json.loads(result.stdout)
+    assert (result.status, site["state"]) == (1, state)
+    assert "top-secret" not in result.stdout
+    return [(problem["code"], problem["member"]) for problem in site["problems"]]
+
+
+def test_a_healthy_site_is_shown_while_a_deploy_has_the_lock(hosts):
+    answer(hosts[0])
     with (hosts[0].root / "run/shop.deploy.lock").open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        run("status")
-    assert capfd.readouterr().out == (
-        f"n1: Release {OLD}.\nn2: Release {OLD}.\n\nThe cluster, as seen from n1:\nHealthy on n1\n"
-    )
-
-
-def test_the_problems_of_each_machine_are_shown(hosts, capfd):
-    hosts[0].go_down()
-    hosts[1].write("states/shop-celery.service", "inactive")
-    hosts[1].write("states/shop-backup.service", "failed")
-    hosts[1].write("var/lib/shop.maintenance", "A migration failed.\n")
-    with pytest.raises(CommandError, match="problems shown above"):
-        run("status")
-    assert capfd.readouterr().out.splitlines()[:5] == [
-        "n1: This machine is unavailable.",
-        f"n2: Release {OLD}.",
-        "n2: shop-backup.service has failed.",
-        "n2: shop-celery.service is stopped.",
-        "n2: This machine is in maintenance. A migration failed.",
+        result = raftdjango("status")
+    assert result.status == 0
+    assert result.stdout.splitlines() == [
+        "Healthy: The cluster can survive the loss of 1 more machine.",
+        "",
+        "machine  raftnode  web server  release",
+        f"n1       in sync   serving     {OLD}",
+        f"n2       in sync   serving     {OLD}",
     ]
 
 
-def test_an_unhealthy_cluster_is_an_error(hosts):
-    hosts[0].on_manage("exit 1")
+def test_a_new_check_fails_only_the_new_spelling(hosts, capfd):
+    one_server = status(members=[member("n1")])
+    answer(hosts[0], Problem.create(ProblemKind.FAILED_JOB, "Bad: top-secret."), cluster=one_server)
+    assert read_problems() == [("failed_job", None)]
+    run("status", "--node=n1")
+    output = capfd.readouterr().out
+    assert output.startswith("Degraded: Bad: [hidden].")
+    assert "does not yet survive the loss of that machine" in output
+    assert "Healthy" not in output
+
+
+@pytest.mark.parametrize(("exit_status", "backup"), [(1, "inactive"), (0, "failed")])
+def test_raftsite_keeps_its_reasons_to_fail(hosts, exit_status, backup):
+    answer(hosts[0], exit_status=exit_status)
+    hosts[0].write("states/shop-backup.service", backup)
     with pytest.raises(CommandError, match="problems shown above"):
         run("status", "--node=n1")
+
+
+def test_a_stopped_service_is_listed_once_whether_or_not_it_was_recorded(hosts):
+    web_server = Problem.create(ProblemKind.WEB_SERVER, machine="n1")
+    answer(hosts[0], web_server, describe_stopped_unit("shop-celery.service", "n1"))
+    for host in hosts:
+        host.write("states/shop-web.service", "failed")
+        host.write("states/shop-celery.service", "inactive")
+    hosts[1].install(NEW, {})
+    assert read_problems() == [
+        *((code, node) for node in ("n1", "n2") for code in ("web_server", "stopped_unit")),
+        ("different_releases", None),
+    ]
+
+
+def test_a_lost_machine_and_a_maintenance_page_are_one_problem_each(hosts):
+    hosts[1].go_down()
+    answer(hosts[0], cluster=status(member("n2", state="down")))
+    hosts[0].write("states/shop-celery.service", "inactive")
+    hosts[0].write("var/lib/shop.maintenance", "A migration failed.\n")
+    assert read_problems() == [("down", "n2"), ("maintenance", "n1")]
+
+
+def test_another_machine_answers_if_the_command_fails(hosts):
+    hosts[0].on_manage("echo top-secret >&2; exit 1")
+    answer(hosts[1])
+    assert read_problems() == [("unavailable_machine", "n1")]
+
+
+def test_the_health_is_unknown_if_no_machine_is_reached(hosts):
+    for host in hosts:
+        host.go_down()
+    result = raftdjango("status")
+    assert result.status == 1
+    assert result.stdout.startswith("Unknown: No machine")
+    assert "n2: The SSH login failed" in result.stdout
+    assert len(result.stderr.splitlines()) == 1
+
+
+def test_machines_with_an_earlier_release(hosts):
+    hosts[0].write("answer", json.dumps({"default": status()}))
+    error = "CommandError: Degraded: No worker takes the tasks."
+    hosts[0].on_manage(f"{REJECT_SUMMARY}; {PRINT_ANSWER}; echo {error} >&2; exit 1")
+    hosts[1].write("states/shop-backup.service", "failed")
+    assert read_problems() == [("untaken_tasks", None), ("failed_job", "n2")]
 
 
 def test_the_latest_release_comes_first_although_a_machine_missed_it(hosts, capfd):

@@ -1,6 +1,6 @@
 """Build the template context for the cluster page.
 
-This module only collects and formats data. The raftnodes assess the health of the cluster.
+This module only collects and formats data. `ops/health` assesses the health of the site.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from django.utils.translation import gettext_lazy as _
 from raftdjango.admin.actions import site_actions
 from raftdjango.admin.activity import activity_context
 from raftdjango.admin.diagram import draw_diagram
-from raftdjango.conf import get_settings
+from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.health.archive_status import describe_archive
 from raftdjango.ops.health.audit_trail import read_audit_trail
+from raftdjango.ops.health.checks import check_site
 from raftdjango.ops.health.overview import get_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, describe_replicas
 from raftdjango.ops.health.site_view import build_site_view
@@ -67,7 +68,7 @@ def page_context(aliases: Sequence[str], subcommands: Collection[str]) -> dict[s
     if not aliases:
         return context
     overviews, activity_sections = _query_raftnodes(aliases)
-    site = build_site_view(overviews)
+    site = assess(overviews)
     actions = [action for action in site_actions(site) if action.offer.subcommand in subcommands]
     now = datetime.now(UTC)
     members = [_member_context(machine, actions, now) for machine in site.machines]
@@ -78,6 +79,13 @@ def page_context(aliases: Sequence[str], subcommands: Collection[str]) -> dict[s
     else:
         context |= _database_table_context(site, now)
     return context | _site_context(site, members, actions)
+
+
+def assess(overviews: Sequence[Overview]) -> SiteView:
+    """Return the health of these databases, or of the whole site if no database is missing."""
+    site = build_site_view(overviews)
+    is_whole_site = {overview.alias for overview in overviews} == set(replicated_aliases())
+    return check_site(site) if is_whole_site else site
 
 
 def _query_raftnodes(aliases: Sequence[str]) -> tuple[list[Overview], dict[str, Any]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.contrib import messages
@@ -10,6 +11,7 @@ from django.contrib.messages.storage.session import SessionStorage
 from django.core.exceptions import PermissionDenied
 from django.http import FileResponse, Http404, HttpResponseRedirect
 from django.template.response import TemplateResponse
+from django.urls import NoReverseMatch, reverse
 from django.utils.http import urlencode
 from django.utils.text import Truncator
 from django.utils.translation import gettext
@@ -21,11 +23,11 @@ from raftdjango.admin.actions import (
     run_action,
     site_actions,
 )
-from raftdjango.admin.context import page_context
+from raftdjango.admin.context import assess, page_context
 from raftdjango.admin.log import log_action
 from raftdjango.conf import get_settings, replicated_aliases
+from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health.overview import get_overview, run_concurrently
-from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.ops.subcommands import OPERATIONS
 from raftdjango.wire.advice import MANAGE, START_RAFTNODE
 
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
 BUTTONS = {
     operation.name: operation.button for operation in OPERATIONS if operation.button is not None
 }
+TASK_PROBLEMS = [kind.code for kind in (ProblemKind.UNTAKEN_TASKS, ProblemKind.DEAD_LETTERS)]
 MESSAGE_LENGTH_MAX = 1200
 """Maximum length of a result message. Django drops messages that do not fit in the cookie."""
 
@@ -82,11 +85,22 @@ class ClusterPage:
         context = page_context(_page_aliases(request), permitted_subcommands)
         context |= _navigation_context(request) | (extra_context or {})
         context |= {"manage_command": MANAGE, "start_command": START_RAFTNODE}
+        context["tasks_url"] = self._tasks_url(request)
+        context["task_problems"] = TASK_PROBLEMS
         if "live" in request.GET:
             return TemplateResponse(request, "admin/raftdjango/_live.html", context)
         alias = context["selected_alias"]
         title = gettext("Database %s") % alias if alias else gettext("Cluster")
         return self._render(request, "cluster.html", {"title": title, **context})
+
+    def _tasks_url(self, request: HttpRequest) -> str | None:
+        """Return the URL of the queued tasks, if this admin site shows them to the user."""
+        with suppress(NoReverseMatch):
+            site_name = self._model_admin.admin_site.name
+            url = reverse("admin:raftdjango_celery_queuedtask_changelist", current_app=site_name)
+            if request.user.has_perm("raftdjango_celery.view_queuedtask"):
+                return url
+        return None
 
     def _render(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
         admin_site = self._model_admin.admin_site
@@ -160,7 +174,7 @@ class ClusterPage:
 
     def _render_confirmation(self, request: HttpRequest, form: _ActionForm) -> HttpResponse:
         """Render the confirmation page, or redirect back if the action is unavailable."""
-        site = build_site_view(run_concurrently((get_overview, alias) for alias in form.aliases))
+        site = assess(run_concurrently((get_overview, alias) for alias in form.aliases))
         for action in site_actions(site):
             offer = action.offer
             if offer.subcommand != form.subcommand or offer.node not in {form.node, ""}:

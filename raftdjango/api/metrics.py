@@ -13,12 +13,14 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 from raftdjango.node.problems import Problem
+from raftdjango.node.status.site_checks import checked_machines, reported_problems
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from raftdjango.ops.health.queues import Queue
+    from raftdjango.ops.health.site_view import SiteView
     from raftdjango.wire.status import (
         CountsStatus,
         HealthStatus,
@@ -156,7 +158,7 @@ def _last_contact_ms(member: MemberStatus) -> int | None:
 
 
 def _no_samples(status: Status) -> Iterable[Sample]:
-    """Return no samples. This is the reader for metrics that are not derived from the status."""
+    """Return no samples. This is the reader for metrics that do not come from one status."""
     return ()
 
 
@@ -459,6 +461,20 @@ CERTIFICATE = Metric(
     _no_samples,
     "Remaining validity period of this node's TLS certificate, or 0 if peers would reject it.",
 )
+SITE_HEALTH = Metric(
+    "site_health",
+    _no_samples,
+    "Health of all databases and services: 1 for the current state, 0 for all other states.",
+)
+SITE_PROBLEMS = Metric(
+    "site_problems",
+    _no_samples,
+    "Number of problems that the site's checks have found, by code and member.",
+)
+CHECKED_MACHINES = Metric(
+    "checked_machines", _no_samples, "Number of machines whose checks are up to date."
+)
+SITE = (SITE_HEALTH, SITE_PROBLEMS, CHECKED_MACHINES)
 QUEUES: dict[Metric, Callable[[Queue], float]] = {
     Metric(
         "queue_depth", _no_samples, "Number of tasks in the queue that are due but not yet started."
@@ -486,6 +502,24 @@ def exposition(groups: Mapping[str, Status], *, deprecated: bool = True) -> str:
         ]
         families.append(_render_family(metric, samples))
     return "".join(families)
+
+
+def render_site(site: SiteView) -> str:
+    """Render the metrics that cover all databases and services."""
+    statuses = [overview.status for overview in site.databases]
+    checked_count = len(checked_machines(statuses))
+    # Healthy databases do not prove that a site without checks is healthy.
+    is_known = checked_count > 0 or site.state != Health.HEALTHY
+    counts = Counter((problem.code, problem.machine) for problem in reported_problems(statuses))
+    problems = [
+        ("", {"code": code, "member": machine or ""}, count)
+        for (code, machine), count in counts.items()
+    ]
+    return (
+        _render_family(SITE_HEALTH, _state_samples(Health, site.state) if is_known else [])
+        + _render_family(SITE_PROBLEMS, problems)
+        + _render_family(CHECKED_MACHINES, [("", {}, checked_count)])
+    )
 
 
 def render_certificate(seconds_left: int) -> str:

@@ -28,6 +28,7 @@ from raftdjango.api.errors import RequestRejected, error_body, error_response
 from raftdjango.api.negotiation import SingleFormatNegotiation
 from raftdjango.api.permissions import IsStaffOrPeer
 from raftdjango.api.renderers import BatchRenderer, PlainJSONRenderer, TextRenderer
+from raftdjango.api.site import recorded_site
 from raftdjango.consistency import local
 from raftdjango.entries import member_name
 from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROCESS_HEADER, PROTOCOL
@@ -35,6 +36,7 @@ from raftdjango.node.link.http.server import REQUEST_KEY, UpgradeResponse
 from raftdjango.node.link.roster import PeerRejected
 from raftdjango.node.link.signing import RESPONSE_HEADER, SCHEME, StaleBoot
 from raftdjango.ops.health.queues import queues_by_group
+from raftdjango.ops.health.verdict import to_json
 from raftdjango.wire.peer_pb2 import Batch
 from raftdjango.wire.status import established_groups
 
@@ -234,7 +236,12 @@ class StatusView(EndpointView):
 
     def get(self, request: Request, group: str) -> Response:
         """Respond with the status that `raftctl status --json` prints."""
-        return Response(self.server.on_loop(find_served(request._request, group).status))
+        status = self.server.on_loop(find_served(request._request, group).status)
+        # A deploy polls every database, and each response must not cost the status of them all.
+        is_first = group == next(iter(node_of(request._request).groups))
+        if is_first and (site := recorded_site(self.status_by_group())):
+            return Response({**status, "site": to_json(site)})
+        return Response(status)
 
 
 class MetricsView(EndpointView):
@@ -250,6 +257,8 @@ class MetricsView(EndpointView):
         deprecated = request.query_params.get("deprecated") != "no"
         groups = self.status_by_group()
         text = metrics.exposition(groups, deprecated=deprecated)
+        if site := recorded_site(groups):
+            text += metrics.render_site(site)
         ready_groups = [group for group, status in groups.items() if status.get("ready")]
         text += metrics.render_queues(queues_by_group(ready_groups))
         if (certificate := self.server.certificate) is not None:

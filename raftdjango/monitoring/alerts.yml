@@ -60,11 +60,31 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The leader of database {{ $labels.group }} is changing frequently."
-      - alert: RaftdjangoBackupOld
-        expr: time() - max by (job, group) (raftdjango_last_backup_timestamp_seconds) > 2 * 86400
+
+  - name: raftdjango-site
+    rules:
+      # The delay is the default of ALERT_AFTER_S, after which the alert service sends an email.
+      - alert: RaftdjangoSiteProblem
+        expr: max by (job, code, member) (raftdjango_site_problems{code!="overdue_backup"}) > 0
+        for: 3m
         labels: { severity: warning }
         annotations:
-          summary: "The last backup of database {{ $labels.group }} is more than two days old."
+          summary: "The site has the problem {{ $labels.code }}{{ with $labels.member }} on {{ . }}{{ end }}. Its status shows the next step."
+      # The age also covers sites that schedule their own backups. The site's check also covers a
+      # database that has never been backed up.
+      - alert: RaftdjangoBackupOld
+        expr: >-
+          time() - max by (job, group) (raftdjango_last_backup_timestamp_seconds) > 26 * 3600
+          or on (job) max by (job) (raftdjango_site_problems{code="overdue_backup"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The daily backup{{ with $labels.group }} of database {{ . }}{{ end }} is overdue."
+      - alert: RaftdjangoSiteNotChecked
+        expr: max by (job) (raftdjango_checked_machines) == 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "No machine runs 'raftctl alerts', so the metrics omit the problems of web servers, tasks, jobs and certificates."
 
   - name: raftdjango-nodes
     rules:

@@ -92,6 +92,33 @@ tests:
       # The alert about a healed node ends after an hour.
       - { expr: *firing, eval_time: 70m }
 
+  - name: problems of the site, of which a brief restart is not reported
+    interval: 1m
+    input_series:
+      - { series: 'up{job="raftdjango",instance="a"}', values: 1x60 }
+      - { series: 'raftdjango_checked_machines{job="raftdjango",instance="a"}', values: 3x20 0x40 }
+      - { series: 'raftdjango_site_problems{job="raftdjango",instance="a",code="web_server",member="n2"}', values: 1x5 stale }
+      - { series: 'raftdjango_site_problems{job="raftdjango",instance="b",code="web_server",member="n2"}', values: 1x5 stale }
+      - { series: 'raftdjango_site_problems{job="raftdjango",instance="a",code="web_server",member="n3"}', values: _x4 1 1 stale }
+      - { series: 'raftdjango_site_problems{job="raftdjango",instance="a",code="overdue_backup"}', values: 1x20 }
+      - { series: 'raftdjango_last_backup_timestamp_seconds{job="raftdjango",instance="a",group="g"}', values: _x10 -93600x10 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - { value: 1, labels: '{alertname="RaftdjangoSiteProblem",member="n2"}' }
+          - { value: 1, labels: '{alertname="RaftdjangoBackupOld"}' }
+      - expr: *firing
+        eval_time: 60m
+        exp_samples:
+          - { value: 1, labels: '{alertname="RaftdjangoSiteNotChecked"}' }
+    alert_rule_test:
+      - alertname: RaftdjangoBackupOld
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { job: raftdjango, group: g, severity: warning }
+            exp_annotations: { summary: The daily backup of database g is overdue. }
+
   - name: slow writes
     interval: 1m
     input_series:

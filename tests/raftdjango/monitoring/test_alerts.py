@@ -8,10 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.api.metrics import CERTIFICATE, DEPRECATED, METRICS, QUEUES
+from raftdjango.api.metrics import CERTIFICATE, DEPRECATED, METRICS, QUEUES, SITE
+from raftdjango.conf import get_settings
+from raftdjango.node.link.http.tls import EXPIRY_WARNING_PERIOD
 from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES
+from raftdjango.ops.health.backup_age import BACKUP_AGE_MAX_S
 from tests.support.harness import ROOT
-from tests.support.harness.prometheus import alerts, dashboard_queries, promtool
+from tests.support.harness.prometheus import MONITORING, alerts, dashboard_queries, promtool
 
 CASES = Path(__file__).with_name("alert_cases.yml")
 MANUAL = ROOT / "docs/ref/monitoring.md"
@@ -36,9 +39,18 @@ def test_the_dashboards_queries_are_valid(tmp_path: Path) -> None:
     assert promtool("check", "rules", file) == ""
 
 
+def test_the_thresholds_are_those_of_the_status_and_the_emails() -> None:
+    rules = {rule["alert"]: rule for rule in alerts()}
+    assert f"> {BACKUP_AGE_MAX_S / 3600:g} * 3600" in rules["RaftdjangoBackupOld"]["expr"]
+    assert f'"value": {BACKUP_AGE_MAX_S},' in (MONITORING / "dashboard.json").read_text()
+    days = EXPIRY_WARNING_PERIOD.days
+    assert f"< {days} * 86400" in rules["RaftdjangoCertificateExpires"]["expr"]
+    assert rules["RaftdjangoSiteProblem"]["for"] == f"{get_settings().alert_after_s / 60:g}m"
+
+
 def test_the_manual_names_every_metric_and_no_other() -> None:
     text = MANUAL.read_text()
     named = set(re.findall(r"`raftdjango_(\w+)", text))
-    assert named == {metric.name for metric in (*METRICS, *DEPRECATED, *QUEUES, CERTIFICATE)}
+    assert named == {metric.name for metric in (*METRICS, *DEPRECATED, *QUEUES, *SITE, CERTIFICATE)}
     causes = {event.partition("_")[2] for event in LOCK_EVENT_NAMES.values() if event != "gave_up"}
     assert [cause for cause in causes if f"`{cause}`" not in text] == []

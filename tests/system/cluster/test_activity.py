@@ -132,6 +132,8 @@ def test_all_released_alerting_and_dashboard_metrics_are_exported(site: Site) ->
     # Only a node with TLS exports the certificate metric. It is checked in
     # tests/raftdjango/node/link/http/test_tls.py.
     named = set(re.findall(r"raftdjango_(\w+)", used)) - {"certificate_seconds_left"}
+    # These metrics need a problem or the alert service. See tests/system/health.
+    named -= {"problems", "site_problems", "site_health"}
 
     def exported(query: str) -> set[str]:
         return set(re.findall(r"^raftdjango_(\w+)", scrape(site, leader, query), re.MULTILINE))

@@ -65,7 +65,8 @@ OPS_LAYERS = [
     "adoption",
     "backups repair timelines",
     "certificates conversion health media packages text",
-    "arguments cron dialog errors local_node parallel site_databases",
+    "arguments cron dialog local_node parallel site_databases",
+    "errors",
 ]
 HOSTING_LAYERS = ["raftsite subcommands", "cutover fingerprint systemd", "proxy", "deploy"]
 SHARED = {

@@ -1,4 +1,4 @@
-"""`raftctl deploy`: install a project on the machines in `NODES` over SSH, without downtime.
+"""`raftdjango deploy`: install a project on the machines in `NODES` over SSH, without downtime.
 
 A deploy keeps no state on the developer's computer. It asks the machines what they have, and does
 whatever is missing. That is why the first installation, an update, a new machine and the completion

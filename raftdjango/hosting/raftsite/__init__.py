@@ -7,6 +7,7 @@ retained release, take the deploy lock.
 session.py      logs in to the machines that are up, and chooses one for a command
 relay.py        runs `raftctl` on a machine, with its output and questions on this computer
 private_files.py  chooses the default location of saved secrets and backups
+secrets_offer.py  offers to save the secrets after the first deploy
 status.py       status and releases
 logs.py         logs
 manage.py       manage

@@ -105,6 +105,9 @@ def test_every_argument_of_a_subcommand_is_documented(name: str) -> None:
     if name == "deploy":
         assert "](deploy.md)" in section
         section = text_below("ref/deploy.md", "Options")
+        # The table is for the console script, and the text below it lists the differences.
+        section = re.sub(r"\| `--(drop-data|trust-new-hosts)`.*\n", "", section)
+        section += text_below("ref/deploy.md", "Differences of `raftctl deploy`")
     common = documented_arguments(text_below("ref/raftctl.md", "Common options"))
     documented = [*common, *documented_arguments(section)]
     assert sorted(documented) == sorted(own_arguments(subcommand_parser(name)))

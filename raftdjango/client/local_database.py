@@ -10,7 +10,12 @@ import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.conf import lists_several_nodes, raftctl
+from django.core.exceptions import ImproperlyConfigured
+
+from raftdjango.conf import get_settings, lists_several_nodes, raftctl, raw_settings
+from raftdjango.data_dir.database_marker import is_database_recorded
+from raftdjango.data_dir.errors import RESET_ADVICE
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.system_tables.schema import project_tables_and_views, read_state, stored_outcome
 
 if TYPE_CHECKING:
@@ -26,7 +31,7 @@ def connect_read_only(path: Path) -> sqlite3.Connection:
     return sqlite3.connect(uri, uri=True, isolation_level=None, timeout=5.0)
 
 
-def _connect_after_recovery(path: Path) -> sqlite3.Connection:
+def connect_after_recovery(path: Path) -> sqlite3.Connection:
     """Let SQLite roll back any interrupted transaction, and then open a read-only connection.
 
     A rollback journal says nothing about whose file this is. Even a replicated database has a
@@ -56,7 +61,7 @@ def has_project_tables(path: Path) -> bool:
     if not path.exists():
         return False
     try:
-        with closing(_connect_after_recovery(path)) as connection:
+        with closing(connect_after_recovery(path)) as connection:
             return bool(project_tables_and_views(connection))
     except (sqlite3.Error, UnicodeDecodeError):
         return True
@@ -76,7 +81,7 @@ def adoption_problem(path: Path) -> str | None:
     """
     if not path.exists():
         return None
-    with closing(_connect_after_recovery(path)) as connection:
+    with closing(connect_after_recovery(path)) as connection:
         state = read_state(connection, any_format_version=True)
         tables = project_tables_and_views(connection)
     if not tables or (state is not None and state.applied_index):
@@ -89,6 +94,8 @@ def adoption_problem(path: Path) -> str | None:
 
 def how_to_adopt(path: Path) -> str:
     """Return the steps that import the file into the cluster."""
+    if _was_replaced_in_development(path):
+        return RESET_ADVICE
     command = raftctl("adopt", path)
     if not lists_several_nodes():
         return (
@@ -102,6 +109,15 @@ def how_to_adopt(path: Path) -> str:
         "this machine will download it, and you must not import the file. Otherwise, import the "
         f"file into the cluster with: {command} {path}.before"
     )
+
+
+def _was_replaced_in_development(path: Path) -> bool:
+    try:
+        data_dir = get_settings().data_dir
+        is_development = not raw_settings().get("NODES") and not is_replica(data_dir)
+        return is_development and is_database_recorded(data_dir, path)
+    except (ImproperlyConfigured, OSError):
+        return False
 
 
 def local_outcome(path: Path, proposal_id: bytes) -> tuple[ApplyResult | None, AppliedState | None]:

@@ -112,17 +112,18 @@ class Starter:
         This can happen if the file was deleted, or if power was lost while a node was running.
         """
         if is_nearly_empty(database) and has_lost_data(self._directory, database):
-            if not database.exists():  # A developer may have deleted the file to start over.
+            was_deleted = not database.exists()
+            self.start()
+            if was_deleted:  # A developer may have deleted the file to start over.
                 logger.warning(
-                    "The database file %s is missing. The raftnode will recreate it, with all its "
-                    "rows, from %s. To start over with an empty database, delete that directory "
-                    "and the files of all replicated databases. To delete only the rows, run "
-                    "'%s flush'.",
+                    "The database file %s was missing. The raftnode is rebuilding it, with all "
+                    "its rows, from %s. To start over with an empty database, delete the file "
+                    "again, and run 'raftdjango reset' before any other command. To delete only "
+                    "the rows, run '%s flush'.",
                     database,
                     self._directory,
                     MANAGE,
                 )
-            self.start()
         elif self._was_interrupted():
             # If the node fails to start, reads still work, and the next write reports the error.
             with suppress(ClusterUnavailable):

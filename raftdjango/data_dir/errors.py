@@ -10,9 +10,18 @@ from raftdjango.wire.advice import MANAGE
 if TYPE_CHECKING:
     from pathlib import Path
 
+RESET_ADVICE = (
+    "To continue with the database as it is now, stop all processes that use it, and run "
+    "'raftdjango reset'. That command sets the Raft log aside and deletes no data."
+)
+"""The advice for a database file that was deleted or replaced in a project without `NODES`."""
+
 
 class StartupError(Exception):
     """Raised when the raftnode cannot start. The message explains the problem and how to fix it."""
+
+    replaced_database: Path | None = None
+    """The database file that does not match the log, if that mismatch is the problem."""
 
 
 class SnapshotNeeded(StartupError):

@@ -26,6 +26,7 @@ from django.conf import settings as django_settings
 from raftdjango.client.starter import CONFIG_VARIABLE
 from raftdjango.conf import Settings
 from raftdjango.data_dir import layout
+from raftdjango.data_dir.errors import RESET_ADVICE
 from raftdjango.data_dir.lock import DataDirInUse
 from raftdjango.data_dir.on_demand_files import FileLock, OnDemandReport, is_locked, write_report
 from raftdjango.entries import FORMAT_VERSION
@@ -152,6 +153,17 @@ def _inode(path: Path) -> int | None:
         return None
 
 
+def _explain(error: StartupError, data_dir: Path) -> str:
+    """Return the message for a developer, who has no use for log indexes and cluster ids."""
+    if error.replaced_database is None:
+        return str(error)
+    return (
+        f"Database file {error.replaced_database} does not match the Raft log in {data_dir}, "
+        f"because the file or the log was deleted or replaced. {RESET_ADVICE} If the change was an "
+        f"accident, see {data_dir / layout.ON_DEMAND_LOG} for other remedies."
+    )
+
+
 def main() -> None:
     """Run the node that the environment describes, and record the outcome in its report file."""
     config = json.loads(os.environ.pop(CONFIG_VARIABLE))
@@ -173,8 +185,8 @@ def main() -> None:
     except DataDirInUse as error:
         logger.info("%s", error)  # Another raftnode acquired the lock first.
     except StartupError as error:
-        failure = str(error)
-        logger.error("%s", failure)
+        logger.error("%s", error)
+        failure = _explain(error, settings.data_dir)
     write_report(
         running_lock, OnDemandReport("failed", failure=failure) if failure else OnDemandReport()
     )

@@ -123,7 +123,18 @@ def check_applied_state(
     path: Path, state: AppliedState, identity: Identity, log: LogReader, group_dir: Path
 ) -> None:
     """Raise `StartupError` if the database does not match the data directory's identity and log."""
-    check_database_owner(path, state, identity, group_dir)
+    try:
+        check_database_owner(path, state, identity, group_dir)
+        _check_log_position(path, state, identity, log, group_dir)
+    except StartupError as error:
+        if not state.group_name or state.group_name == identity.group:
+            error.replaced_database = path
+        raise
+
+
+def _check_log_position(
+    path: Path, state: AppliedState, identity: Identity, log: LogReader, group_dir: Path
+) -> None:
     index = state.applied_index
     set_aside = raftctl("set-aside", identity.group)
     stop_index = _read_stop_index(group_dir)

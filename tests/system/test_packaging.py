@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango import __version__
+from raftdjango.init.requirements.wheels import RAFTDJANGO
 from tests import ROOT
 
 pytestmark = pytest.mark.extended
@@ -22,6 +23,11 @@ BUILD = "import sys; from setuptools import build_meta as b; print(getattr(b, sy
 SETTINGS = """
 INSTALLED_APPS += ["raftdjango"]
 DATABASES["default"]["ENGINE"] = "raftdjango.backends.sqlite3"
+"""
+VENDOR = """
+from pathlib import Path
+from raftdjango.init.requirements.wheels import RAFTDJANGO
+RAFTDJANGO.write(Path.cwd())
 """
 WRITE = """
 import raftcore, raftdjango
@@ -43,10 +49,12 @@ def python(*arguments: str | Path, cwd: Path, env: dict[str, str] | None = None)
 
 def copy_sources(target: Path) -> Path:
     """Copy the sources, because a build leaves directories behind."""
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, target)
-    for name in ("raftcore", "raftdjango", "demo_site", "tests/demo_site"):
-        shutil.copytree(ROOT / name, target / name, ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("raftcore", "raftdjango", "docs", "demo_site", "tests/demo_site"):
+        shutil.copytree(
+            ROOT / name, target / name, ignore=shutil.ignore_patterns("__pycache__", "_build")
+        )
     return target
 
 
@@ -72,6 +80,16 @@ def build(copy: Path, hook: str) -> set[str]:
 def names_in(wheel: Path) -> set[str]:
     with zipfile.ZipFile(wheel) as opened:
         return set(opened.namelist())
+
+
+def pages_in(wheel: Path) -> set[str]:
+    return {name for name in names_in(wheel) if name.startswith("raftdjango/manual/docs/")}
+
+
+def test_built_and_vendored_wheels_have_the_whole_manual(dist: Path, tmp_path: Path) -> None:
+    pages = {f"raftdjango/manual/{path.relative_to(ROOT)}" for path in ROOT.glob("docs/**/*.md")}
+    RAFTDJANGO.write(tmp_path)
+    assert pages_in(dist / WHEEL) == pages_in(tmp_path / RAFTDJANGO.path) == pages
 
 
 def test_editable_install_emits_no_warnings(copy: Path) -> None:
@@ -127,6 +145,14 @@ def test_a_new_project_writes_a_row_with_what_pip_installs(dist: Path, tmp_path:
 
     env = os.environ | {"PYTHONPATH": str(target)}
     env.pop("DJANGO_SETTINGS_MODULE", None)
+    script = target / "bin/raftdjango"
+    assert "What to do:" in python(script, "help", "no_majority", cwd=tmp_path, env=env)
+    python("-c", VENDOR, cwd=tmp_path, env=env)
+    assert pages_in(tmp_path / "vendor" / WHEEL) == pages_in(dist / WHEEL)
+    with zipfile.ZipFile(tmp_path / "vendor" / WHEEL) as wheel:
+        entry_points = f"raftdjango-{__version__}.dist-info/entry_points.txt"
+        assert wheel.read(entry_points) == (target / entry_points).read_bytes()
+
     python("-m", "django", "startproject", project.name, cwd=tmp_path, env=env)
     with (project / "project/settings.py").open("a") as settings:
         settings.write(SETTINGS)

@@ -12,7 +12,9 @@ from django.core.checks import Tags
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 
-from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
+from raftdjango.conf import database_path, get_settings, group_of, raw_settings, replicated_aliases
+from raftdjango.data_dir.errors import RESET_ADVICE
+from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import OperatorCommand
@@ -112,7 +114,9 @@ class Command(OperatorCommand):
 
             ready_line = f"raftnode {settings.node_id} ready"
             failure = run_node(make_node, on_ready=lambda: self._write_line(ready_line))
-        except (StartupError, ImproperlyConfigured) as error:
+        except StartupError as error:
+            raise CommandError(_explain(error)) from error
+        except ImproperlyConfigured as error:
             raise CommandError(str(error)) from error
         if failure:
             raise CommandError(failure)
@@ -162,3 +166,22 @@ def _parse_url(text: str) -> str:
             f"{text!r} is not a valid URL. {problem} Use the form http://10.0.0.1:7001."
         )
     return text.rstrip("/")
+
+
+def _explain(error: StartupError) -> str:
+    """Return the error's message, and add `raftdjango reset` as a remedy if it would work."""
+    from raftdjango.node.sole_member import check_databases, check_logs
+
+    if error.replaced_database is None or raw_settings().get("NODES"):
+        return str(error)
+    databases = {group_of(alias): database_path(alias) for alias in replicated_aliases()}
+    lock = DataDirLock(get_settings().data_dir)
+    try:
+        lock.acquire()
+        check_databases(get_settings(), databases)
+        check_logs(get_settings(), databases)
+    except StartupError:
+        return str(error)
+    finally:
+        lock.release(str(error))
+    return f"{error}\n{RESET_ADVICE}"

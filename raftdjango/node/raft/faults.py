@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from raftcore.errors import EntriesLost, InvariantViolation
 from raftcore.storage.errors import LogDamaged
 from raftdjango.applier.restoring import RestoreFileMissing
-from raftdjango.conf import raftctl
+from raftdjango.conf import raftctl, raw_settings
 from raftdjango.fileio.space import bytes_needed_to_resume, describe_shortage, is_full, is_writable
 from raftdjango.node.problems import ProblemKind, sentence, with_reason
 from raftdjango.node.raft.watermarks import mark_entries_lost
@@ -53,12 +53,15 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
         state.request_snapshot("The cluster's database was restored.", error.index)
     elif isinstance(error, RestoreFileMissing):
         # The database was lost, and the log does not contain the file that was restored or adopted.
-        state.problems[ProblemKind.DAMAGED] = (
+        problem = (
             f"The database cannot be rebuilt from the log because entry {error.index} restores a "
             "file that no longer exists. Stop the raftnode, run "
             f"'{raftctl('set-aside', state.name)}', and start the raftnode again. Then load a "
             f"backup with '{raftctl('adopt', state.name)} FILE'."
         )
+        if not raw_settings().get("NODES"):
+            problem += " To start over instead, delete the database, and run 'raftdjango reset'."
+        state.problems[ProblemKind.DAMAGED] = problem
     else:
         logger.critical(
             "Group %s: Node %s has stopped applying entries at index %d: %s No data has been "

@@ -1,1 +1,1 @@
-"""Converts an ordinary SQLite database into a replicated database."""
+"""Makes an existing SQLite file the database of a cluster."""

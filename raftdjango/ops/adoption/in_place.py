@@ -108,6 +108,15 @@ def adopt_in_place(alias: str, progress: ProgressCallback) -> Adopted:
                 gettext("The database has already been adopted by another command.")
             )
         check_logs(settings, [group])
+        return adopt_while_locked(alias, progress)
+
+
+def adopt_while_locked(alias: str, progress: ProgressCallback) -> Adopted:
+    """Adopt the file of a cluster's only member. The caller must have locked the node's files."""
+    settings = get_settings()
+    group = group_of(alias)
+    database = database_path(alias)
+    with _abort_on_error(database), ExitStack() as stack:
         work_dir = settings.data_dir / layout.ADOPT_WORK_FILE.format(group)
         unsynced.make_empty_directory(work_dir)
         stack.callback(unsynced.remove_tree, work_dir)

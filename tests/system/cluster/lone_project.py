@@ -75,6 +75,21 @@ def manage(*arguments: str) -> str:
     return output.getvalue()
 
 
+def reset(status: int = 0) -> str:
+    """Run `raftdjango reset`, check its exit status, and return its output."""
+    from tests.raftdjango.cli.script import raftdjango
+
+    result = raftdjango("reset")
+    assert result.status == status, result
+    return result.stdout + result.stderr
+
+
+def interrupt_reset(function: str) -> str:
+    """Press Ctrl-C when `raftdjango reset` calls a function of `fileio.durable`."""
+    with mock.patch(f"raftdjango.fileio.durable.{function}", side_effect=KeyboardInterrupt):
+        return reset(status=130)
+
+
 def adopt_and_die(point: int) -> int:
     """Adopt the database in a child process, and return the child's exit status.
 

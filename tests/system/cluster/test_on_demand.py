@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import itertools
-import json
 import os
 import shutil
 import signal
 import sqlite3
-import subprocess
 import sys
-import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 import requests
@@ -31,111 +27,14 @@ from raftdjango.node.errors import StartupError
 from raftdjango.node.raft.opening import open_group
 from raftdjango.node.sole_member import check_logs
 from tests.support.harness import Cluster
-from tests.support.harness.forked import ROOT
-from tests.support.harness.measuring import save_coverage
 from tests.support.harness.ports import free_ports
 from tests.support.node.wakeups import next_changes
 from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.system.cluster import lone_users
+from tests.system.cluster.lone_users import Project
 
-SCRIPT = Path(__file__).with_name("lone_project.py")
-
-
-class User(subprocess.Popen[str]):
-    """A process of the project that runs as if it had its own terminal."""
-
-    def begin(self, expression: str) -> None:
-        self.stdin.write(f"{expression}\n")
-        self.stdin.flush()
-
-    def result(self) -> Any:
-        line = self.stdout.readline()
-        assert line, self.stderr.read()
-        return json.loads(line)
-
-    def call(self, expression: str) -> Any:
-        self.begin(expression)
-        return self.result()
-
-
-class Project:
-    """A directory with a database, and the processes that were started for it."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.data_dir = directory / "raft"
-        self.database = directory / "db.sqlite3"
-        self.files = {"default": "db.sqlite3"}
-        self._users: list[User] = []
-
-    def user(self, *command: str, **raftdjango: Any) -> User:
-        user = User(
-            [sys.executable, "-P", SCRIPT, self.directory, *command],
-            env={
-                **os.environ,
-                "PYTHONPATH": str(ROOT),
-                "LONE_FILES": json.dumps(self.files),
-                "LONE_SETTINGS": json.dumps({"COMMIT_TIMEOUT_S": 60, **raftdjango}),
-            },
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            start_new_session=True,
-        )
-        self._users.append(user)
-        return user
-
-    def is_running(self) -> bool:
-        return is_locked(self.data_dir / layout.ON_DEMAND)
-
-    def pid(self) -> int:
-        return int((self.data_dir / "lock").read_text())
-
-    def log(self) -> str:
-        return (self.data_dir / "raftnode.log").read_text()
-
-    def rows(self, file: Path | None = None) -> int:
-        with closing(sqlite3.connect(file or self.database, timeout=TIMEOUT_S)) as connection:
-            return connection.execute("SELECT count(*) FROM note").fetchone()[0]
-
-    def make_ordinary(self, page_size: int = 4096) -> None:
-        """Create a plain SQLite database that has one row and has used two keys."""
-        with closing(sqlite3.connect(self.database)) as connection:
-            connection.executescript(
-                f"PRAGMA page_size = {page_size};"
-                "CREATE TABLE note (id integer PRIMARY KEY AUTOINCREMENT, text text);"
-                "INSERT INTO note (text) VALUES ('old'), ('deleted');"
-                "DELETE FROM note WHERE id = 2"
-            )
-
-    def close(self) -> None:
-        save_coverage(*self._users)
-        for user in self._users:
-            with suppress(BrokenPipeError), user:
-                user.kill()
-        if self.data_dir.exists() and (claimed := claim(self.data_dir)):
-            claimed.release()
-        assert not self.is_running()
-
-
-@pytest.fixture
-def new_project() -> Iterator[Callable[..., Project]]:
-    projects: list[Project] = []
-    # The paths of pytest's temporary directories may be too long for the node's socket.
-    with tempfile.TemporaryDirectory(prefix="lone") as parent:
-
-        def make(directory: Path | None = None) -> Project:
-            projects.append(Project(directory or Path(tempfile.mkdtemp(dir=parent))))
-            return projects[-1]
-
-        yield make
-        for project in projects:
-            project.close()
-
-
-@pytest.fixture
-def project(new_project: Callable[..., Project]) -> Project:
-    return new_project()
+new_project = lone_users.new_project
+project = lone_users.project
 
 
 def test_node_starts_on_first_write_and_exits_after_the_last_process(
@@ -251,7 +150,7 @@ def test_deleted_database_is_rebuilt_with_advice_on_starting_over(project: Proje
     assert user.call("count()") == 1
     user.call("connections.close_all()")
     delete_the_file()
-    shutil.rmtree(project.data_dir)
+    assert "is now empty" in user.call("reset()")
     assert user.call("create_table() or count()") == 0
     assert user.communicate()[1].count("To start over with an empty database") == 1
 
@@ -285,6 +184,7 @@ def test_member_of_a_larger_cluster_is_not_started_on_demand(
     create = "sql('CREATE TABLE t (id integer PRIMARY KEY)')"
     log = {path: path.read_bytes() for path in member.data_dir.glob("default/log/*.wal")}
     assert f"{member.database} belongs to a cluster that includes n2, but" in user.call(create)
+    assert "belongs to a cluster that includes n2" in user.call("reset(status=1)")
     user.call("connection.close()")
     for file in member.directory.glob("db.sqlite3*"):
         file.unlink()
@@ -375,7 +275,8 @@ def test_database_cannot_be_used_without_its_own_log(project: Project) -> None:
     assert f"contains the log of {project.database.resolve()}" in project.user().call("write()")
 
     shutil.rmtree(project.data_dir)
-    assert "raftctl recover" in user.call("write()")
+    assert "raftnode.log for other remedies" in user.call("write()")
+    assert "raftctl recover" in project.log()
     user.call("manage('raftctl', 'recover', '--yes')")
     assert user.call("write() or count()") == 2
 

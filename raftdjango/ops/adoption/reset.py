@@ -1,0 +1,218 @@
+"""`raftdjango reset`: continue from the database files that a developer has deleted or replaced.
+
+A raftnode trusts its log more than its database file. This command declares that the file is right:
+
+* If the file is missing or empty, the log is set aside, so the next write forms a new cluster.
+* An ordinary SQLite file is adopted.
+* A replicated file gets a new cluster, as in a recovery, except that the log is not applied.
+
+A database that matches its log is left alone, so an interrupted command can simply be run again.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+from django.db import connections
+
+from raftcore.storage.errors import StorageError
+from raftdjango.applier import EnvironmentFault
+from raftdjango.applier.database import register_functions
+from raftdjango.client.local_database import connect_after_recovery
+from raftdjango.conf import (
+    database_path,
+    get_settings,
+    group_of,
+    is_cache_only,
+    raw_settings,
+    replicated_aliases,
+)
+from raftdjango.data_dir.errors import StartupError
+from raftdjango.data_dir.identity import cluster_ids, open_identity
+from raftdjango.data_dir.replica_marker import check_not_replica
+from raftdjango.data_dir.set_aside_marker import SetAsideMarker
+from raftdjango.manual import help_command
+from raftdjango.node.database.quarantine import is_lost
+from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_user
+from raftdjango.node.raft.opening import open_log
+from raftdjango.node.sole_member import check_databases, check_logs
+from raftdjango.node.startup_checks import check_applied_state
+from raftdjango.ops.adoption.in_place import adopt_while_locked
+from raftdjango.ops.adoption.leftover_wal import set_aside_leftover_wal
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.repair.recover import files_locked, start_new_cluster
+from raftdjango.ops.repair.set_aside import Plan, Selection
+from raftdjango.sql.integrity import describe_corruption, find_corruption, may_be_corruption
+from raftdjango.system_tables.schema import project_tables_and_views, read_state
+from raftdjango.wire.advice import MANAGE
+from raftdjango.wire.wording import sentence
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftdjango.ops.dialog import Dialog
+    from raftdjango.system_tables.schema import AppliedState
+
+RAFTNODE_IS_RUNNING = (
+    "Nothing was changed, because a raftnode that you started or another command is using this "
+    "project's files. Stop it, and run this command again."
+)
+
+
+class Change(Enum):
+    """What the developer has done to a database file."""
+
+    DELETED = auto()
+    ORDINARY_COPY = auto()
+    REPLICATED_COPY = auto()
+
+
+def reset(dialog: Dialog) -> None:
+    """Reset each database that does not match its log, or raise `OperationAborted`."""
+    if raw_settings().get("NODES"):
+        raise OperationAborted(
+            "Nothing was changed, because RAFTDJANGO['NODES'] is set, and this command is only for "
+            f"development. To replace a cluster's data, see '{help_command('guides/undo')}'."
+        )
+    if not replicated_aliases():
+        raise OperationAborted("There is nothing to reset, because no database is replicated.")
+    connections.close_all()  # An app may have queried a database while Django was starting.
+    try:
+        check_not_replica(get_settings().data_dir)
+        with files_locked(RAFTNODE_IS_RUNNING):
+            _prepare_files(dialog)
+            _reset_changed_databases(dialog)
+    except (StartupError, sqlite3.Error, EnvironmentFault, StorageError) as error:
+        raise OperationAborted(f"The databases could not be reset. {sentence(error)}") from error
+
+
+def _prepare_files(dialog: Dialog) -> None:
+    """Check that no other process or machine needs the files, and make them safe to open."""
+    settings = get_settings()
+    databases = {group_of(alias): database_path(alias) for alias in replicated_aliases()}
+    for database in databases.values():
+        if process := describe_sqlite_user(database):
+            raise OperationAborted(
+                f"Nothing was changed, because {process} has {database} open. Stop the "
+                "development server and any workers or shells, and run this command again."
+            )
+    _finish_setting_aside(dialog)
+    check_logs(settings, databases)
+    ids = cluster_ids(settings.data_dir)
+    for group, database in databases.items():
+        if kept := set_aside_leftover_wal(database.resolve(), ids.get(group)):
+            dialog.say(f"{database}-wal was older than the database, and was moved to {kept}.")
+    check_databases(settings, databases)
+
+
+def _finish_setting_aside(dialog: Dialog) -> None:
+    unfinished = SetAsideMarker.read(get_settings().data_dir)
+    if unfinished is None:
+        return
+    for alias in replicated_aliases():
+        if Selection([alias], only=None).options == unfinished.options:
+            _start_empty(alias, dialog)
+            return
+    raise OperationAborted(f"Nothing was changed. {unfinished.advice}")
+
+
+def _reset_changed_databases(dialog: Dialog) -> None:
+    changes = {alias: change for alias in replicated_aliases() if (change := _find_change(alias))}
+    if not changes:
+        dialog.say(
+            "Every database matches its log, so nothing needs to be reset. To start with an empty "
+            "database, delete its file, and run this command before any other."
+        )
+        return
+    # Cached values describe the former rows. Empty the cache first, because a repeated command
+    # could not tell that this step is still missing.
+    caches = [alias for alias in replicated_aliases() if is_cache_only(group_of(alias))]
+    for alias in caches:
+        _start_empty(alias, dialog)
+    for alias in replicated_aliases():
+        if alias not in caches:
+            _continue_after(changes.get(alias), alias, dialog)
+    dialog.say(f"Next, run '{MANAGE} migrate', and restart any running server or worker.")
+
+
+def _find_change(alias: str) -> Change | None:
+    group = group_of(alias)
+    database = database_path(alias)
+    cluster_id = cluster_ids(get_settings().data_dir).get(group)
+    state, has_tables = _read_file(database)
+    if state is None or not state.cluster_id:
+        if has_tables:
+            return Change.ORDINARY_COPY
+        return Change.DELETED if cluster_id else None
+    if state.group_name != group:
+        raise OperationAborted(
+            f"{database} is a copy of the database {state.group_name!r}, not of {group!r}. Put the "
+            "right file there, and run this command again."
+        )
+    if state.cluster_id == cluster_id and _matches_log(database, state, group):
+        return None
+    return Change.REPLICATED_COPY
+
+
+def _read_file(database: Path) -> tuple[AppliedState | None, bool]:
+    """Check a file's integrity, and return its applied state and whether it has any tables."""
+    if is_lost(database):
+        return None, False
+    try:
+        with closing(connect_after_recovery(database)) as connection:
+            register_functions(connection)
+            corruption = find_corruption(connection)
+            if not corruption:
+                return read_state(connection), bool(project_tables_and_views(connection))
+    except (sqlite3.Error, UnicodeDecodeError) as error:
+        if not may_be_corruption(error):
+            raise
+        corruption = describe_corruption(error)
+    raise OperationAborted(
+        f"{database} is corrupt ({corruption}). This can happen if a database is copied or "
+        "replaced while it is in use. Move the file and any -wal and -shm files elsewhere, put an "
+        "intact copy in its place if you have one, and run this command again."
+    )
+
+
+def _matches_log(database: Path, state: AppliedState, group: str) -> bool:
+    settings = get_settings()
+    directory = settings.group_dir(group)
+    try:
+        identity = open_identity(directory, group=group, node_id=settings.node_id)
+        with closing(open_log(directory)) as log:
+            check_applied_state(database, state, identity, log, directory)
+            return state.applied_index == log.last_index
+    except StartupError:
+        return False
+
+
+def _continue_after(change: Change | None, alias: str, dialog: Dialog) -> None:
+    database = database_path(alias)
+    old_log = None
+    match change:
+        case None:
+            dialog.say(f"Database {alias} is unchanged, and keeps its data in {database}.")
+        case Change.DELETED:
+            _start_empty(alias, dialog)
+        case Change.ORDINARY_COPY:
+            _, original, old_log = adopt_while_locked(alias, dialog.step("Checking the file"))
+            dialog.say(f"Database {alias} continues from {database}.")
+            dialog.say(f"  The original file is kept as {original}.")
+        case Change.REPLICATED_COPY:
+            old_log = start_new_cluster(get_settings(), group_of(alias), database)
+            dialog.say(f"Database {alias} continues from {database}.")
+    if old_log:
+        dialog.say(f"  The old log was moved to {old_log}.")
+
+
+def _start_empty(alias: str, dialog: Dialog) -> None:
+    plan = Plan(Selection([alias], only=None))
+    moves = plan.moves()
+    plan.carry_out()
+    dialog.say(f"Database {alias} is now empty.")
+    for path, destination in moves.items():
+        dialog.say(f"  {path} was moved to {destination}.")

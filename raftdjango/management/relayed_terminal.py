@@ -58,6 +58,9 @@ class RelayedTerminal(Terminal):
     def choose(self, question: str, choices: Mapping[str, str]) -> str:
         return str(self._ask("choose", question, dict(choices)))
 
+    def notify(self, event: str, data: object = None) -> None:
+        self._ask("notify", event, data)
+
     def _tell(self, *call: object) -> None:
         with suppress(BrokenPipeError):  # A restore must not stop halfway if nobody is watching.
             self._send(MESSAGE_PREFIX, call)

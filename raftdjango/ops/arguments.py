@@ -39,6 +39,17 @@ def positive_int(text: str) -> int:
 
 YES = Argument("--yes", action="store_true", help="Do not prompt for confirmation.")
 TIME_EXAMPLES = '14:02, "2026-12-26 14:02:59", 2026-12-26T14:02+01:00 or "10 minutes ago"'
+ARCHIVE = Argument(
+    "--archive",
+    metavar="LOCATION",
+    help="Directory or storage that contains the archive. Defaults to the ARCHIVE setting.",
+)
+TIMELINE = Argument(
+    "--timeline",
+    default="",
+    metavar="NAME",
+    help="Timeline to read, if the archive contains the histories of several clusters.",
+)
 EXCLUDE = Argument(
     "--exclude",
     action="append",
@@ -51,6 +62,47 @@ NEWEST_FILES = Argument(
     "--newest-files",
     action="store_true",
     help="Read the newest file of each database, even if the files are from different runs.",
+)
+MISSING_ROWS = Argument(
+    "--missing-rows",
+    nargs="+",
+    default=[],
+    metavar="TABLE",
+    help="Restore only the rows that were deleted from these tables or models, together "
+    "with their child rows, and keep all later writes.",
+)
+SKIP_CONFLICTS = Argument(
+    "--skip-conflicts",
+    action="store_true",
+    help="With --missing-rows, skip rows that cannot be restored.",
+)
+TRUST_MIGRATIONS = Argument(
+    "--trust-migrations",
+    action="store_true",
+    help="With --missing-rows, assume that the data migrations applied since the backup "
+    "either do not touch these tables or convert each row independently of other rows.",
+)
+REPLACE = Argument(
+    "--replace",
+    action="store_true",
+    help="Replace the data of a site that has already been started.",
+)
+UNDO = Argument(
+    "--undo",
+    nargs="+",
+    default=[],
+    metavar="POINT",
+    help="Undo an earlier restore. Copy these arguments from its output.",
+)
+ALLOW_NO_UNDO = Argument(
+    "--allow-no-undo",
+    action="store_true",
+    help="Continue even if the current data cannot be saved, for example on a full disk.",
+)
+RUN_TASKS = Argument(
+    "--run-tasks",
+    action="store_true",
+    help="Run the backup's Celery tasks, even if they may have already run.",
 )
 HOLD_TASKS = Argument(
     "--hold-tasks",

@@ -68,6 +68,9 @@ class Dialog:
         """Return whether the operator wants an optional step. A script never gets that step."""
         return False
 
+    def notify(self, event: str, data: object = None) -> None:
+        """Wait until the operator's computer has handled an event, or raise `OperationAborted`."""
+
     def step(self, label: str) -> ProgressCallback:
         """Return a progress callback for a long step. It accepts `(done, total)` in any unit."""
         return no_progress

@@ -72,7 +72,7 @@ def login_advice(failed_nodes: Sequence[str], connected_count: int, node_count: 
         advice += " To trust a new host's key in a script, pass --yes."
     options = " ".join(f"--skip {node}" for node in failed_nodes)
     if connected_count >= majority(node_count):
-        return f"{advice}\nTo deploy to the other machines, add: {options}"
+        return f"{advice}\nTo continue with only the other machines, add: {options}"
     return advice
 
 

@@ -1,8 +1,8 @@
 """`manage.py raftsite`: operate a deployed site from the developer's computer.
 
 These commands use the SSH connections of `deploy/`, and leave the real work to the management
-commands of the installed release. Only an import and a rollback, which is an ordinary deploy of a
-retained release, take the deploy lock.
+commands of the installed release. Only a restore, an import and a rollback, which is an ordinary
+deploy of a retained release, take the deploy lock.
 
 session.py      logs in to the machines that are up, and chooses one for a command
 relay.py        runs `raftctl` on a machine, with its output and questions on this computer
@@ -14,4 +14,6 @@ manage.py       manage
 listings.py     history and backups
 downloads.py    backup and secrets
 importing.py    import
+restoring.py    restore
+restore_steps.py  the steps that an import and a restore share
 """

@@ -1,4 +1,4 @@
-"""`raftsite import`: give the site the data of a backup on this computer.
+"""`import`: give the site the data of a backup on this computer.
 
 No code may run on a schema that it does not fit, so there are two cases:
 
@@ -7,36 +7,35 @@ No code may run on a schema that it does not fit, so there are two cases:
 * A site that has started accepts only a backup with the same migrations as its own databases. The
   deploy lock keeps a deploy from migrating between that comparison and the restore.
 
-In both cases, `raftctl restore` asks before it overwrites rows, and records how to undo that.
+In both cases, the machine asks before it overwrites rows, and records how to undo that.
 """
 
 from __future__ import annotations
 
 import base64
 import sqlite3
-from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass, replace
+from contextlib import closing
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE
 from raftdjango.conf import backed_up_aliases, replicated_aliases
-from raftdjango.hosting.deploy import environment, preflight
-from raftdjango.hosting.deploy.console import errors_of, on_each
-from raftdjango.hosting.deploy.deployment import deploy
-from raftdjango.hosting.deploy.remote import commands, inspection, pausing, transfers
+from raftdjango.hosting.deploy.console import errors_of
+from raftdjango.hosting.deploy.remote import commands, transfers
 from raftdjango.hosting.deploy.remote.releases import parse_json
 from raftdjango.hosting.deploy.remote.system import quote_output
-from raftdjango.hosting.raftsite import manage
+from raftdjango.hosting.raftsite import manage, restore_steps
 from raftdjango.ops.backups.paths import database_backup_path
 from raftdjango.ops.backups.runs.catalog import Catalog
 from raftdjango.ops.backups.runs.grouping import group_into_runs
-from raftdjango.ops.backups.runs.record import size_without_record
+from raftdjango.ops.backups.runs.record import read_record, size_without_record
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.site_databases import excludable_aliases
+from raftdjango.ops.subcommands.backup_text import format_backup
 from raftdjango.ops.subcommands.formatting import format_size
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
     from pathlib import Path
 
     from raftdjango.hosting.deploy.deployment import DeployRequest
@@ -77,7 +76,7 @@ for (alias, path), table in itertools.product({paths!a}.items(), {tables!a}):
 
 @dataclass(frozen=True)
 class ImportRequest:
-    """The options of `raftsite import`."""
+    """The options of an import. `deploy.safe_defaults` is false for `raftsite import`."""
 
     directory: Path
     deploy: DeployRequest
@@ -85,37 +84,28 @@ class ImportRequest:
     may_replace: bool = False
     may_mix_runs: bool = False
     hold_tasks: bool = False
+    run_tasks: bool = False
+    allow_no_undo: bool = False
     assume_yes: bool = False
 
 
 def import_backup(session: Session, request: ImportRequest, dialog: Dialog) -> None:
     """Import a backup, and deploy the site if it has not started yet."""
     files = _find_files(request)
-    with _locked_machines(session, request.deploy) as machines:
-        if _has_started(machines):
-            _replace_data(session, machines, request, files)
+    with restore_steps.locked_machines(session, request.deploy) as machines:
+        if restore_steps.has_started(machines):
+            _replace_data(session, machines, request, files, dialog)
             return
-    try:
-        deploy(replace(request.deploy, raftnodes_only=True), dialog)
-    except OperationAborted as error:
-        raise OperationAborted(
-            f"{error}\nNothing has been imported, so continue by repeating the import. "
-            "'raftctl deploy' would start the site without your data."
-        ) from None
-    with _locked_machines(session, request.deploy) as machines:
-        if _has_started(machines):
-            raise OperationAborted(
-                "Another deploy has started the site meanwhile, so nothing was imported. Run the "
-                "command again."
-            )
-        _restore(session, machines[0], request, _upload_all(machines[0], files))
-    try:
-        deploy(request.deploy, dialog)
-    except OperationAborted as error:
-        raise OperationAborted(
-            f"{error}\nThe data has been imported, so continue with 'raftctl deploy' instead of "
-            "repeating the import."
-        ) from None
+
+    def load(machine: Machine) -> None:
+        directory = _upload_all(machine, files, dialog)
+        if request.deploy.safe_defaults:
+            arguments = [directory, *_restore_options(request)]
+            restore_steps.restore_before_deploy(session, machine, arguments, dialog)
+        else:
+            _restore(session, machine, request, directory)
+
+    restore_steps.start_with_data(session, request.deploy, dialog, load, command_name="import")
 
 
 def _find_files(request: ImportRequest) -> dict[str, Path]:
@@ -182,64 +172,37 @@ def _read_migrations(path: Path) -> set[tuple[str, str]]:
         ) from None
 
 
-@contextmanager
-def _locked_machines(session: Session, request: DeployRequest) -> Iterator[list[Machine]]:
-    """Yield the machines under the deploy lock, except for new machines that have no Python."""
-    config = session.config
-    nodes = [node for node in config.nodes if node not in request.skipped_nodes]
-    with ExitStack() as cleanup:
-        machines = preflight.connect(
-            config, nodes, session.console, cleanup, trust_new_hosts=request.trust_new_hosts
-        )
-        has_python = on_each(machines, lambda machine: machine.check_system())
-        machines = [machine for machine in machines if has_python[machine.node]]
-        states = preflight.lock_and_survey(config, machines)
-        for machine in machines:
-            variables = preflight.read_environment(machine, states[machine.node])
-            session.console.hide(environment.secret_values(variables))
-        yield machines
-
-
-def _has_started(machines: list[Machine]) -> bool:
-    states = on_each(machines, lambda machine: machine.call(inspection.get_availability))
-    return any(state["has_web_server"] for state in states.values())
-
-
 def _replace_data(
-    session: Session, machines: list[Machine], request: ImportRequest, files: dict[str, Path]
+    session: Session,
+    machines: list[Machine],
+    request: ImportRequest,
+    files: dict[str, Path],
+    dialog: Dialog,
 ) -> None:
     if not request.may_replace:
         raise OperationAborted(
             f"The site {session.config.name} has already been started, so it may have data of its "
             "own. Nothing was changed. To replace all of its rows and uploads, add: --replace"
         )
-    if request.deploy.copied_variables or request.deploy.env_file:
-        raise UsageError(
-            "An import does not deploy a site that has already been started. Pass --env and "
-            "--env-file to 'raftctl deploy' instead."
-        )
+    restore_steps.check_copies_no_variables(request.deploy)
     chosen = session.choose(machines)
     with errors_of(chosen.node):
         _check_migrations(chosen, files)
-    directory = _upload_all(chosen, files)
+    directory = _upload_all(chosen, files, dialog)
     with errors_of(chosen.node):
         _keep_cutover_records(chosen, files, directory)
+    if request.deploy.safe_defaults:
+        arguments = [directory, *_restore_options(request)]
+        restore_steps.restore_running_site(session, machines, chosen, arguments, dialog)
+        return
+    workers = restore_steps.PausedWorkers(machines)
     try:
-        paused = on_each(machines, lambda machine: machine.call(pausing.pause_workers))
+        workers.pause()
         _restore(session, chosen, request, directory)
     except OperationAborted:
-        with suppress(OperationAborted):  # A disconnected machine resumes its workers by itself.
-            on_each(machines, lambda machine: machine.call(pausing.resume_workers))
+        workers.resume()
         raise
-    # Django caches the ids of content types, which may differ in the imported data.
-    try:
-        on_each(machines, lambda item: item.call(pausing.restart_applications, paused[item.node]))
-    except OperationAborted as error:
-        raise OperationAborted(
-            f"{error}\nThe data has been imported, so don't repeat the import. Fix the cause. Then "
-            "reboot the machines named above one at a time, because their processes may have "
-            "cached the previous data."
-        ) from None
+    workers.restart_applications()
     session.console.say(f"The site now has the data from {request.directory}.")
 
 
@@ -295,12 +258,20 @@ def _keep_cutover_records(machine: Machine, files: dict[str, Path], directory: s
     _run_script(machine, script, "The backup could not be prepared")
 
 
-def _restore(session: Session, machine: Machine, request: ImportRequest, directory: str) -> None:
+def _restore_options(request: ImportRequest) -> list[str]:
+    flags = {
+        "--hold-tasks": request.hold_tasks,
+        "--run-tasks": request.run_tasks,
+        "--allow-no-undo": request.allow_no_undo,
+        "--yes": request.assume_yes,
+    }
     options = [f"--exclude={alias}" for alias in request.excluded_aliases]
-    if request.hold_tasks:
-        options.append("--hold-tasks")
-    if request.assume_yes:
-        options.append("--yes")
+    return options + [flag for flag, is_given in flags.items() if is_given]
+
+
+def _restore(session: Session, machine: Machine, request: ImportRequest, directory: str) -> None:
+    """Run the `raftctl restore` of any release, with its own questions and defaults."""
+    options = _restore_options(request)
     with errors_of(machine.node):
         arguments = ["raftctl", "restore", directory, "--all", "--timeout=30", *options]
         status = manage.run_on(session, machine, arguments)
@@ -312,22 +283,26 @@ def _restore(session: Session, machine: Machine, request: ImportRequest, directo
         )
 
 
-def _upload_all(machine: Machine, files: dict[str, Path]) -> str:
+def _upload_all(machine: Machine, files: dict[str, Path], dialog: Dialog) -> str:
     """Upload the files to a temporary directory, and return its path."""
     with errors_of(machine.node):
         directory = machine.call(transfers.create)
         for path in files.values():
-            _upload(machine, path, directory)
+            _upload(machine, path, directory, dialog)
         machine.call(transfers.give_to_site, directory)
     return directory
 
 
-def _upload(machine: Machine, path: Path, directory: str) -> None:
+def _upload(machine: Machine, path: Path, directory: str, dialog: Dialog) -> None:
     # The run has been checked already. On the machine, `_keep_cutover_records()` could overwrite
     # the records of some files, and the restore would then take them for a different run.
     size = size_without_record(path)
+    if record := read_record(path):
+        dialog.say(format_backup(path.name, record.time_ms, is_known=True))
     machine.say(f"Uploading {path.name} ({format_size(size)}).")
+    progress = dialog.step(f"Uploading {path.name}")
     with path.open("rb") as file:
         while chunk := file.read(min(transfers.CHUNK_BYTES, size - file.tell())):
             data = base64.b64encode(chunk).decode()
             machine.call(transfers.append, f"{directory}/{path.name}", data)
+            progress(file.tell(), size)

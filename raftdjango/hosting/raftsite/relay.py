@@ -19,12 +19,14 @@ from raftdjango.wire import relay
 from raftdjango.wire.advice import SITE_OPTION_VARIABLE, is_for_console_script, site_command
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.raftsite.session import Session
     from raftdjango.ops.dialog import Dialog
+
+    EventHandlers = Mapping[str, Callable[[Any], None]]
 
 COMMON_OPTIONS = ("--skip-checks", "--timeout=30")
 ERROR_PREFIX = "CommandError: "
@@ -74,11 +76,11 @@ def run_raftctl(
     arguments: Sequence[str],
     dialog: Dialog,
     *,
-    confirm: Callable[[str], None] | None = None,
+    events: EventHandlers | None = None,
 ) -> Result:
     """Run a subcommand once. If this computer disconnects, the subcommand runs to its end.
 
-    `confirm` replaces `dialog.confirm()`. It may make calls on any machine, including this machine.
+    `events` handles the subcommand's `notify()`. A handler may make calls on any machine.
     """
     command = ["raftctl", arguments[0], *COMMON_OPTIONS, *arguments[1:]]
     variables = {relay.VARIABLE: "1", **advice_variables(command)}
@@ -87,16 +89,19 @@ def run_raftctl(
     with errors_of(machine.node), dialog.working(f"Waiting for {machine.node}"):
         outcome = machine.call(commands.start, command, variables, relay.QUESTION_PREFIX)
         while isinstance(outcome, str):
-            reply = _reply(session.console, json.loads(outcome), confirm or dialog.confirm)
+            reply = _reply(session.console, json.loads(outcome), events or {})
             outcome = machine.call(commands.reply, json.dumps(reply))
     return output.finish(outcome)
 
 
-def _reply(console: Console, call: list[Any], confirm: Callable[[str], None]) -> dict[str, Any]:
+def _reply(console: Console, call: list[Any], events: EventHandlers) -> dict[str, Any]:
     try:
         match call:
             case ["confirm", question]:
-                confirm(console.redact(question))
+                console.confirm(question)
+            case ["notify", event, data]:
+                if event in events:
+                    events[event](data)
             case ["require", question, flag]:
                 console.require(question, flag=flag)
             case ["choose", question, choices]:

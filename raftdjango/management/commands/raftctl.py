@@ -33,6 +33,7 @@ from raftdjango.ops.arguments import JSON
 from raftdjango.ops.errors import EXIT_FAILED, EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.subcommands.operation import Operation
+from raftdjango.ops.subcommands.site_restore import INTERNAL_SUBCOMMANDS
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.wire import relay
 
@@ -43,6 +44,7 @@ SUBCOMMANDS: dict[str, type[Operation]] = {
     Deploy.name: Deploy,
     Systemd.name: Systemd,
 }
+_OPERATIONS = SUBCOMMANDS | INTERNAL_SUBCOMMANDS
 
 
 class Command(CommandWithSubcommands):
@@ -52,12 +54,11 @@ class Command(CommandWithSubcommands):
         """Add a subparser for each operation."""
         common_parser = self._create_common_parser()
         subparsers = parser.add_subparsers(dest="verb", required=True, metavar="subcommand")
-        for operation in SUBCOMMANDS.values():
+        for name, operation in _OPERATIONS.items():
+            # argparse lists only the subcommands that have a help text.
+            listing: dict[str, Any] = {"help": operation.help} if name in SUBCOMMANDS else {}
             subparser = subparsers.add_parser(
-                operation.name,
-                parents=[common_parser],
-                help=operation.help,
-                description=operation.description,
+                name, parents=[common_parser], description=operation.description, **listing
             )
             for argument in operation.arguments:
                 argument.add_to(subparser)
@@ -91,13 +92,13 @@ class Command(CommandWithSubcommands):
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Run the subcommand, with system checks only if it requires complete settings."""
-        if not SUBCOMMANDS[options["verb"]].needs_settings:
+        if not _OPERATIONS[options["verb"]].needs_settings:
             options["skip_checks"] = True
         return super().execute(*args, **options)
 
     def handle(self, *, verb: str, **options: Any) -> None:
         """Run the selected operation, and map its exceptions to exit statuses."""
-        operation = SUBCOMMANDS[verb]
+        operation = _OPERATIONS[verb]
         # The variable is removed, because child processes have other readers.
         terminal_class = RelayedTerminal if os.environ.pop(relay.VARIABLE, None) else Terminal
         terminal = terminal_class(

@@ -22,7 +22,7 @@ from raftdjango.hosting.subcommands.deploy import Deploy, check_can_deploy
 from raftdjango.management.operator_command import CommandWithSubcommands
 from raftdjango.management.site_errors import site_errors
 from raftdjango.management.terminal import Terminal
-from raftdjango.ops.arguments import EXCLUDE, HOLD_TASKS, NEWEST_FILES, Argument
+from raftdjango.ops.arguments import EXCLUDE, HOLD_TASKS, NEWEST_FILES, REPLACE, Argument
 from raftdjango.ops.errors import UsageError
 
 if TYPE_CHECKING:
@@ -58,11 +58,7 @@ SUBCOMMANDS: dict[str, tuple[str, list[Argument]]] = {
         "Import a backup with its uploads, and deploy the site if it is new.",
         [
             Argument("directory", type=Path, help="Directory that contains the backup."),
-            Argument(
-                "--replace",
-                action="store_true",
-                help="Replace the data of a site that has already been started.",
-            ),
+            REPLACE,
             NEWEST_FILES,
             EXCLUDE,
             HOLD_TASKS,

@@ -6,15 +6,16 @@ the name, so a restored row may end up pointing to someone else's file.
 
 from __future__ import annotations
 
+import posixpath
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.apps import apps
 from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.storage import FileSystemStorage
 from django.db import Error, models
 
-from raftdjango.applier import open_database
+from raftdjango.applier import open_database, open_for_editing
 from raftdjango.ops.missing_rows.scratch_tables import TO_RESTORE
 from raftdjango.ops.text.times import format_time
 from raftdjango.sql.quoting import quote
@@ -34,18 +35,66 @@ NAMES_SHOWN_MAX = 20
 """Maximum number of file names in a list. Warnings about reused names are never truncated."""
 
 
-def file_notes(plan: RowPlan, alias: str, restore_point_ms: int) -> Iterator[str]:
+class Upload(NamedTuple):
+    """A file in a `ReplicatedStorage`."""
+
+    bucket: str
+    name: str
+
+
+def find_deleted_uploads(plan: RowPlan, alias: str) -> dict[str, set[Upload]]:
+    """Return the uploads that the restored rows would be missing, by database."""
+    missing = plan.missing
+    uploads: dict[str, set[Upload]] = {}
+    for table, field in _restored_file_fields(missing):
+        if bucket := bucket_of(field.storage):
+            for _, name in _restored_file_names(missing, table, field.column):
+                if _modification_time_ms(field.storage, name) is None:
+                    upload = Upload(bucket.name, posixpath.normpath(name))
+                    uploads.setdefault(bucket.database, set()).add(upload)
+    if FILE_TABLE in missing.scratch_names_by_table:
+        uploads.pop(alias, None)  # The plan already restores all deleted files of its database.
+    return uploads
+
+
+def keep_only_uploads(backup: Path, uploads: set[Upload]) -> list[str]:
+    """Remove all other files from a scratch copy. Return a note if any of the uploads is absent."""
+    found = set()
+    with open_for_editing(backup) as connection:
+        if has_table(connection, FILE_TABLE):
+            connection.create_function("is_wanted", 2, lambda *key: key in uploads)
+            connection.execute(f"DELETE FROM {FILE_TABLE} WHERE NOT is_wanted(bucket, name)")
+            found = set(connection.execute(f"SELECT bucket, name FROM {FILE_TABLE}"))
+    if absent := [display_name(*upload) for upload in sorted(uploads - found)]:
+        return [
+            "These files cannot be restored, because they did not exist at that time: "
+            f"{_format_names(absent)}. To include them, choose another time or backup."
+        ]
+    return []
+
+
+def _restored_file_fields(missing: MissingRows) -> list[tuple[str, Any]]:
+    return [
+        (table, field)
+        for table, field in _file_fields(missing)
+        if table in missing.scratch_names_by_table and missing.count(table, TO_RESTORE)
+    ]
+
+
+def file_notes(
+    plan: RowPlan, alias: str, restore_point_ms: int, *, includes_uploads: bool
+) -> Iterator[str]:
     """Yield messages about the restored files, and about the files that restored rows refer to."""
     missing = plan.missing
     if FILE_TABLE in missing.scratch_names_by_table:
         yield from _replicated_storage_notes(missing)
     fields = list(_file_fields(missing))
-    restored_fields = [
-        (table, field)
-        for table, field in fields
-        if table in missing.scratch_names_by_table and missing.count(table, TO_RESTORE)
-    ]
-    for table, field in restored_fields:
+    for table, field in _restored_file_fields(missing):
+        bucket = bucket_of(field.storage)
+        restores_files = bucket is not None and (
+            includes_uploads
+            or (bucket.database == alias and FILE_TABLE in missing.scratch_names_by_table)
+        )
         fields_in_storage = [
             (other_table, other_field)
             for other_table, other_field in fields
@@ -53,7 +102,12 @@ def file_notes(plan: RowPlan, alias: str, restore_point_ms: int) -> Iterator[str
         ]
         new_owners_by_file_name = _new_owners(missing, table, field.column, fields_in_storage)
         yield from _field_notes(
-            missing, alias, table, field, new_owners_by_file_name, restore_point_ms
+            missing,
+            table,
+            field,
+            new_owners_by_file_name,
+            restore_point_ms,
+            restores_files=restores_files,
         )
 
 
@@ -71,11 +125,12 @@ def find_file_storage_aliases(alias: str, backup: Path) -> list[str]:
 
 def _field_notes(
     missing: MissingRows,
-    alias: str,
     table: str,
     field: Any,
     new_owners_by_file_name: dict[str, str],
     restore_point_ms: int,
+    *,
+    restores_files: bool,
 ) -> Iterator[str]:
     """Yield warnings about the restored rows whose file has been replaced or deleted."""
     bucket = bucket_of(field.storage)
@@ -98,7 +153,6 @@ def _field_notes(
                 "restore."
             ) % {**values, "time": format_time(modified_ms)}
     database = bucket.database if bucket else None
-    restores_files = database == alias and FILE_TABLE in missing.scratch_names_by_table
     if deleted_files and not restores_files:
         table_name = missing.current_tables[table].name
         yield _deleted_files_note(table_name, deleted_files, database, restore_point_ms)

@@ -16,7 +16,7 @@ from raftdjango.ops.backups.database_mark import check_source_database
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.shard_files import check_source_shard
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.missing_rows.files import file_notes
+from raftdjango.ops.missing_rows.files import Upload, file_notes, keep_only_uploads
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from raftdjango.ops.missing_rows.migration_effects import check_effects
 from raftdjango.ops.missing_rows.plan import RowPlan
@@ -42,11 +42,14 @@ def plan_missing_rows(
     trust_migrations: bool,
     progress: ProgressCallback,
     restore_point_ms: int | None = None,
+    includes_uploads: bool = False,
+    only_uploads: set[Upload] | None = None,
 ) -> Iterator[RowPlan]:
     """Yield a plan that restores the missing rows of `tables`, using the backup `source`.
 
     The scratch databases are created in `directory`. `restore_point_ms` is the time of the data in
-    the backup, and defaults to the modification time of `source`.
+    the backup, and defaults to the modification time of `source`. `includes_uploads` means that
+    another plan will restore the rows' files. That plan is limited to them by `only_uploads`.
     """
     old_path = directory / "old.sqlite3"
     current_path = directory / "now.sqlite3"
@@ -56,6 +59,7 @@ def plan_missing_rows(
     # Catch up with the cluster, so that rows just deleted on another machine count as missing.
     replication_of(live).refresh()
     try:
+        notes = keep_only_uploads(old_path, only_uploads) if only_uploads else []
         effects = migrate_file(live.alias, old_path, confirm_migrations)
         with (
             closing(open_snapshot(database_path(live.connection))) as snapshot,
@@ -68,8 +72,12 @@ def plan_missing_rows(
             plan = RowPlan(scratch, tables)
             check_effects(effects, plan, is_trusted=trust_migrations)
             plan.notes += file_notes(
-                plan, live.alias, restore_point_ms or int(source.stat().st_mtime * 1000)
+                plan,
+                live.alias,
+                restore_point_ms or int(source.stat().st_mtime * 1000),
+                includes_uploads=includes_uploads,
             )
+            plan.notes += notes
             yield plan
     except (sqlite3.Error, OSError) as error:
         raise OperationAborted(

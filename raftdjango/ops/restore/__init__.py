@@ -11,7 +11,8 @@ The stages print nothing. They report their progress to a listener, which `liste
 
 `source.py` provides one SQLite file per database: local, downloaded, or replayed up to the entry
 that `ops/timelines/` chooses. The `backup --as-of` and `clone` subcommands use it too.
-`backup_files.py` chooses those files from a directory of backups.
+`backup_files.py` chooses those files from a directory of backups. `site_sources.py` gives a
+database a source of its own, for `raftdjango restore` (see `ops/subcommands/site_restore.py`).
 
 These modules check and preview the restore during planning:
 
@@ -25,6 +26,7 @@ These modules are used during execution:
     pending.py          uploads a file to the members and commits the entry that installs it
     undo.py             creates the undo point
     caches.py           empties the caches that are in other databases
+    outcome.py          tells the other machines whether they may resume their workers
 
 `rehearsal.py` is the regular test of a restore. `ops/missing_rows/` finds and writes the rows for
 `--missing-rows`.

@@ -25,11 +25,12 @@ from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.wire.advice import START_RAFTNODE
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
     from raftdjango.ops.restore.listener import RestoreListener
     from raftdjango.ops.restore.pending import PendingRestore
-    from raftdjango.ops.restore.plan import RestorePlan
+    from raftdjango.ops.restore.plan import Replacement, RestorePlan
 
 
 def execute(plan: RestorePlan, listener: RestoreListener) -> None:
@@ -54,45 +55,99 @@ def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None
     the most likely error, and uploading first ensures that it leaves every database unchanged.
     """
     restored_aliases: list[str] = []
-
-    def error_context(alias: str) -> AbstractContextManager[None]:
-        return annotate_errors(alias, restored_aliases) if plan.all_databases else nullcontext()
-
-    # Upload in reverse order so that the shard keys are sent last. `send()` checks the keys again,
-    # and that check should run as close as possible to the time when the keys are replaced.
-    uploads = {}
-    for replacement in reversed(plan.replacements):
-        with error_context(replacement.alias):
-            uploads[replacement.alias] = replacement.pending.send(
-                listener.step("Reading the file"), listener.step("Sending the file to the members")
-            )
-
+    uploads = _send_files(plan, listener)
     for replacement in plan.replacements:
         alias = replacement.alias
-        digest, failures = uploads[alias]
-        with error_context(alias):
+        with _error_context(plan, alias, restored_aliases):
             listener.database_started(alias)
-            # The database of shard keys gets no undo point, because undoing the restore would
-            # remove shard keys, which is not allowed.
-            undo_point = UndoPoint()
-            if alias != KEYS_ALIAS:
-                undo_point = _create_undo_point(alias, replacement.pending, listener)
-            listener.begin("Replacing the database")
-            caches.announce_restore(alias)
-            index = replacement.pending.commit(digest)
+            undo_point = _undo_point_for(replacement, listener)
+            index = _commit(replacement, *uploads[alias], listener)
             restored_aliases.append(alias)
-            listener.database_replaced(replacement.preview, index, failures)
             _report_undo(alias, undo_point, index, listener)
     caches.empty_caches(restored_aliases, listener)
 
 
+def replace_without_pause(
+    plan: ReplacementPlan, listener: RestoreListener, before_first_change: Callable[[], None]
+) -> None:
+    """Replace the databases, with no question and no slow step between the first and the last.
+
+    Unlike `execute()`, this creates all undo points first. The site is then half restored for as
+    short a time as possible, and an operator who is no longer connected cannot be needed.
+    """
+    uploads = _send_files(plan, listener)
+    undo_points = {}
+    # An undo backup omits the writes that follow it, so the main database comes last.
+    for replacement in reversed(plan.replacements):
+        listener.database_started(replacement.alias)
+        undo_points[replacement.alias] = _undo_point_for(replacement, listener)
+    before_first_change()
+    indexes: dict[str, int] = {}
+    try:
+        for replacement in plan.replacements:
+            alias = replacement.alias
+            with annotate_errors(alias, list(indexes)):
+                indexes[alias] = _commit(replacement, *uploads[alias], listener)
+        caches.empty_caches(list(indexes), listener)
+    finally:
+        for alias, index in indexes.items():
+            _report_undo(alias, undo_points[alias], index, listener)
+
+
+def _error_context(
+    plan: ReplacementPlan, alias: str, restored_aliases: Sequence[str] = ()
+) -> AbstractContextManager[None]:
+    return annotate_errors(alias, restored_aliases) if plan.all_databases else nullcontext()
+
+
+def _send_files(
+    plan: ReplacementPlan, listener: RestoreListener
+) -> dict[str, tuple[bytes, list[str]]]:
+    # Upload in reverse order so that the shard keys are sent last. `send()` checks the keys again,
+    # and that check should run as close as possible to the time when the keys are replaced.
+    uploads = {}
+    for replacement in reversed(plan.replacements):
+        with _error_context(plan, replacement.alias):
+            uploads[replacement.alias] = replacement.pending.send(
+                listener.step("Reading the file"), listener.step("Sending the file to the members")
+            )
+    return uploads
+
+
+def _undo_point_for(replacement: Replacement, listener: RestoreListener) -> UndoPoint:
+    # The database of shard keys gets no undo point, because undoing the restore would remove shard
+    # keys, which is not allowed.
+    if replacement.alias == KEYS_ALIAS:
+        return UndoPoint()
+    return _create_undo_point(replacement.alias, replacement.pending, listener)
+
+
+def _commit(
+    replacement: Replacement, digest: bytes, failures: list[str], listener: RestoreListener
+) -> int:
+    listener.begin("Replacing the database")
+    caches.announce_restore(replacement.alias)
+    index = replacement.pending.commit(digest)
+    listener.database_replaced(replacement.preview, index, failures)
+    return index
+
+
 def _write_missing_rows(plan: MissingRowsPlan, listener: RestoreListener) -> None:
-    if not plan.has_rows:
-        return
+    # The uploads come first. They are found through the missing rows, so a repeated command would
+    # overlook them if an interrupted command had written only the rows.
+    parts = [part for part in (*plan.uploads, plan) if part.has_rows]
+    undo_points = {}
+    for alias, pending in {part.alias: part.pending for part in parts}.items():
+        listener.database_started(alias)
+        undo_points[alias] = _create_undo_point(alias, pending, listener)
+    for part in parts:
+        _write_rows(part, undo_points.pop(part.alias, UndoPoint()), listener)
+
+
+def _write_rows(plan: MissingRowsPlan, undo_point: UndoPoint, listener: RestoreListener) -> None:
     alias = plan.alias
     # The scratch databases can be large, so delete them as soon as the rows have been written.
     with plan.scratch_copies:
-        undo_point = _create_undo_point(alias, plan.pending, listener)
         try:
             written = RowWriter(alias, plan.rows).write(listener.step("Writing the rows"))
         finally:

@@ -34,7 +34,11 @@ from raftdjango.ops.backups.shard_files import (
 )
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, wait_for_leader
-from raftdjango.ops.missing_rows.files import find_file_storage_aliases
+from raftdjango.ops.missing_rows.files import (
+    Upload,
+    find_deleted_uploads,
+    find_file_storage_aliases,
+)
 from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore import empty_machine
@@ -46,10 +50,11 @@ from raftdjango.ops.restore.preview import (
     translate_read_errors,
 )
 from raftdjango.ops.restore.releases import prepare_for_release
-from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.restore.tasks import prepare_tasks
+from raftdjango.ops.restore.source import SourceFile, SourceReader
+from raftdjango.ops.restore.tasks import RestoredTasks, prepare_tasks
 from raftdjango.ops.timelines.resolver import Scope, scope_for_one_database
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.storage.tables import FILE_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -80,6 +85,10 @@ class Replacement:
         """The alias of the database to replace."""
         return self.preview.alias
 
+    def update_tasks(self, *, hold: bool) -> RestoredTasks:
+        """Compare the tasks again, because more of them may have run since the preview."""
+        return _prepare_tasks(database_path(self.alias), self.pending.path, hold=hold)
+
 
 @dataclass(frozen=True, kw_only=True)
 class ReplacementPlan:
@@ -109,6 +118,8 @@ class MissingRowsPlan:
     """
     scratch_copies: ExitStack
     """Closes and deletes the copies of the databases that `rows` reads from."""
+    uploads: tuple[MissingRowsPlan, ...] = ()
+    """The plans that restore the deleted files to which the rows refer."""
 
     @property
     def has_rows(self) -> bool:
@@ -197,13 +208,16 @@ def _plan_all_databases(
     if not any(has_project_tables(database_path(alias)) for alias in aliases):
         request = replace(request, timeout_s=max(request.timeout_s, CLUSTER_FORMATION_TIMEOUT_S))
         _wait_for_cluster(request)
-    reader = SourceReader(request.source, Scope.RESTORE_SITE, aliases)
+    site_reader = SourceReader(request.source, Scope.RESTORE_SITE, aliases)
     replacements = []
     overwrites_rows = False
     for alias in aliases:
         with annotate_errors(alias):
             listener.database_started(alias)
             pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
+            reader = site_reader
+            if alias in request.source_by_alias:
+                reader = SourceReader(request.source_of(alias), Scope.DATABASE)
             replacement = _prepare_replacement(alias, pending, reader, request, listener)
             overwrites_rows |= replacement.preview.overwrites_rows
             if alias == KEYS_ALIAS:
@@ -276,9 +290,13 @@ def _prepare_tasks_and_preview(
     alias: str, source_name: str, database: Path, new_path: Path, *, hold_tasks: bool
 ) -> DatabasePreview:
     """Adjust the tasks in `new_path`, and compare it with `database`."""
-    with translate_read_errors(database), reporting_full_disk(new_path.parent):
-        tasks = prepare_tasks(database, new_path, hold=hold_tasks)
+    tasks = _prepare_tasks(database, new_path, hold=hold_tasks)
     return DatabasePreview(alias, source_name, preview(database, new_path), tasks)
+
+
+def _prepare_tasks(database: Path, new_path: Path, *, hold: bool) -> RestoredTasks:
+    with translate_read_errors(database), reporting_full_disk(new_path.parent):
+        return prepare_tasks(database, new_path, hold=hold)
 
 
 def _plan_missing_rows(
@@ -287,7 +305,50 @@ def _plan_missing_rows(
     alias = request.alias
     pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
     copies = resources.enter_context(ExitStack())
-    file = copies.enter_context(SourceReader(request.source, Scope.DATABASE).open(alias, listener))
+    reader = SourceReader(request.source_of(alias), Scope.DATABASE)
+    file = copies.enter_context(reader.open(alias, listener))
+    rows = _plan_rows(request, file, listener, copies)
+    plan = MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
+    if not request.includes_uploads:
+        return plan
+    uploads = _plan_uploads(request, plan, file, listener, resources)
+    return replace(plan, uploads=tuple(uploads))
+
+
+def _plan_uploads(
+    request: RestoreRequest,
+    plan: MissingRowsPlan,
+    rows_file: SourceFile,
+    listener: RestoreListener,
+    resources: ExitStack,
+) -> Iterator[MissingRowsPlan]:
+    """Yield a plan for each database from which files of the restored rows have been deleted."""
+    for alias, uploads in find_deleted_uploads(plan.rows, plan.alias).items():
+        if alias in request.source.excluded_aliases:
+            continue
+        listener.database_started(alias)
+        copies = resources.enter_context(ExitStack())
+        pending = plan.pending
+        file = rows_file
+        if alias != plan.alias:
+            pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
+            # A timeline's name belongs to one database, so it has to select a site here.
+            scope = Scope.RESTORE_SITE if request.source.timeline else Scope.DATABASE
+            reader = SourceReader(request.source, scope, [plan.alias, alias])
+            file = copies.enter_context(reader.open(alias, listener))
+        files_request = replace(request, alias=alias, missing_rows=(FILE_TABLE,))
+        rows = _plan_rows(files_request, file, listener, copies, uploads)
+        yield MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
+
+
+def _plan_rows(
+    request: RestoreRequest,
+    file: SourceFile,
+    listener: RestoreListener,
+    copies: ExitStack,
+    only_uploads: set[Upload] | None = None,
+) -> RowPlan:
+    alias = request.alias
     directory = copies.enter_context(scratch_directory())
     rows = copies.enter_context(
         plan_missing_rows(
@@ -299,6 +360,8 @@ def _plan_missing_rows(
             trust_migrations=request.trust_migrations,
             progress=listener.step("Comparing"),
             restore_point_ms=file.time_ms,
+            includes_uploads=request.includes_uploads,
+            only_uploads=only_uploads,
         )
     )
     listener.rows_previewed(alias, rows)
@@ -308,7 +371,7 @@ def _plan_missing_rows(
             "Change or delete the conflicting data, or add --skip-conflicts to restore only the "
             "remaining rows."
         )
-    return MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
+    return rows
 
 
 def _is_before_first_start(request: RestoreRequest) -> bool:

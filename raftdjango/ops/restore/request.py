@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from raftdjango.conf import backed_up_aliases
 
@@ -49,8 +49,12 @@ class RestoreRequest:
     alias: str
     """The database to restore. It is ignored if `all_databases` is set."""
     all_databases: bool = False
+    source_by_alias: dict[str, Source] = field(default_factory=dict)
+    """The databases that have a source of their own, such as a log index."""
     missing_rows: tuple[str, ...] = ()
     """Tables or models whose deleted rows are restored. If empty, whole databases are replaced."""
+    includes_uploads: bool = False
+    """Whether to restore the deleted uploads that the missing rows refer to."""
     skip_conflicts: bool = False
     trust_migrations: bool = False
     hold_tasks: bool = False
@@ -58,3 +62,7 @@ class RestoreRequest:
     """Whether the request comes from `raftctl adopt FILE`."""
     timeout_s: float
     """Maximum time to wait for the local raftnode."""
+
+    def source_of(self, alias: str) -> Source:
+        """Return the source of a database."""
+        return self.source_by_alias.get(alias, self.source)

@@ -12,7 +12,7 @@ from raftdjango.ops.history.summary import describe_change, tables_to_restore
 from raftdjango.ops.subcommands.formatting import format_number, format_table, shell_quote
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import format_time, local_time
-from raftdjango.wire.advice import MANAGE
+from raftdjango.wire.advice import MANAGE, is_for_console_script
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -79,6 +79,10 @@ def format_restore_point(point: RestorePoint) -> str:
     entry_time = format_time(point.position.time_ms)
     if point.requested_ms is None:
         lines = [f'"{point.as_of}" is log index {index}, written at {entry_time}.']
+    elif is_for_console_script() and point.as_of == format_time(point.requested_ms):
+        lines = [
+            f"The last entry up to {point.as_of} is log index {index}, written at {entry_time}."
+        ]
     else:
         lines = [
             f'"{point.as_of}" is {format_time(point.requested_ms)}. The last entry up to that '
@@ -131,13 +135,14 @@ def format_tasks(tasks: RestoredTasks) -> list[str]:
         ),
     ]
     return [
-        f"{heading}: {counts.total():,}\n{_format_task_names(counts)}\n{advice}"
+        f"{heading}: {counts.total():,}\n{format_task_names(counts)}\n{advice}"
         for counts, heading, advice in groups
         if counts
     ]
 
 
-def _format_task_names(counts: Counter[str]) -> str:
+def format_task_names(counts: Counter[str]) -> str:
+    """Format a list of the most frequent task names."""
     most_common = counts.most_common(TASK_NAMES_SHOWN_MAX)
     lines = [
         f"  * {escape_unprintable(name) or '(no name)'}: {count:,}" for name, count in most_common

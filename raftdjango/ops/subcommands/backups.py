@@ -28,7 +28,7 @@ from raftdjango.fileio.locations import (
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
 from raftdjango.fileio.space import FULL_ERRNOS
-from raftdjango.ops.arguments import TIME_EXAMPLES, Argument, positive_int
+from raftdjango.ops.arguments import ARCHIVE, TIME_EXAMPLES, TIMELINE, Argument, positive_int
 from raftdjango.ops.backups.backup import back_up, backup_order
 from raftdjango.ops.backups.mixed_marker import replacing_backups
 from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
@@ -103,17 +103,6 @@ AS_OF = Argument(
     metavar="TIME",
     help='Read the data from the archive as of this point in time. Accepts "latest", a log index, '
     f"or a time such as {TIME_EXAMPLES}.",
-)
-ARCHIVE = Argument(
-    "--archive",
-    metavar="LOCATION",
-    help="Directory or storage that contains the archive. Defaults to the ARCHIVE setting.",
-)
-TIMELINE = Argument(
-    "--timeline",
-    default="",
-    metavar="NAME",
-    help="Timeline to read, if the archive contains the histories of several clusters.",
 )
 STORAGE = Argument(
     "--storage",

@@ -9,14 +9,14 @@ from raftdjango.applier import remove_database
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops import clone
-from raftdjango.ops.arguments import EXCLUDE, NEWEST_FILES, YES, Argument
+from raftdjango.ops.arguments import ARCHIVE, EXCLUDE, NEWEST_FILES, TIMELINE, YES, Argument
 from raftdjango.ops.backups.storage import find_storage
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.subcommands.backup_runs import RUN
-from raftdjango.ops.subcommands.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation
+from raftdjango.ops.subcommands.backups import AS_OF, STORAGE, FileOperation
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.text.times import parse_index
 from raftdjango.ops.timelines.resolver import Scope

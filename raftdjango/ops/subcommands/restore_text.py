@@ -191,15 +191,18 @@ class RestorePrinter(SourcePrinter):
 
     def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:
         self._results[preview.alias].update(away=failures, index=index, undo=None)
-        for failure in failures:
-            self._dialog.say(
-                f"{sentence(failure)} That node will download a snapshot from another member."
-            )
+        self._print_failed_uploads(failures)
         self._dialog.say(
             f"The database was restored on all nodes from {preview.source_name}. The restore has "
             f"log index {index:,}. Transactions that were in progress during the restore will "
             "raise TransactionConflict and can be retried."
         )
+
+    def _print_failed_uploads(self, failures: list[str]) -> None:
+        for failure in failures:
+            self._dialog.say(
+                f"{sentence(failure)} That node will download a snapshot from another member."
+            )
 
     def database_created(self, alias: str, index: int) -> None:
         self._results.setdefault(alias, {})["index"] = index

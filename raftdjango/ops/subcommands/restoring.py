@@ -3,17 +3,29 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import ClassVar
 
 from raftdjango.conf import database_path, replicated_aliases
 from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
-from raftdjango.ops.arguments import EXCLUDE, HOLD_TASKS, NEWEST_FILES, YES, Argument
+from raftdjango.ops.arguments import (
+    ARCHIVE,
+    EXCLUDE,
+    HOLD_TASKS,
+    MISSING_ROWS,
+    NEWEST_FILES,
+    SKIP_CONFLICTS,
+    TIMELINE,
+    TRUST_MIGRATIONS,
+    YES,
+    Argument,
+)
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.restore.execution import execute
 from raftdjango.ops.restore.plan import plan_restore
 from raftdjango.ops.restore.request import RestoreRequest
 from raftdjango.ops.site_databases import omits_uploads
 from raftdjango.ops.subcommands.backup_runs import RUN
-from raftdjango.ops.subcommands.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation
+from raftdjango.ops.subcommands.backups import AS_OF, STORAGE, FileOperation
 from raftdjango.ops.subcommands.formatting import shell_quote
 from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
@@ -28,7 +40,7 @@ class Restore(FileOperation):
         "running. The command previews the changes and asks for confirmation if data would be "
         "lost. With --as-of, the data is read from the archive instead of from a file."
     )
-    arguments = (
+    arguments: ClassVar[tuple[Argument, ...]] = (
         Argument("file", nargs="?", help="Backup file to restore, or directory of backups."),
         Argument(
             "--all",
@@ -36,25 +48,9 @@ class Restore(FileOperation):
             help="Restore all replicated databases, from a directory of backups or with --as-of. "
             "This also works on empty machines whose raftnodes have not been started.",
         ),
-        Argument(
-            "--missing-rows",
-            nargs="+",
-            default=[],
-            metavar="TABLE",
-            help="Restore only the rows that were deleted from these tables or models, together "
-            "with their child rows, and keep all later writes.",
-        ),
-        Argument(
-            "--skip-conflicts",
-            action="store_true",
-            help="With --missing-rows, skip rows that cannot be restored.",
-        ),
-        Argument(
-            "--trust-migrations",
-            action="store_true",
-            help="With --missing-rows, assume that the data migrations applied since the backup "
-            "either do not touch these tables or convert each row independently of other rows.",
-        ),
+        MISSING_ROWS,
+        SKIP_CONFLICTS,
+        TRUST_MIGRATIONS,
         RUN,
         NEWEST_FILES,
         EXCLUDE,

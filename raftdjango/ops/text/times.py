@@ -97,6 +97,16 @@ def format_time(time_ms: int) -> str:
     return local_time(time_ms).isoformat(" ", "milliseconds" if time_ms % 1000 else "seconds")
 
 
+def explain_time(time_ms: int) -> str:
+    """Format a time with the name of its zone, and add this computer's local time if it differs."""
+    moment = local_time(time_ms)
+    text = f"{format_time(time_ms)} in the site's time zone ({moment.tzinfo})"
+    own = moment.astimezone(_machine_zone())
+    if own.utcoffset() != moment.utcoffset():
+        text += f", which is {own.isoformat(' ', 'seconds')} on this computer"
+    return text
+
+
 def _project_zone() -> tzinfo | None:
     """Return the zone set by `TIME_ZONE`, or None to make `datetime` use the system zone."""
     return ZoneInfo(settings.TIME_ZONE) if settings.TIME_ZONE else None

@@ -4,8 +4,8 @@ A helper process starts the paused units as soon as this process exits, for exam
 connection was lost. The units stay enabled, so they also start after a reboot. Nothing here starts
 a process that the operator or a cutover has stopped.
 
-`raftsite import` pauses the workers because a task that continued would apply what it has read from
-the previous data to the imported rows.
+A restore pauses the workers because a task that continued would apply what it has read from
+the previous data to the restored rows.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from . import probes, services, workers
 from .services import StartedUnit
-from .system import progress, run
+from .system import progress, run, try_run
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 
 RESUME_SCRIPT = """
 trap "" HUP TERM
-read -r line
+while read -r line; do instruction=$line; done
+eval "${instruction-}"
 for unit; do systemctl is-enabled "$unit" && systemctl start "$unit"; done
 """
 
@@ -82,6 +83,19 @@ def _resume_later(units: list[str]) -> None:
     _resumers.append(resumer)
 
 
+def run_before_resuming(command: str) -> None:
+    """Set the line of shell code that the helper of `pause_workers()` runs before it starts units.
+
+    The code gets the units as its positional parameters. It may change them, or exit.
+    """
+    if not _resumers:
+        _resume_later([])
+    pipe = _resumers[-1].stdin
+    assert pipe is not None
+    pipe.write(f"{command}\n".encode())
+    pipe.flush()
+
+
 @contextmanager
 def applications_stopped(site: Site, diversion: Diversion) -> Iterator[None]:
     """Stop the workers and the web server during the block. Requests wait in the socket."""
@@ -107,13 +121,20 @@ def resume_workers(site: Site) -> None:
 def restart_applications(site: Site, paused_units: list[str]) -> None:
     """Restart the web server, resume the workers, and wait until all of them work."""
     if site.maintenance_file.exists():
-        progress("This machine remains in maintenance. To start the site, run 'raftctl deploy'.")
+        deploy = site.command("deploy")
+        progress(f"This machine remains in maintenance. To start the site, run '{deploy}'.")
     if _units_to_restart(site, [site.web_unit]):
         progress("Restarting the web server.")
         run(["systemctl", "restart", site.web_unit])
         StartedUnit(site.web_unit).wait(site, "The web server", lambda: _web_problem(site))
     resume_workers(site)
     workers.wait_until_working(site, [StartedUnit(unit) for unit in paused_units])
+
+
+def restart_without_waiting(site: Site) -> None:
+    """Restart the web server and resume the workers, although they may fail."""
+    try_run(["systemctl", "try-restart", "--no-block", site.web_unit])
+    resume_workers(site)
 
 
 def _units_to_restart(site: Site, units: list[str]) -> list[str]:

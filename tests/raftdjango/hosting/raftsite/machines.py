@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import sys
 from contextlib import closing
@@ -110,6 +111,14 @@ class Host:
         self.server.user_key = None
         self.server.disconnect()
 
+    def actions(self):
+        path = self.root / "systemctl"
+        text = path.read_text() if path.exists() else ""
+        matches = re.findall(
+            r"^(?:try-)?(kill|stop|start|restart) .*shop-(\w+)", text, re.MULTILINE
+        )
+        return [" ".join(match) for match in matches]
+
     def transfers(self):
         return list(self.root.glob("var/lib/shop.transfers/*"))
 
@@ -127,6 +136,7 @@ def start_hosts(directory, monkeypatch, cleanup, count=2):
     nodes = {node: f"http://{address}" for node, address in addresses.items()}
     config = Config(name="shop", nodes=nodes, ssh=addresses, ssh_user="admin")
     monkeypatch.setattr(raftsite, "read_config", lambda: config)
+    monkeypatch.setattr("raftdjango.cli.context.read_config", lambda: config)
     monkeypatch.setattr(machine.Machine, "check_system", lambda self: True)
     monkeypatch.setattr(machine, "PYTHON", REMOTE_PYTHON)
     monkeypatch.setattr(manage, "PYTHON", sys.executable)

@@ -1,5 +1,4 @@
 import json
-import re
 import sqlite3
 from contextlib import closing
 
@@ -8,7 +7,7 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 
 from raftdjango.hosting.cutover import records
-from raftdjango.hosting.raftsite import importing
+from raftdjango.hosting.raftsite import importing, restore_steps
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.hosting.raftsite.machines import run
 from tests.support.waiting import wait_until
@@ -39,10 +38,10 @@ def site(hosts, monkeypatch):
     migrations = json.dumps({"applied": {"default": MIGRATIONS}, "in_code": MIGRATIONS})
     hosts[0].on_manage(f"[ $1 = shell ] && echo '{migrations}' || echo $2 $(ls $3) $6")
 
-    def deploy(request, dialog):
+    def deploy(request, dialog, **options):
         dialog.say("raftnodes" if request.raftnodes_only else "deploy")
 
-    monkeypatch.setattr(importing, "deploy", deploy)
+    monkeypatch.setattr(restore_steps, "deploy", deploy)
 
 
 def steps(capfd):
@@ -67,7 +66,7 @@ def test_import_is_repeated_if_the_machines_could_not_be_set_up(hosts, backup, m
 
     (hosts[0].root / "units/shop-web.service").unlink()
     with monkeypatch.context() as patch:
-        patch.setattr(importing, "deploy", fail)
+        patch.setattr(restore_steps, "deploy", fail)
         with pytest.raises(CommandError, match=r"Fix the cause.*\n.*by repeating the import"):
             run("import", backup, "--skip=n2")
     run("import", backup, "--skip=n2")
@@ -80,25 +79,19 @@ def test_a_started_site_is_replaced_only_on_request(hosts, backup, capfd):
     run("import", backup, "--yes", "--replace")
     assert steps(capfd) == ["restore default.sqlite3 --yes"]
     for host in hosts:
-        assert actions(host) == ["kill celery", "stop celery", "restart web", "start celery"]
-
-
-def actions(host):
-    text = (host.root / "systemctl").read_text()
-    matches = re.findall(r"^(kill|stop|start|restart) .*shop-(\w+)", text, re.MULTILINE)
-    return [" ".join(match) for match in matches]
+        assert host.actions() == ["kill celery", "stop celery", "restart web", "start celery"]
 
 
 @pytest.mark.parametrize("error", [OperationAborted, KeyboardInterrupt])
 def test_workers_resume_after_a_failed_restore(hosts, backup, monkeypatch, error):
     def restore(*arguments):
-        assert actions(hosts[0])[-1] == "stop celery"
+        assert hosts[0].actions()[-1] == "stop celery"
         raise error
 
     monkeypatch.setattr(importing.manage, "run_on", restore)
     with pytest.raises((CommandError, SystemExit)):
         run("import", backup, "--replace", "--skip=n2")
-    wait_until(lambda: actions(hosts[0])[-1] == "start celery", "the worker to resume")
+    wait_until(lambda: hosts[0].actions()[-1] == "start celery", "the worker to resume")
 
 
 def test_stopped_code_is_not_started(hosts, backup, capfd):
@@ -106,7 +99,7 @@ def test_stopped_code_is_not_started(hosts, backup, capfd):
     hosts[1].write("var/lib/shop.maintenance", "The migration failed.")
     run("import", backup, "--yes", "--replace")
     assert "n2: This machine remains in maintenance" in capfd.readouterr().out
-    assert [actions(host)[2:] for host in hosts] == [["restart web"], []]
+    assert [host.actions()[2:] for host in hosts] == [["restart web"], []]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -166,7 +159,7 @@ def test_an_unusable_backup_is_rejected_before_any_login(hosts, backup, name, er
 def test_a_site_that_starts_during_the_import_is_not_replaced(hosts, backup, capfd, monkeypatch):
     unit = hosts[0].root / "units/shop-web.service"
     unit.unlink()
-    monkeypatch.setattr(importing, "deploy", lambda *args: unit.write_text("\n[Install]"))
+    monkeypatch.setattr(restore_steps, "deploy", lambda *args: unit.write_text("\n[Install]"))
     with pytest.raises(CommandError, match="Another deploy has started the site"):
         run("import", backup, "--yes", "--skip=n2")
     assert steps(capfd) == []

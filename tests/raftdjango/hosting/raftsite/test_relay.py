@@ -59,7 +59,8 @@ def test_output_progress_and_questions_arrive_while_the_command_runs(hosts, sess
         dialog.say(question)
         assert machine.call(inspection.read_env_file)
 
-    result = run_raftctl(session, machine, ["restore"], dialog, confirm=confirm)
+    dialog.confirm = confirm
+    result = run_raftctl(session, machine, ["restore"], dialog)
 
     result.check()
     assert dialog.messages == [

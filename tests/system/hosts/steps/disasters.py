@@ -83,7 +83,7 @@ def test_cluster_is_recovered_from_one_machine(site: ManualSite) -> None:
     site.add_order()
 
     site.type(survivor, printed(RECOVERY, "set-aside"))
-    site.type(None, printed(RECOVERY, "raftctl deploy"))
+    site.type(None, printed(RECOVERY, "raftdjango deploy"))
 
 
 def test_cluster_is_recovered_from_the_database_files_alone(site: ManualSite) -> None:
@@ -105,7 +105,8 @@ def test_site_is_restored_after_all_disks_are_lost(site: ManualSite) -> None:
     for host in site.hosts:
         site.replace_with_empty_machine(host)
 
-    site.type(None, printed("guides/disaster-recovery#All disks are lost", "--raftnodes-only"))
+    command = printed("guides/disaster-recovery#All disks are lost", "raftdjango restore")
+    site.type(None, f"{command.strip()} --run-tasks")
 
     assert environment(site.hosts[0])["SECRET_KEY"] == secret_key
 
@@ -116,4 +117,5 @@ def test_backup_on_the_laptop_is_imported_after_all_disks_are_lost(site: ManualS
     for host in site.hosts:
         site.replace_with_empty_machine(host)
 
-    site.type(None, printed("guides/disaster-recovery#All disks are lost", "raftsite import"))
+    command = printed("guides/disaster-recovery#All disks are lost", "raftdjango import")
+    site.type(None, f"{command.strip()} --run-tasks")

@@ -1,0 +1,47 @@
+"""`raftdjango import`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftdjango.cli import restore_options
+from raftdjango.cli.parser import local_path
+from raftdjango.ops.arguments import REPLACE, Argument
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from raftdjango.cli.context import Context
+
+EXAMPLES = (
+    "raftdjango import ~/mysite-backup",
+    "raftdjango import ~/mysite-backup --replace",
+    "raftdjango import ~/mysite-backup --env-file ~/mysite.env",
+)
+DESCRIPTION = (
+    "Gives the site the rows and uploads of a backup on this computer. On empty machines, it also "
+    "deploys the site. On a running site, it shows a preview, asks for confirmation, pauses the "
+    "workers, and prints how to undo the import."
+)
+ARGUMENTS = (
+    Argument("directory", type=local_path, help="Directory that contains the backup."),
+    REPLACE,
+)
+INTERRUPT_MESSAGE = restore_options.INTERRUPT_MESSAGE
+add_arguments = restore_options.add_arguments
+
+
+def run(context: Context, options: Namespace) -> None:
+    from raftdjango.hosting.raftsite.importing import ImportRequest, import_backup
+
+    request = ImportRequest(
+        directory=options.directory,
+        deploy=restore_options.deploy_request(context, options),
+        excluded_aliases=options.exclude,
+        may_replace=options.replace,
+        may_mix_runs=options.newest_files,
+        hold_tasks=options.hold_tasks,
+        run_tasks=options.run_tasks,
+        allow_no_undo=options.allow_no_undo,
+    )
+    import_backup(context.session, request, context.terminal)

@@ -1,0 +1,142 @@
+"""`raftdjango restore`."""
+
+from __future__ import annotations
+
+import shlex
+from argparse import SUPPRESS
+from typing import TYPE_CHECKING
+
+from raftdjango.cli import restore_options
+from raftdjango.ops import arguments
+from raftdjango.ops.errors import UsageError
+from raftdjango.wire.advice import site_command
+
+if TYPE_CHECKING:
+    from argparse import ArgumentParser, Namespace
+
+    from raftdjango.cli.context import Context
+
+EXAMPLES = (
+    'raftdjango restore "10 minutes ago"',
+    "raftdjango restore 14:02 --missing-rows shop.Order",
+    "raftdjango restore --run 2026-12-26",
+    "raftdjango restore latest --env-file ~/mysite.env",
+)
+DESCRIPTION = (
+    "Returns the whole site, including its uploads, to a point in time or a daily backup. The "
+    "command shows a preview, asks for confirmation, pauses the workers, and prints how to undo "
+    "the restore. On empty machines, it also deploys the site.\n\n"
+    "With --missing-rows, it restores only deleted rows and their uploads, and keeps later writes."
+)
+INTERRUPT_MESSAGE = restore_options.INTERRUPT_MESSAGE
+_REQUIREMENTS = {
+    "skip_conflicts": ("missing_rows", "--missing-rows"),
+    "trust_migrations": ("missing_rows", "--missing-rows"),
+    "newest_files": ("run", "--run"),
+    "archive": ("point", "a restore point"),
+    "timeline": ("point", "a restore point"),
+}
+_INCOMPATIBLE = {
+    "missing_rows": ("undo", "hold_tasks", "run_tasks", "env_file"),
+    "undo": ("exclude",),
+    "dry_run": ("env_file",),
+}
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument(
+        "point",
+        nargs="*",
+        metavar="POINT",
+        help=f'"latest", a log index, or a time such as {arguments.TIME_EXAMPLES}. The default '
+        "time zone is the site's TIME_ZONE.",
+    )
+    # Messages that are shared with `raftctl` advise this spelling.
+    parser.add_argument("--as-of", nargs="+", default=[], help=SUPPRESS)
+    parser.add_argument(
+        "--run", help='Restore a daily backup: "latest", a date, or the name of a backup run.'
+    )
+    arguments.UNDO.add_to(parser)
+    arguments.MISSING_ROWS.add_to(parser)
+    parser.add_argument("--dry-run", action="store_true", help="Only show the preview.")
+    restore_options.add_arguments(parser)
+    parser.add_argument("--node", help="Read the archive or the backup on this machine.")
+    parser.add_argument(
+        "--database",
+        metavar="ALIAS",
+        help="The database that the log index or the missing rows belong to.",
+    )
+    for argument in (
+        arguments.SKIP_CONFLICTS,
+        arguments.TRUST_MIGRATIONS,
+        arguments.ARCHIVE,
+        arguments.TIMELINE,
+    ):
+        argument.add_to(parser)
+
+
+def check(options: Namespace) -> None:
+    options.point = " ".join(options.as_of or options.point).strip()
+    if sum(map(bool, [options.point, options.run, options.undo])) != 1:
+        raise UsageError(
+            'Specify exactly one of the following: a restore point such as "10 minutes ago", --run '
+            "or --undo. The restore point must come before --missing-rows."
+        )
+    _check_combinations(vars(options))
+    if options.database and not (
+        options.missing_rows or options.point.replace(",", "").isdecimal()
+    ):
+        raise UsageError(
+            "--database requires --missing-rows or a log index, because this command otherwise "
+            "covers all databases. To keep the current uploads, use --exclude."
+        )
+
+
+def _check_combinations(values: dict[str, object]) -> None:
+    for name, (required, description) in _REQUIREMENTS.items():
+        if values[name] and not values[required]:
+            raise UsageError(f"{_flag(name)} requires {description}.")
+    for name, others in _INCOMPATIBLE.items():
+        for other in others:
+            if values[name] and values[other]:
+                raise UsageError(f"{_flag(name)} cannot be combined with {_flag(other)}.")
+
+
+def run(context: Context, options: Namespace) -> None:
+    from raftdjango.hosting.raftsite.restoring import SiteRestoreRequest, restore_site
+
+    # A backup's directory is often named after a date, which would pass for a restore point.
+    if options.point and any((context.directory / options.point).glob("*.sqlite3")):
+        raise UsageError(
+            f"{options.point} is a backup on this computer. To restore it, run: "
+            f"{site_command('import')} {shlex.quote(options.point)} --replace"
+        )
+    shared = _format(options, "run", "database", "archive", "timeline", "newest_files")
+    shared += _format(options, "hold_tasks", "skip_conflicts", "trust_migrations")
+    shared += [f"--exclude={alias}" for alias in options.exclude]
+    request = SiteRestoreRequest(
+        point=options.point,
+        missing_rows=options.missing_rows,
+        dry_run=options.dry_run,
+        raftctl_options=shared,
+        site_options=_format(options, "undo", "run_tasks", "allow_no_undo"),
+        deploy=restore_options.deploy_request(context, options),
+    )
+    restore_site(context.session, request, context.terminal)
+
+
+def _format(options: Namespace, *names: str) -> list[str]:
+    words = []
+    for name in names:
+        match getattr(options, name):
+            case True:
+                words.append(_flag(name))
+            case list(values) if values:
+                words += [_flag(name), *values]
+            case str(value) if value:
+                words.append(f"{_flag(name)}={value}")
+    return words
+
+
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"

@@ -1,0 +1,56 @@
+"""The options that `raftdjango restore` and `raftdjango import` share."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftdjango.hosting.deploy.request import DeployRequest
+from raftdjango.hosting.subcommands.arguments import deploy_arguments
+from raftdjango.ops.arguments import (
+    ALLOW_NO_UNDO,
+    EXCLUDE,
+    HOLD_TASKS,
+    NEWEST_FILES,
+    RUN_TASKS,
+    YES,
+)
+
+if TYPE_CHECKING:
+    from argparse import ArgumentParser, Namespace
+
+    from raftdjango.cli.context import Context
+
+INTERRUPT_MESSAGE = (
+    "If the restore had begun to change data, it continues on the machines. Paused workers resume "
+    "by themselves, unless the site remains partly restored. If the site has not started yet, run "
+    "the command again."
+)
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    """Add the shared options."""
+    tasks = parser.add_mutually_exclusive_group()
+    HOLD_TASKS.add_to(tasks)
+    RUN_TASKS.add_to(tasks)
+    for argument in (
+        YES,
+        ALLOW_NO_UNDO,
+        *deploy_arguments("--skip", "--env-file", "--env"),
+        EXCLUDE,
+        NEWEST_FILES,
+    ):
+        argument.add_to(parser)
+
+
+def deploy_request(context: Context, options: Namespace) -> DeployRequest:
+    """Return how to log in to the machines, and how to deploy the site if it is new."""
+    env_file = options.env_file
+    return DeployRequest(
+        copied_variables=options.copied,
+        env_file=env_file and str(context.directory / Path(env_file).expanduser()),
+        skipped_nodes=options.skipped,
+        allow_downtime=True,  # Only a site that has never started is deployed.
+        trust_new_hosts=options.trust_new_hosts,
+        safe_defaults=True,
+    )

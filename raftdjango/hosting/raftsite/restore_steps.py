@@ -1,0 +1,242 @@
+"""The steps that an import and a restore share: locking, deploying, and pausing the workers."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from raftdjango.hosting.deploy import environment, preflight
+from raftdjango.hosting.deploy.console import on_each
+from raftdjango.hosting.deploy.deployment import deploy
+from raftdjango.hosting.deploy.remote import inspection, pausing, resuming
+from raftdjango.hosting.raftsite.relay import run_raftctl
+from raftdjango.hosting.raftsite.secrets_offer import offer_to_save_secrets
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.subcommands.site_restore import COMMITTING_EVENT, CONFIRMED_EVENT, RESTORE_SITE
+from raftdjango.wire.advice import site_command
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.deploy.request import DeployRequest
+    from raftdjango.hosting.raftsite.relay import EventHandlers
+    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.ops.dialog import Dialog
+
+CATCH_UP_WAIT_S = 120
+
+
+@contextmanager
+def locked_machines(session: Session, request: DeployRequest) -> Iterator[list[Machine]]:
+    """Yield the machines under the deploy lock, except for new machines that have no Python."""
+    config = session.config
+    nodes = [node for node in config.nodes if node not in request.skipped_nodes]
+    if request.safe_defaults:
+        _check_nodes(session, nodes, request.skipped_nodes)
+    with ExitStack() as cleanup:
+        machines = preflight.connect(
+            config, nodes, session.console, cleanup, trust_new_hosts=request.trust_new_hosts
+        )
+        has_python = on_each(machines, lambda machine: machine.check_system())
+        machines = [machine for machine in machines if has_python[machine.node]]
+        states = preflight.lock_and_survey(config, machines)
+        for machine in machines:
+            variables = preflight.read_environment(machine, states[machine.node])
+            session.console.hide(environment.secret_values(variables))
+        yield machines
+
+
+def has_started(machines: list[Machine]) -> bool:
+    """Return whether the site has ever had a web server."""
+    states = on_each(machines, lambda machine: machine.call(inspection.get_availability))
+    return any(state["has_web_server"] for state in states.values())
+
+
+def _check_nodes(session: Session, nodes: list[str], skipped_nodes: Sequence[str]) -> None:
+    if unknown := set(skipped_nodes) - set(session.config.nodes):
+        raise UsageError(
+            f"--skip names {min(unknown)}, which is not in NODES. Choose from: "
+            f"{', '.join(session.config.nodes)}."
+        )
+    if set(nodes).isdisjoint(session.nodes):
+        raise UsageError("--skip leaves no machine on which the restore could run.")
+    if skipped_nodes:
+        session.console.warn(
+            f"This command will not stop the workers on {', '.join(skipped_nodes)}. That is safe "
+            "for a machine that is turned off. It will get the restored data when it returns."
+        )
+
+
+def selected(session: Session, machines: list[Machine]) -> list[Machine]:
+    """Return the machines that `--node` allows the restore to run on."""
+    return [machine for machine in machines if machine.node in session.nodes]
+
+
+def check_copies_no_variables(request: DeployRequest) -> None:
+    """Reject the options that apply only to a site that has not started."""
+    if request.copied_variables or request.env_file:
+        raise UsageError(
+            "The site has already been started, so this command does not deploy it. Remove --env "
+            f"and --env-file, or pass them to '{site_command('deploy')}'."
+        )
+
+
+def start_with_data(
+    session: Session,
+    request: DeployRequest,
+    dialog: Dialog,
+    load: Callable[[Machine], None],
+    *,
+    command_name: str,
+) -> None:
+    """Start the raftnodes of a new site, call `load` for one machine, and complete the deploy."""
+    try:
+        deploy(replace(request, raftnodes_only=True), dialog)
+        with locked_machines(session, request) as machines:
+            if has_started(machines):
+                raise OperationAborted("Another deploy has started the site meanwhile.")
+            load(selected(session, machines)[0])
+    except OperationAborted as error:
+        raise OperationAborted(
+            f"{error}\nThe site does not have your data yet, so continue by repeating the "
+            f"{command_name}. '{site_command('deploy')}' would start the site without your data."
+        ) from None
+    try:
+        deploy(request, dialog, on_first_start=offer_to_save_secrets)
+    except OperationAborted as error:
+        raise OperationAborted(
+            f"{error}\nThe site has your data, so continue with '{site_command('deploy')}' instead "
+            f"of repeating the {command_name}."
+        ) from None
+
+
+def restore_before_deploy(
+    session: Session, machine: Machine, arguments: Sequence[str], dialog: Dialog
+) -> None:
+    """Restore a site that has only its raftnodes."""
+    run_raftctl(session, machine, [RESTORE_SITE, *arguments, "--before-deploy"], dialog).check()
+
+
+def restore_running_site(
+    session: Session,
+    machines: list[Machine],
+    chosen: Machine,
+    arguments: Sequence[str],
+    dialog: Dialog,
+) -> None:
+    """Restore a site, and pause its workers from the operator's confirmation until the end."""
+    workers = PausedWorkers(machines)
+    events: EventHandlers = {
+        CONFIRMED_EVENT: lambda _: workers.pause(),
+        COMMITTING_EVENT: workers.require_outcome,
+    }
+    try:
+        result = run_raftctl(session, chosen, [RESTORE_SITE, *arguments], dialog, events=events)
+        result.check()
+    except (OperationAborted, UsageError) as error:
+        if advice := workers.end_after_failure(chosen):
+            raise OperationAborted(f"{error}\n{advice}") from None
+        raise
+    if result.report is None:  # A dry run.
+        return
+    with dialog.working("Restarting the site's processes"):
+        for node in workers.wait_for_restored_data(chosen):
+            session.console.warn(f"{node} has not received all of the restored data yet.")
+        if warning := result.report["release_warning"]:
+            # Code that does not fit the data would never pass its health checks.
+            workers.restart_without_waiting()
+            session.console.warn(f"The data has been restored. {warning}")
+            return
+        workers.restart_applications()
+    session.console.say("The site has been restored.")
+
+
+class PausedWorkers:
+    """The workers of all machines. A disconnected machine resumes its workers by itself."""
+
+    def __init__(self, machines: list[Machine]) -> None:
+        self._machines = machines
+        self._units: dict[str, list[str]] = {}
+        self._versions: dict[str, int] | None = None
+        """The schema version of each database, once the restore is about to change them."""
+
+    def pause(self) -> None:
+        self._units = on_each(self._machines, lambda machine: machine.call(pausing.pause_workers))
+
+    def resume(self) -> None:
+        with suppress(OperationAborted):
+            on_each(self._machines, lambda machine: machine.call(pausing.resume_workers))
+
+    def require_outcome(self, versions: dict[str, int]) -> None:
+        """Keep the workers stopped until the outcome of the restore is known.
+
+        This fails if a connection has been lost, because that machine's workers are running again.
+        """
+        self._versions = versions
+        on_each(self._machines, lambda machine: machine.call(resuming.require_outcome, versions))
+
+    def _set_outcome(self, outcome: str) -> None:
+        with suppress(OperationAborted):
+            on_each(self._machines, lambda machine: machine.call(resuming.set_outcome, outcome))
+
+    def end_after_failure(self, chosen: Machine) -> str | None:
+        """Resume the workers if that is safe. Return what the operator needs to know."""
+        if self._versions is None:
+            self.resume()
+            return None
+        try:
+            outcome = chosen.call(resuming.find_outcome, self._versions, 0)
+        except OperationAborted:
+            return (
+                f"The restore may be continuing on {chosen.node}. Each machine will resume its "
+                "workers unless the site remains partly restored. To find out, run: "
+                f"{site_command('status')}"
+            )
+        if outcome == resuming.RESTORED:
+            self.wait_for_restored_data(chosen)
+            self.restart_applications()
+            return "Despite this error, all databases have been restored."
+        self._set_outcome(outcome)
+        self.resume()
+        if outcome == resuming.UNCHANGED:
+            return None
+        return (
+            "The site may be partly restored, so its workers and jobs remain stopped. They will "
+            "resume when you complete or undo the restore. To complete it, fix the cause and run "
+            "the command again. If you gave a relative time, use the exact time from the preview."
+        )
+
+    def wait_for_restored_data(self, chosen: Machine) -> list[str]:
+        """Wait until the other machines have applied the restore. Return the nodes that lag."""
+
+        def is_behind(machine: Machine) -> bool:
+            assert self._versions is not None
+            with suppress(OperationAborted):
+                outcome = machine.call(resuming.find_outcome, self._versions, CATCH_UP_WAIT_S)
+                return outcome != resuming.RESTORED
+            return True
+
+        others = [machine for machine in self._machines if machine is not chosen]
+        lagging = [node for node, lags in on_each(others, is_behind).items() if lags]
+        self._set_outcome(resuming.RESTORED)
+        return lagging
+
+    def restart_without_waiting(self) -> None:
+        with suppress(OperationAborted):
+            on_each(self._machines, lambda machine: machine.call(pausing.restart_without_waiting))
+
+    def restart_applications(self) -> None:
+        """Resume the workers, and restart the web servers, which cache the ids of content types."""
+        try:
+            on_each(
+                self._machines,
+                lambda item: item.call(pausing.restart_applications, self._units[item.node]),
+            )
+        except OperationAborted as error:
+            raise OperationAborted(
+                f"{error}\nThe site's data has been replaced, so don't repeat this command. Fix "
+                "the cause. Then reboot the machines named above one at a time, because their "
+                "processes may have cached the previous data."
+            ) from None

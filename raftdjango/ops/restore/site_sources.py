@@ -1,0 +1,85 @@
+"""Finds the source of each database for a log index, or for the undo points of a restore.
+
+An undo point is spelled `ALIAS:INDEX`, `ALIAS:INDEX:TIMELINE` or `ALIAS:TIMESTAMP`, where the
+timestamp names an undo backup on this machine. The undo command thus needs no stored record, and
+does not depend on any clock.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from raftdjango.archive import open_archive
+from raftdjango.conf import backed_up_aliases, get_settings, group_of
+from raftdjango.data_dir import layout
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.restore.request import Source
+from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
+from raftdjango.ops.text.times import format_time, parse_index
+from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
+from raftdjango.ops.timelines.restore_points import find_restore_point, now_ms
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from raftdjango.ops.restore.request import RestoreRequest
+    from raftdjango.ops.restore.undo import ArchiveUndo
+
+_UNDO_POINT = re.compile(
+    r"(?P<alias>[^:]+):(?:(?P<timestamp>\d{8}T\d{12})|(?P<index>\d+)(?::(?P<timeline>.+))?)"
+)
+
+
+def extend_log_index(request: RestoreRequest) -> RestoreRequest:
+    """If the restore point is a log index, give the other databases the time of that entry."""
+    source = request.source
+    if source.as_of is None or parse_index(source.as_of) is None:
+        return request
+    alias = request.alias
+    archive = open_archive(group_of(alias), source.archive)
+    resolver = TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)
+    point = find_restore_point(alias, archive, resolver, source.as_of, now_ms())
+    others = replace(
+        source,
+        as_of=format_time(point.position.time_ms),
+        timeline=point.position.timeline.name if point.other_timelines else "",
+    )
+    return replace(request, source=others, source_by_alias={alias: source})
+
+
+def format_archive_undo(alias: str, undo: ArchiveUndo) -> str:
+    """Return the argument of `--undo` for a position in the archive."""
+    return f"{alias}:{undo.index}:{undo.timeline_name}".removesuffix(":")
+
+
+def format_backup_undo(alias: str, file: Path) -> str:
+    """Return the argument of `--undo` for an undo backup."""
+    return f"{alias}:{file.stem.rpartition('-')[2]}"
+
+
+def use_undo_points(request: RestoreRequest, undo_points: Sequence[str]) -> RestoreRequest:
+    """Return a request that restores these undo points, and leaves other databases unchanged."""
+    sources = dict(map(_parse_undo_point, undo_points))
+    others = tuple(alias for alias in backed_up_aliases() if alias not in sources)
+    return replace(request, source=Source(excluded_aliases=others), source_by_alias=sources)
+
+
+def _parse_undo_point(text: str) -> tuple[str, Source]:
+    match = _UNDO_POINT.fullmatch(text)
+    if match is None or match["alias"] not in backed_up_aliases():
+        raise UsageError(
+            f"{text} is not an undo point of this site. Copy the command that the restore printed."
+        )
+    alias = match["alias"]
+    if match["index"]:
+        return alias, Source(as_of=match["index"], timeline=match["timeline"] or "")
+    file = get_settings().group_dir(group_of(alias)) / layout.UNDO_BACKUP.format(match["timestamp"])
+    if not file.exists():
+        raise OperationAborted(
+            f"Nothing was changed, because {file} does not exist. Use --node to select the machine "
+            f"that ran the restore. Each machine keeps its last {UNDO_BACKUPS_MAX} undo backups."
+        )
+    return alias, Source(file=str(file))

@@ -1,0 +1,120 @@
+"""What `raftdjango restore` does around the restore, for which a script stands in here."""
+
+import json
+import re
+
+import pytest
+
+from raftdjango.hosting.raftsite import restore_steps
+from raftdjango.ops.errors import UsageError
+from raftdjango.ops.subcommands.site_restore import COMMITTING_EVENT, CONFIRMED_EVENT
+from raftdjango.ops.text import times
+from raftdjango.wire.relay import MESSAGE_PREFIX, QUESTION_PREFIX
+from tests.raftdjango.cli.script import parse, raftdjango
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.needs("ssh")
+
+PAUSED = ["kill celery", "stop celery"]
+AFTER = {
+    "restored": [*PAUSED, "restart web", "start celery"],
+    "unchanged": [*PAUSED, "start celery"],
+    "incomplete": PAUSED,
+}
+
+
+def install(hosts, outcome="restored", warning=None):
+    lines = [
+        f"[ $2 = await-restore ] && echo {outcome} && exit",
+        'echo "$@"',
+        'flock -n "$MACHINE/run/shop.deploy.lock" echo unlocked',
+    ]
+    for call in (
+        ["confirm", "Replace?"],
+        ["notify", CONFIRMED_EVENT, None],
+        ["notify", COMMITTING_EVENT, {"default": 1}],
+    ):
+        lines.append(f"echo '{QUESTION_PREFIX}{json.dumps(call)}'; read -r reply")
+        lines.append('case $reply in *answer*) ;; *) echo "CommandError: $reply" >&2; exit 1; esac')
+    report = json.dumps(["report", {"release_warning": warning}])
+    lines.append(f"[ {outcome} = restored ] && echo '{MESSAGE_PREFIX}{report}'")
+    for host in hosts:
+        host.on_manage("\n".join(lines))
+
+
+def test_workers_pause_only_after_the_confirmation(hosts, settings, monkeypatch):
+    settings.TIME_ZONE = "Asia/Tokyo"
+    monkeypatch.setattr(times, "MACHINE_ZONE", hosts[0].root / "missing")
+    install(hosts)
+    assert "--yes" in raftdjango("restore", "latest").stderr
+    assert [host.actions() for host in hosts] == [[], []]
+    result = raftdjango("restore", "10", "minutes", "ago", "--yes")
+    assert result.status == 0
+    shown = re.search(r"means (.*\+09:00) .*Asia/Tokyo.*\+00:00 on this computer", result.stdout)
+    assert f"--as-of={shown[1]}" in result.stdout
+    assert "unlocked" not in result.stdout
+    assert [host.actions() for host in hosts] == [AFTER["restored"]] * 2
+
+
+def test_only_a_complete_restore_resumes_the_workers_of_a_half_restored_site(hosts):
+    for outcome in ("incomplete", "unchanged", "restored"):
+        install(hosts, outcome)
+        result = raftdjango("restore", "latest", "--yes", "--skip=n2")
+        assert ("remain stopped" in result.stderr) == (outcome == "incomplete")
+        assert ("start celery" in hosts[0].actions()) == (outcome == "restored")
+        hosts[0].write("states/shop-celery.service", "inactive")
+    assert not (hosts[0].root / "run/shop.held-units").exists()
+
+
+@pytest.mark.parametrize("outcome", AFTER)
+def test_a_disconnected_machine_finds_the_outcome_by_itself(hosts, monkeypatch, outcome):
+    def interrupt(workers, versions, original=restore_steps.PausedWorkers.require_outcome):
+        original(workers, versions)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(restore_steps.PausedWorkers, "require_outcome", interrupt)
+    install(hosts, outcome)
+    assert raftdjango("restore", "latest", "--yes", "--skip=n2").status == 130
+    if outcome == "incomplete":
+        wait_until((hosts[0].root / "run/shop.held-units").exists, "the units to be held")
+    wait_until(lambda: hosts[0].actions() == AFTER[outcome], "the machine's decision")
+
+
+def test_a_machine_that_is_down_must_be_skipped(hosts):
+    install(hosts, warning="Deploy now.")
+    hosts[0].go_down()
+    assert raftdjango("restore", "latest", "--yes").status == 1
+    assert hosts[1].actions() == []
+    result = raftdjango("restore", "latest", "--yes", "--skip=n1")
+    assert "will not stop the workers on n1" in result.stderr
+    assert "has been restored. Deploy now." in result.stderr
+    assert hosts[1].actions() == AFTER["restored"]
+
+
+def test_empty_machines_need_the_secrets(hosts):
+    for name in ("units/shop-web.service", "etc/shop.env"):
+        (hosts[0].root / name).unlink()
+    assert "Add --env-file" in raftdjango("restore", "latest", "--yes", "--skip=n2").stderr
+
+
+def test_an_earlier_release_gets_its_own_spelling(hosts):
+    hosts[0].on_manage("echo 'usage: error: argument subcommand: invalid choice' >&2; exit 2")
+    result = raftdjango("restore", "latest", "--run-tasks", "--skip=n2", "--site=staging")
+    assert "manage --site staging raftctl restore --all --as-of=latest\n" in result.stderr
+    assert hosts[0].actions() == []
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--missing-rows shop.Order 14:02",
+        "latest --run latest",
+        "latest --database files",
+        "latest --hold-tasks --run-tasks",
+        "latest --skip-conflicts",
+        "--undo default:1 --exclude files",
+    ],
+)
+def test_contradictory_options_are_rejected(line):
+    with pytest.raises(UsageError):
+        parse("restore", *line.split())

@@ -1,0 +1,211 @@
+"""`raftdjango restore` and `raftdjango import`, over SSH and with real raftnodes."""
+
+import re
+import shlex
+import sqlite3
+import sys
+from contextlib import ExitStack, closing, contextmanager
+
+import pytest
+
+from raftdjango.archive import open_archive
+from raftdjango.hosting.raftsite import importing, restore_steps
+from tests.raftdjango.cli.script import raftdjango
+from tests.raftdjango.hosting.raftsite import machines
+from tests.support.harness import ROOT, Cluster
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.needs("ssh")]
+
+IMPORTS = """
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from tests.system.manual.invoices.models import Invoice, Task
+"""
+FILL = """
+default_storage.save("unrelated", ContentFile(b"x"))
+Invoice.objects.create(file=ContentFile(b"paid", "old"))
+Task.objects.create(task="mail", task_id="1")
+"""
+CHANGE = """
+default_storage.delete("old")
+default_storage.delete("unrelated")
+Invoice.objects.all().delete()
+Invoice.objects.create(file=ContentFile(b"due", "new"))
+"""
+FILLED = (["old"], ["old", "unrelated"])
+CHANGED = (["new"], ["new"])
+FULL_DISK = """
+from raftdjango.ops.restore import undo
+undo.describe_restore_shortage = lambda _, path, *a, **k: "Full." if "files" in path.name else None
+"""
+FAILING_COMMIT = """
+from raftdjango.ops.restore.pending import OperationAborted, PendingRestore
+def commit(self, digest, commit=PendingRestore.commit):
+    if self._alias == "files":
+        raise OperationAborted("No leader.")
+    return commit(self, digest)
+PendingRestore.commit = commit
+"""
+
+
+class Site:
+    def __init__(self, cluster, hosts):
+        self.cluster = cluster
+        self.hosts = hosts
+        for host in hosts:
+            path = host.server.environment["PATH"]
+            host.server.environment |= cluster.environment(host.root.name) | {"PATH": path}
+        self.inject("")
+
+    def inject(self, fault):
+        code = f"import django.core.management as m, django\ndjango.setup()\n{fault}"
+        words = ["-c", code + "m.execute_from_command_line()"] if fault else ["-m", "django"]
+        for host in self.hosts:
+            host.on_manage(f'cd "{ROOT}"; exec {shlex.join([sys.executable, *words])} "$@"')
+
+    def python(self, script):
+        result = self.cluster.manage("n1", "shell", "-c", IMPORTS + script)
+        assert result.returncode == 0, result.stderr
+
+    def column(self, sql, file=None):
+        self.cluster.settle()
+        path = self.cluster.database(self.hosts[-1].root.name)
+        uri = f"{path.with_name(file or path.name).as_uri()}?mode=ro"
+        with closing(sqlite3.connect(uri, uri=True)) as database:
+            return sorted(value for (value,) in database.execute(sql))
+
+    def contents(self):
+        rows = self.column("SELECT file FROM invoices_invoice")
+        return rows, self.column("SELECT name FROM raft_file", "files.sqlite3")
+
+    def archived_index(self, alias):
+        self.cluster.settle()
+        index = self.cluster.await_status("n1", alias)["applied_index"]
+
+        def is_archived():
+            timelines = open_archive(alias, self.cluster.settings["ARCHIVE"]).timelines()
+            return any(item.bases_for(index) and item.end.last >= index for item in timelines)
+
+        wait_until(is_archived, "the archive")
+        return index
+
+
+@pytest.fixture
+def start_site(tmp_path_factory, monkeypatch):
+    @contextmanager
+    def start(size=1, *, is_empty=False, **locations):
+        directory = tmp_path_factory.mktemp("site")
+        settings = {name: str(path) for name, path in locations.items()}
+        cluster = Cluster(directory / "c", size, COMMIT_TIMEOUT_S=60, **settings)
+        cluster.django_settings = "tests.system.manual.invoices.settings"
+        cluster.files += ["cache.sqlite3", "files.sqlite3"]
+        with cluster, monkeypatch.context() as patch, ExitStack() as cleanup:
+            site = Site(cluster, machines.start_hosts(directory, patch, cleanup, count=size))
+            if not is_empty:
+                cluster.start_and_migrate()
+                site.python(FILL)
+            yield site
+
+    return start
+
+
+def confirmed(*words, status=0):
+    result = raftdjango(*words, "--yes")
+    output = result.stdout + result.stderr
+    assert result.status == status, output
+    return output
+
+
+def undo(output, *options):
+    (command,) = re.findall(r"^    raftdjango (restore .*)", output, re.MULTILINE)
+    confirmed(*shlex.split(command), *options)
+
+
+def test_rows_and_then_the_site_are_restored_from_the_archive(start_site, tmp_path):
+    with start_site(ARCHIVE=tmp_path) as site:
+        site.archived_index("files")
+        index = site.archived_index("default")
+        site.python(CHANGE + "Task.objects.all().delete()")
+
+        confirmed("restore", index, "--missing-rows", "invoices.Invoice")
+        assert site.contents() == (["new", "old"], ["new", "old"])
+        assert site.hosts[0].actions() == []
+
+        output = confirmed("restore", index, "--hold-tasks")
+        assert site.contents() == FILLED
+        assert site.column("SELECT error != '' FROM raft_outbox") == [1]
+
+        undo(output)
+        assert site.contents() == (["new", "old"], ["new", "old"])
+
+
+@pytest.mark.slow
+def test_yes_decides_neither_about_tasks_nor_about_undo_points(start_site, tmp_path, monkeypatch):
+    with start_site(BACKUPS=tmp_path) as site:
+        site.cluster.raftctl("n1", "autobackup")
+        site.python(CHANGE)
+        undo(confirmed("restore", "--run=latest", "--missing-rows", "invoices.Invoice"))
+        with monkeypatch.context() as patch:
+            finish_task = "Task.objects.all().delete()"
+            patch.setattr(restore_steps.PausedWorkers, "pause", lambda _: site.python(finish_task))
+            output = confirmed("restore", "--run=latest", status=1)
+        assert re.search(r"(?s)run since the preview: 1.*--hold-tasks.*--run-tasks", output)
+        assert "nothing was changed" in confirmed("restore", "--run=latest", "--dry-run")
+
+        site.inject(FULL_DISK)
+        assert "--allow-no-undo" in confirmed("restore", "--run=latest", "--run-tasks", status=1)
+        assert site.contents() == CHANGED
+        output = confirmed("restore", "--run=latest", "--run-tasks", "--allow-no-undo")
+        assert "does not cover files" in output
+        assert site.contents() == FILLED
+        assert site.column("SELECT error FROM raft_outbox") == [""]
+
+
+@pytest.mark.slow
+def test_a_half_imported_site_gets_its_workers_back_by_an_undo(start_site, tmp_path, monkeypatch):
+    for name in ("backed_up_aliases", "replicated_aliases"):
+        monkeypatch.setattr(importing, name, lambda: ["default", "files"])
+    with start_site(2) as site:
+        site.cluster.raftctl("n1", "backup", str(tmp_path), "--all")
+        site.python(CHANGE)
+        site.inject(FAILING_COMMIT)
+        output = confirmed("import", tmp_path, "--replace", status=1)
+        assert site.contents() == (["old"], ["new"])
+        for host in site.hosts:
+            assert host.actions()[-1] == "stop celery"
+            host.write("states/shop-celery.service", "inactive")
+        undo(output)
+        assert site.contents() == CHANGED
+        assert [host.actions()[-1] for host in site.hosts] == ["start celery"] * 2
+
+
+@pytest.mark.slow
+def test_a_lost_site_is_restored_on_an_empty_machine(start_site, tmp_path, monkeypatch):
+    with start_site(ARCHIVE=tmp_path) as lost:
+        lost.archived_index("files")
+        lost.archived_index("default")
+
+    def deploy(request, dialog, **options):
+        if request.raftnodes_only:
+            site.cluster.start()
+        else:
+            started_with.append(site.contents())
+
+    started_with = []
+    monkeypatch.setattr(restore_steps, "deploy", deploy)
+    with start_site(ARCHIVE=tmp_path, is_empty=True) as site:
+        unit = site.hosts[0].root / "units/shop-web.service"
+        unit.unlink()
+        confirmed("restore", "latest", "--hold-tasks")
+        assert started_with == [FILLED]
+
+        # The archive now has two timelines for each database.
+        unit.write_text("\n[Install]")
+        site.python("Task.objects.all().delete()")
+        index = site.archived_index("default")
+        site.python(CHANGE)
+        output = confirmed("restore", index, "--missing-rows", "invoices.Invoice")
+        assert site.contents() == (["new", "old"], ["new", "old"])
+        undo(output)
+        assert site.contents() == CHANGED

@@ -24,7 +24,6 @@ from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.entries import member_name
 from raftdjango.fileio.unix import IS_UNIX, may_be_alive
-from raftdjango.models import Member
 from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.problems import join_sentences
@@ -237,6 +236,9 @@ def _is_member(alias: str) -> bool:
 
 def _known_members(alias: str) -> dict[str, str]:
     """Return the members' addresses from the local database, falling back to `NODES`."""
+    # An on-demand raftnode imports this module, but has not installed the app.
+    from raftdjango.models import Member
+
     # The query fails if no entry has been applied yet or if the database is corrupt.
     with suppress(DatabaseError):
         with local():

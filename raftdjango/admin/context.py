@@ -25,6 +25,7 @@ from raftdjango.ops.health.checks import check_site
 from raftdjango.ops.health.overview import get_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, describe_replicas
 from raftdjango.ops.health.site_view import build_site_view
+from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -103,6 +104,9 @@ def _site_context(
 ) -> dict[str, Any]:
     return {
         "cluster": site,
+        "are_databases_healthy": all(
+            status["health"]["state"] == Health.HEALTHY for status in site.statuses
+        ),
         "problems": [(problem, _remedies(problem, actions)) for problem in site.problems],
         "unresponsive": {member["id"] for member in members if member.get("is_unresponsive")},
         "members": members,

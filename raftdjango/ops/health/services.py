@@ -277,8 +277,9 @@ def check_job(site: SiteView, job: str) -> Findings:
     text = f"The job {job!r} exited with status {run.exit_status} on {run.machine}."
     if run.exit_status == NOT_RUN_EXIT_STATUS:
         text += " This status usually means that the previous run had not finished."
+    name = _site_name() or deploy_setting().get("NAME", "NAME")
     advice = (
-        f"To see the job's output, run 'sudo journalctl -u {_site_name()}-job-{job}' on "
+        f"To see the job's output, run 'sudo journalctl -u {name}-job-{job}' on "
         f"{run.machine}. The job runs again at its next scheduled time."
     )
     return [replace(Problem.create(ProblemKind.FAILED_JOB, text), next_step=advice)]

@@ -309,3 +309,12 @@ def test_no_members_overlap_in_the_picture(count: int) -> None:
     for box, other in itertools.combinations(drawn["boxes"], 2):
         apart_x, apart_y = abs(box["x"] - other["x"]), abs(box["y"] - other["y"])
         assert apart_x > diagram.BOX_WIDTH or apart_y > diagram.BOX_HEIGHT + diagram.MARGIN
+
+
+class SiteChecksTests(OperatorTestCase):
+    def test_next_step_of_a_failed_check_precedes_the_state_of_the_databases(self) -> None:
+        rehearsal = {"failed": True, "node": "n2", "text": "The rehearsal failed.", "time": 0}
+        with cluster_is(status(last_rehearsal=rehearsal)):
+            text = text_of(self.client.get(PAGE).content.decode())
+        assert "Degraded: The rehearsal failed. Fix the cause on n2." in text
+        assert "The databases are working." in text

@@ -26,7 +26,7 @@ from raftdjango.node.status.audit_trail.files import new_event, wall_time
 from raftdjango.ops.alerts import monitor, recorder
 from raftdjango.ops.alerts.policy import Schedule
 from raftdjango.ops.cron.jobs import Job
-from raftdjango.ops.health import proxies
+from raftdjango.ops.health import overview, proxies
 from raftdjango.ops.health.audit_trail import submit
 from raftdjango.ops.health.backup_age import BACKUP_AGE_MAX_S, BACKUPS_EXPECTED
 from raftdjango.ops.health.untaken_tasks import OVERDUE_S
@@ -85,6 +85,7 @@ def start_services():
     monitor.time = SimpleNamespace(monotonic=lambda: state.now)
     Schedule.may_act = lambda self, wall_time: True
     recorder.start_threads = _finish_threads
+    overview.TIMEOUT_S = TIMEOUT_S  # By the fast clock, a slow response would be a long outage.
     state.monitor = monitor.Monitor(log=lambda line: None)
 
 

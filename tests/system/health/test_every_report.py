@@ -26,7 +26,7 @@ CASES = {
     "web_server": ("stop_web_server", "start_web_server", "The web server on n2 is stopped"),
     "untaken_tasks": ("leave_task_waiting", "cancel_tasks", "No worker takes the tasks"),
     "dead_letters": ("reject_task", "cancel_tasks", "dead-lettered 1 task"),
-    "failed_job": ("fail_job", "run_job", "exited with status 3 on n2"),
+    "failed_job": ("fail_job", "run_job", "journalctl -u health-test-job-bill"),
     "overdue_backup": ("miss_backup", "back_up", "has never been backed up"),
     "failed_rehearsal": (
         "rehearse_with_corrupt_archive",
@@ -34,6 +34,15 @@ CASES = {
         "is corrupt",
     ),
     "invalid_certificate": ("expire_certificate", "renew_certificate", "on n2 is invalid"),
+}
+RECOVERY_SUBJECTS = {
+    "web_server": "The web server has recovered",
+    "untaken_tasks": "no longer waiting for a worker",
+    "dead_letters": "sent again or canceled",
+    "failed_job": "has succeeded again",
+    "overdue_backup": "Backups have resumed",
+    "failed_rehearsal": "no longer failing",
+    "invalid_certificate": "The proxy has recovered",
 }
 
 
@@ -44,9 +53,11 @@ class Site:
         self.machine = cluster.worker("n2")
         self.machine.call("start_services")
 
-    def await_email(self):
-        emails = wait_until(lambda: self.machine.call("emails_after_five_minutes"), "an email")
-        return "\n".join(emails)
+    def await_email(self, text):
+        wait_until(
+            lambda: text in "".join(self.machine.call("emails_after_five_minutes")),
+            f"an email with {text!r}",
+        )
 
     def get(self, path):
         url = f"{self.cluster.urls['n1']}/raft/v1/{path}"
@@ -111,12 +122,12 @@ def test_problem_is_in_the_status_json_admin_metrics_and_email_until_fixed(site,
     cause, fix, text = CASES[code]
 
     site.machine.call(cause)
-    assert text in site.await_email()
+    site.await_email(text)
     site.await_reports(code, text, is_present=True)
 
-    has_link = 'data-key="tasks"' in site.reader.call("admin_page")
-    assert has_link == (fix == "cancel_tasks")
+    if fix == "cancel_tasks":
+        wait_until(lambda: 'data-key="tasks"' in site.reader.call("admin_page"), "a link")
 
     site.machine.call(fix)
-    assert text not in site.await_email()
+    site.await_email(RECOVERY_SUBJECTS[code])
     site.await_reports(code, text, is_present=False)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftdjango.hosting.deploy.remote import commands
 from raftdjango.hosting.deploy.remote.releases import parse_json
 from raftdjango.hosting.deploy.remote.system import quote_output
+from raftdjango.hosting.raftsite.relay import advice_variables
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.errors import OperationAborted
@@ -53,7 +54,7 @@ class Answer(NamedTuple):
 
 def ask(machine: Machine) -> Answer:
     """Return a machine's view of the site, or raise `OperationAborted`."""
-    result = machine.call(commands.manage, [*STATUS, "--summary"])
+    result = machine.call(commands.manage, [*STATUS, "--summary"], advice_variables(STATUS))
     is_legacy = "unrecognized arguments: --summary" in result["stderr"]
     if is_legacy:
         result = machine.call(commands.manage, [*STATUS, "--all"])

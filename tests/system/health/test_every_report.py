@@ -75,7 +75,9 @@ class Site:
             yield name, status["site"]["state"], code in codes
 
         answer = ask(
-            SimpleNamespace(node="n1", call=lambda _, words: self.reader.call("manage", words))
+            SimpleNamespace(
+                node="n1", call=lambda _, words, variables: self.reader.call("manage", words)
+            )
         )
         yield "remote status", answer.summary["state"], text in str(answer.summary["problems"])
 

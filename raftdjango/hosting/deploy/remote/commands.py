@@ -22,9 +22,9 @@ class Result(TypedDict):
     stderr: str
 
 
-def manage(site: Site, arguments: list[str]) -> Result:
+def manage(site: Site, arguments: list[str], variables: dict[str, str] | None = None) -> Result:
     """Run a management command without any input."""
-    result = try_run([site.manage_script, *arguments], user=site.name)
+    result = try_run([site.manage_script, *arguments], user=site.name, environment=variables)
     return {"status": result.returncode, "stdout": result.stdout, "stderr": result.stderr}
 
 

@@ -128,7 +128,7 @@ def _check_secret_key(settings: LenientSettings) -> Iterator[CheckMessage]:
             "E042",
             "SECRET_KEY is empty, so every request that uses a session or a signature will fail.",
             "Set the environment variable SECRET_KEY, and read it in your settings, as "
-            "configure_production() does. 'raftctl deploy' sets that variable on the machines, "
+            "configure_production() does. A deploy sets that variable on the machines, "
             "and runs these checks there.",
         )
 

@@ -199,7 +199,9 @@ PRIMITIVES = {
 }
 NEVER_FORKED = (
     "node/",
+    "cli/",
     "hosting/deploy/",
+    "management/relayed_terminal.py",
     "ops/restore/",
     "ops/timelines/",
     "applier/checkpoints.py",

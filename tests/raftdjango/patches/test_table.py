@@ -56,7 +56,7 @@ SETS_BY_VARIABLE = {
 }
 """The files that call `setattr()` on objects other than `self`, and what each file sets."""
 INSPECTING_SCRIPTS = {
-    "init/child/__main__.py",
+    "init/manage_py.py",
     "hosting/deploy/remote/analysis_script.py",
     "hosting/deploy/remote/layout.py",
 }

@@ -18,6 +18,7 @@ EXEMPT = (
     "checks/compressor.py",  # Shows the value of a setting.
     "checks/commands.py",  # Names a command without recommending it.
     # These run on the developer's computer.
+    "cli/",
     "init/",
     "ops/conversion/",
     "hosting/deploy/",

@@ -25,6 +25,13 @@ _CLEARED = "raft_history_cleared"
 _DELETED = "raft_history_deleted"
 
 
+def _file_fields() -> Iterator[tuple[str, str, str]]:
+    for model in apps.get_models():
+        for field in model._meta.local_fields:
+            if isinstance(field, models.FileField):
+                yield model._meta.db_table, str(model._meta.pk.column), str(field.column)
+
+
 class ClearedFiles:
     """Watches the tables that have a `FileField` during a replay."""
 
@@ -74,16 +81,12 @@ class ClearedFiles:
 
     def _file_columns(self) -> Iterator[tuple[str, str, str]]:
         """Yield the quoted table, primary key and column of each `FileField` in the database."""
-        for model in apps.get_models():
-            table = quote(model._meta.db_table)
-            for field in model._meta.local_fields:
-                if isinstance(field, models.FileField):
-                    # Views and virtual tables, which allow no such triggers, have no primary key.
-                    columns = self._execute(f"PRAGMA main.table_info({table})")
-                    is_key = {name: position for _, name, *_, position in columns}
-                    key = model._meta.pk.column
-                    if field.column in is_key and is_key.get(key):
-                        yield table, quote(str(key)), quote(str(field.column))
+        for table, key, column in _file_fields():
+            # Views and virtual tables, which allow no such triggers, have no primary key.
+            columns = self._execute(f"PRAGMA main.table_info({quote(table)})")
+            key_positions = {name: position for _, name, *_, position in columns}
+            if column in key_positions and key_positions.get(key):
+                yield quote(table), quote(key), quote(column)
 
     def _record_clearing(self, *row: object) -> None:
         index = self._replay.current_index()

@@ -77,7 +77,7 @@ class SiteHistory:
             reader = HistoryReader(window.timeline, directory)
             with closing(reader.changes(window.after, window.last, progress)) as changes:
                 # Filtering first would omit the other steps of a deletion from its command.
-                for change in filter(self._matches, merge_series(changes)):
+                for change in filter(self._matches, merge_series(changes, reader.parents)):
                     self._add(
                         SiteChange(alias, change, self._deleted_from(change, reader), timeline)
                     )
@@ -109,7 +109,7 @@ class SiteHistory:
             self._select()
 
     def _select(self) -> None:
-        deletions = (item for item in self.changes if item.deleted_from)
+        deletions = (item for item in self.changes if set(item.deleted_from) - {FILE_TABLE})
         latest = heapq.nlargest((self.limit + 2) // 3, deletions, key=_position)
         positions = set(map(_position, latest))
         others = (item for item in self.changes if _position(item) not in positions)
@@ -131,6 +131,6 @@ def _importance(item: SiteChange) -> tuple[int, bool, bool, int]:
     return (
         destroyed_row_count(change),
         bool(item.deleted_from),
-        change.kind != "write",
+        bool(change.total.schema) or change.kind == "restore",
         change.time_ms,
     )

@@ -9,6 +9,7 @@ first, so that a loop that deletes one row at a time ranks as high as a bulk del
 from __future__ import annotations
 
 import heapq
+from itertools import product
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.ops.history.counting import TableCount
@@ -178,10 +179,13 @@ def _rank(change: Change) -> tuple[int, bool, int, int, int]:
     )
 
 
-def merge_series(changes: Iterable[Change]) -> Iterator[Change]:
+def merge_series(
+    changes: Iterable[Change], parents: Mapping[str, set[str]] | None = None
+) -> Iterator[Change]:
     """Merge each series of small, similar transactions from one process into a single change.
 
-    The changes are not necessarily yielded in log order.
+    The changes are not necessarily yielded in log order. If the `parents` of each table are given,
+    deletions from unrelated tables form separate series.
     """
     open_series: dict[Hashable, Change] = {}  # The least recently updated series is first.
     for change in changes:
@@ -197,7 +201,9 @@ def merge_series(changes: Iterable[Change]) -> Iterator[Change]:
         # All deletions by a process form one series, because the tables that a deletion affects
         # depend on whether the row has children.
         tables = None if total.deleted else frozenset(change.tables)
-        key = change.process, tables
+        key: Hashable = change.process, tables
+        if total.deleted and parents is not None:
+            key = _key_of_related_deletion(open_series, change, parents)
         series = open_series.pop(key, None)
         if series is None:
             series = change
@@ -205,6 +211,25 @@ def merge_series(changes: Iterable[Change]) -> Iterator[Change]:
             _extend_series(series, change)
         open_series[key] = series
     yield from open_series.values()
+
+
+def _key_of_related_deletion(
+    open_series: Mapping[Hashable, Change], change: Change, parents: Mapping[str, set[str]]
+) -> Hashable:
+    """Return the key of the series that a deletion continues, or a new key."""
+    tables = _deleted_tables(change)
+    for key, series in open_series.items():
+        if series.process != change.process:
+            continue
+        for first, second in product(tables, _deleted_tables(series)):
+            if first in {second, *parents.get(second, ())} or second in parents.get(first, ()):
+                return key
+    return change.index
+
+
+def _deleted_tables(change: Change) -> set[str]:
+    tables = {fold_case(name) for name, count in change.tables.items() if count.deleted}
+    return tables - BOOKKEEPING_TABLES
 
 
 def _pop_finished_series(open_series: dict[Hashable, Change], now_ms: int) -> Iterator[Change]:

@@ -36,6 +36,8 @@ class Window(NamedTuple):
     last: int
     """Log index of the last entry in the window."""
     notes: list[str]
+    range_notes: list[str]
+    """The `notes` that only say where the archive begins or ends."""
 
 
 class _Bounds(NamedTuple):
@@ -90,7 +92,9 @@ def find_window(
     last = min(last, timelines.last_index_of(timeline))
     resolver.check_entries(alias, timeline, last)
 
-    window = Window(bounds.since_ms, bounds.until_ms, timeline, after, last, notes=[])
+    window = Window(
+        bounds.since_ms, bounds.until_ms, timeline, after, last, notes=[], range_notes=[]
+    )
     ambiguity = start.ambiguity or end.ambiguity
     window.notes.extend(_notes(archive, window, ambiguity, is_behind=is_behind))
     return window
@@ -179,9 +183,8 @@ def _notes(
             "archive."
         ) % {"time": format_time(end_ms)}
     elif end_ms < window.since_ms:
-        yield gettext("The last entry in the archive was written at %(time)s.") % {
-            "time": format_time(end_ms)
-        }
+        message = gettext("The last entry in the archive was written at %(time)s.")
+        yield _add_range_note(window, message, end_ms)
     if ambiguity:
         consequence = gettext(
             "The list includes every transaction that may fall within the time range, regardless "
@@ -194,7 +197,13 @@ def _notes(
             message = gettext("This cluster's timeline begins at %(time)s.")
         else:
             message = gettext("The archive begins at %(time)s.")
-        yield message % {"time": format_time(spans[0].first_ms)}
+        yield _add_range_note(window, message, spans[0].first_ms)
+
+
+def _add_range_note(window: Window, message: str, time_ms: int) -> str:
+    note = message % {"time": format_time(time_ms)}
+    window.range_notes.append(note)
+    return note
 
 
 def _concurrent_timeline_notes(

@@ -17,6 +17,7 @@ database a source of its own, for `raftdjango restore` (see `ops/subcommands/sit
 These modules check and preview the restore during planning:
 
     empty_machine.py    decides whether this machine may start a new cluster
+    nearby_uploads.py   finds the files of deleted rows that the restore point does not have
     preview.py          counts the rows that would change
     releases.py         decides whether the deployed release may run on the restored data
     tasks.py            determines the effect on Celery tasks

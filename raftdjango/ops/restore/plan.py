@@ -42,6 +42,7 @@ from raftdjango.ops.missing_rows.files import (
 from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore import empty_machine
+from raftdjango.ops.restore.nearby_uploads import add_nearby_uploads
 from raftdjango.ops.restore.pending import begin_restore
 from raftdjango.ops.restore.preview import (
     DatabasePreview,
@@ -336,6 +337,8 @@ def _plan_uploads(
             scope = Scope.RESTORE_SITE if request.source.timeline else Scope.DATABASE
             reader = SourceReader(request.source, scope, [plan.alias, alias])
             file = copies.enter_context(reader.open(alias, listener))
+        progress = listener.step("Searching for the deleted files")
+        add_nearby_uploads(alias, file, uploads, request.source.archive, progress)
         files_request = replace(request, alias=alias, missing_rows=(FILE_TABLE,))
         rows = _plan_rows(files_request, file, listener, copies, uploads)
         yield MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)

@@ -36,6 +36,8 @@ class SourceFile(NamedTuple):
     """The label for the source in messages: either the backup's file name or a log index."""
     time_ms: int | None = None
     """The point in time, if the file was replayed from the archive."""
+    timeline: str = ""
+    """The name of the timeline from which the file was replayed."""
 
 
 class SourceReader:
@@ -79,7 +81,9 @@ class SourceReader:
                 path = directory / "as-of.sqlite3"
                 point = self.replay(alias, path, listener)
                 time_ms = point.requested_ms or point.position.time_ms
-                yield SourceFile(path, f"log index {point.position.index}", time_ms)
+                yield SourceFile(
+                    path, f"log index {point.position.index}", time_ms, point.position.timeline.name
+                )
             return
         if self._chosen is None and (source.run or source.newest_files):
             self._chosen = ChosenFiles(source, [alias])

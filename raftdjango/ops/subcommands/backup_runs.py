@@ -20,6 +20,7 @@ from raftdjango.wire.advice import MANAGE, is_for_console_script, site_command
 
 if TYPE_CHECKING:
     from argparse import Namespace
+    from collections.abc import Callable
 
     from raftdjango.ops.backups.runs.grouping import Run
     from raftdjango.ops.backups.runs.selection import ChoiceRequired
@@ -158,7 +159,10 @@ class ListBackups(Operation):
     def _show_overview(self) -> None:
         """Show the backups and the archive. If either cannot be read, the other matters more."""
         failures = []
-        parts = {"runs": self._show_runs, "archive": lambda: show_archive_range(self.dialog)}
+        parts: dict[str, Callable[[], object]] = {
+            "runs": self._show_runs,
+            "archive": lambda: show_archive_range(self.dialog),
+        }
         for key, show in parts.items():
             self.dialog.say("")
             self.result[key] = None

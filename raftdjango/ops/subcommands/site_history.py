@@ -181,8 +181,13 @@ def _format_changes(history: SiteHistory) -> Iterator[str]:
 
 
 def _notes(history: SiteHistory) -> list[str]:
-    windows = history.windows.items()
-    return [f"Database {alias}: {note}" for alias, window in windows for note in window.notes]
+    # A line for each new or idle shard would bury the list.
+    return [
+        f"Database {alias}: {note}"
+        for position, (alias, window) in enumerate(history.windows.items())
+        for note in window.notes
+        if position == 0 or note not in window.range_notes
+    ]
 
 
 def _as_json(history: SiteHistory) -> dict[str, Any]:

@@ -221,6 +221,7 @@ EXPLAINED = {
         "events/watching.py": 1,
         "management/migration_progress.py": 2,
         "management/progress_line.py": 2,
+        "management/relayed_terminal.py": 1,
         "ops/parallel.py": 2,
         "patches/sessions.py": 1,
     },

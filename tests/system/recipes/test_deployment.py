@@ -215,7 +215,8 @@ def check_restores(page: Page, network: Network) -> None:
     shell(page, machine, by_hand(backups.command("sudo mysite-manage raftctl backup /")))
     for directory in ("/mnt/nas/backups", "/srv/mysite/data/backup"):
         assert network.request(SITE, name="undone")[0] == 200
-        restore = by_hand(backups.command(f"sudo mysite-manage raftctl restore {directory}"))
+        example = backups.command("sudo mysite-manage raftctl restore /")
+        restore = by_hand(example.replace("/srv/mysite/data/backup", directory))
         shell(page, machine, f"{restore} --yes --timeout 60")
         await_site(network, {"n1", "n2", "n3"}, ["kept"])
 

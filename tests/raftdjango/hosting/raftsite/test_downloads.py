@@ -2,6 +2,12 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.hosting.deploy import environment
+from raftdjango.hosting.deploy.console import Console
+from raftdjango.hosting.raftsite import downloads
+from raftdjango.management.commands import raftsite
+from raftdjango.ops.dialog import Dialog
+from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite.machines import run
 from tests.support.waiting import wait_until
 
@@ -57,3 +63,24 @@ def test_saved_secrets_are_given_to_new_machines(hosts, tmp_path):
     run("secrets", file, "--node=n2")
     assert file.stat().st_mode & 0o777 == 0o600
     assert environment.read_saved(str(file), (), print) == secrets
+
+
+def test_default_locations_are_private_and_keep_earlier_secrets(hosts, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
+    hosts[0].on_manage(BACKUP % 4)
+    assert "raftdjango import " in raftdjango("backup").stdout
+    assert raftdjango("secrets", "--node=n1").status == 0
+    config = raftsite.read_config()
+    for key in ("second", "second", "third"):
+        downloads.save_secrets(config, Console(Dialog()), {"n1": {"SECRET_KEY": key}})
+
+    current = downloads.default_secrets_path(config)
+    directory = current.parent
+    keys = [environment.read_saved(str(path), (), print) for path in directory.glob("*.env")]
+    assert sorted(item["SECRET_KEY"] for item in keys) == ["second", "third", "top-secret"]
+    assert "third" in current.read_text()
+    assert list(directory.glob("backup-*/default.sqlite3"))
+    assert (directory / ".gitignore").read_text() == "*\n"
+    assert not any(path.stat().st_mode & 0o077 for path in [directory, *directory.rglob("*")])
+    with pytest.raises(OperationAborted, match="already exists"):
+        downloads.save_secrets(config, Console(Dialog()), {}, directory / ".gitignore")

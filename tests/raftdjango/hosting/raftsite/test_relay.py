@@ -14,6 +14,7 @@ from raftdjango.management.commands import raftsite
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import UsageError
 from raftdjango.wire.advice import SITE_OPTION_VARIABLE
+from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite.machines import run
 
 pytestmark = pytest.mark.needs("ssh")
@@ -90,3 +91,13 @@ def test_commands_that_store_their_messages_do_not_get_the_site_option(hosts, se
     run("manage", "raftctl", "alerts")
     run("manage", "shell")
     assert capfd.readouterr().out.splitlines() == ["--site staging", "unset", "unset"]
+
+
+def test_history_works_on_an_earlier_release(hosts):
+    hosts[0].on_manage(
+        'case "$*" in *--overview*) echo "usage: error: unrecognized arguments" >&2; exit 2; esac\n'
+        'echo "$@"'
+    )
+    result = raftdjango("history", "--model", "shop.Order")
+    assert result.stdout.endswith("--all --since=24 hours ago --table=shop.Order\n")
+    assert result.status == 0

@@ -113,7 +113,7 @@ def test_site_is_restored_after_all_disks_are_lost(site: ManualSite) -> None:
 
 def test_backup_on_the_laptop_is_imported_after_all_disks_are_lost(site: ManualSite) -> None:
     site.type(None, f"rm -f ~/mysite.env\n{SAVE_SECRETS}")
-    site.type(None, printed("guides/backups#Make a backup", "raftsite backup"))
+    site.type(None, printed("guides/backups#Make a backup", "raftdjango backup"))
     for host in site.hosts:
         site.replace_with_empty_machine(host)
 

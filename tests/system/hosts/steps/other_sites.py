@@ -92,8 +92,8 @@ def test_replica_is_started_and_its_backup_is_restored(site: ManualSite) -> None
     site.add_order(survives=False)
     first = site.hosts[0]
     first.run("chown -R mysite /mnt/nas/replica")
-    restore = printed("guides/backups#Restore a backup", "/mnt/nas")
-    site.type(first, restore.replace("backups", "replica"))
+    restore = printed("guides/backups#Restore a backup", "/data/backup")
+    site.type(first, restore.replace("/srv/mysite/data/backup", "/mnt/nas/replica"))
 
 
 def run_without_raftdjango(site: ManualSite, database: str, commands: str) -> None:

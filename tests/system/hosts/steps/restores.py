@@ -16,16 +16,16 @@ def make_mistake(site: ManualSite, code: str) -> str:
     host = site.hosts[0]
     python(host, code)
     site.wait_until_archived()
-    command = printed("guides/undo#Find the mistake", "manage raftctl history")
-    output = site.type(host, f"{command} {printed('guides/undo#Find the mistake', '--table')}")
-    return str(max(map(int, re.findall(r"^ *(\d+) +\d\d:", output, re.MULTILINE))) - 1)
+    command = printed("guides/undo#Find the mistake", "raftdjango history")
+    output = site.type(None, f"{command} {printed('guides/undo#Find the mistake', '--model')}")
+    return str(max(map(int, re.findall(r"^default +(\d+) ", output, re.MULTILINE))) - 1)
 
 
 def test_deleted_rows_are_restored(site: ManualSite) -> None:
     index = make_mistake(site, "Order.objects.all().delete()")
     site.add_order()
-    command = printed("guides/undo#Restore deleted rows", "raftctl restore")
-    site.type(site.hosts[1], command.replace("26", index))
+    command = printed("guides/undo#Restore deleted rows", "raftdjango restore")
+    site.type(None, command.replace("26", index))
 
 
 def test_deleted_file_is_restored_with_its_row(site: ManualSite) -> None:
@@ -47,19 +47,19 @@ def test_overwritten_values_are_restored(site: ManualSite) -> None:
 
 
 def test_database_is_rolled_back_and_the_restore_is_undone(site: ManualSite) -> None:
-    section = "guides/undo#Roll back the whole database"
+    section = "guides/undo#Roll back the whole site"
     host = site.hosts[0]
     before = datetime.now(UTC).isoformat()
     index = make_mistake(site, "Order.objects.update(name='wrong')")
 
-    output = site.type(host, printed(section, "--as-of 26").replace("26", index))
+    output = site.type(None, printed(section, "restore 26").replace("26", index))
     site.assert_has_data(host)
 
-    site.type(host, re.findall(r"sudo mysite-manage raftctl restore .*", output)[-1])
+    site.type(None, re.findall(r"raftdjango restore .*", output)[-1].strip())
     assert set(query(host, ORDERS)) == {"wrong"}
 
     python(host, f"default_storage.delete({min(site.orders)!r})")
-    site.type(host, printed(section, "--all --as-of").replace("14:02:59", before))
+    site.type(None, printed(section, "14:02:59").replace("14:02:59", before))
 
 
 def test_backup_on_a_machine_is_restored(site: ManualSite) -> None:
@@ -74,9 +74,9 @@ def test_backup_on_a_machine_is_restored(site: ManualSite) -> None:
 
 
 def test_backup_on_the_laptop_is_restored(site: ManualSite) -> None:
-    site.type(None, printed("guides/backups#Make a backup", "raftsite backup"))
+    site.type(None, printed("guides/backups#Make a backup", "raftdjango backup"))
     site.add_order(survives=False)
-    site.type(None, printed("guides/backups#Restore a backup", "raftsite import"))
+    site.type(None, printed("guides/backups#Restore a backup", "raftdjango import"))
     site.checkout.run("rm -r ~/mysite-backup")
 
 
@@ -106,16 +106,16 @@ def test_restored_task_is_held_and_canceled_in_the_celery_shell(site: ManualSite
 
 def test_daily_backups_are_restored(site: ManualSite) -> None:
     host = site.hosts[0]
-    assert "archive:" in site.type(host, printed("guides/backups#The archive", "status"))
+    assert "earliest" in site.type(None, printed("guides/backups#The archive", "raftdjango"))
     host.run("systemctl start mysite-backup")
     site.add_order(survives=False)
-    site.type(host, printed("guides/backups#Restore a backup", "/mnt/nas"))
+    site.type(None, printed("guides/backups#Restore a backup", "--run latest"))
     site.assert_has_data(host)
 
     site.add_order(survives=False)
     run = max(NAS.glob("backups/default-*")).stem.removeprefix("default-")
     commands = printed("guides/backups#Restore an older daily backup", "--run")
-    site.type(host, commands.replace("2026-12-29", run))
+    site.type(None, commands.replace("2026-12-29", run))
 
 
 def test_retired_release_writes_only_after_its_id_is_cleared(site: ManualSite) -> None:

@@ -1,0 +1,97 @@
+"""What the machine prints for `raftdjango history` and `raftdjango backups`."""
+
+import json
+import re
+
+import pytest
+from django.core.management import CommandError
+
+from raftdjango import conf
+from raftdjango.ops.history import cleared_files, overview
+from raftdjango.wire.advice import SITE_OPTION_VARIABLE
+from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.ops.commands import history, raftctl
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.fixture(autouse=True)
+def staging(monkeypatch):
+    monkeypatch.setenv(SITE_OPTION_VARIABLE, "--site staging")
+    monkeypatch.setattr(conf, "is_cache_only", lambda group: group != "default")
+
+
+def commands(*options):
+    output = raftctl("history", "--overview", "--since", "2025-06-02", *options)
+    return re.findall(r"To undo: raftdjango restore --site staging (.*)", output)
+
+
+def test_the_latest_deletion_is_listed_despite_larger_changes(shop, monkeypatch):
+    monkeypatch.setattr(overview, "CANDIDATES_MAX", 1)
+    shop.order(50, clock="10:00")
+    for table in ("django_session", "auth_group"):
+        shop.write(sql(f"CREATE TABLE {table} (id integer PRIMARY KEY)"))
+        shop.write(sql(f"INSERT INTO {table} SELECT id FROM shop_order"))
+    large = shop.write(sql("DELETE FROM shop_order WHERE id > 9"), clock="10:01")
+    small = shop.write(sql("DELETE FROM auth_group WHERE id = 1"), clock="10:02")
+    for minute in range(3, 8):
+        shop.write(sql("UPDATE shop_order SET total = total + 1"), clock=f"10:0{minute}")
+    purge = shop.write(sql("DELETE FROM django_session"), clock="11:00")
+    shop.flush()
+
+    expected = [f"{large - 1} --missing-rows shop_order", f"{small - 1} --missing-rows auth.Group"]
+    assert commands("--limit=2") == expected
+    assert commands("--table=group") == expected[1:]
+    assert commands("--table=Session") == [f"{purge - 1} --missing-rows sessions.Session"]
+    assert history("--overview", "--limit=1")["changes"][0]["undo"].endswith(expected[1])
+    with pytest.raises(CommandError, match="No model or table called Grup"):
+        commands("--table=Grup")
+
+
+def test_a_command_covers_related_deletions_but_not_other_work_of_the_process(shop):
+    shop.write(sql("CREATE TABLE cart (id integer PRIMARY KEY)"))
+    shop.write(sql("INSERT INTO cart VALUES (1), (2)"))
+    routine = shop.write(sql("DELETE FROM cart WHERE id = 1"), clock="10:00")
+    shop.order(clock="10:00:00.1")
+    shop.write(sql("INSERT INTO shop_line SELECT 1, id FROM shop_order"), clock="10:00:00.2")
+    mistake = shop.write(sql("DELETE FROM shop_line"), clock="10:00:00.3")
+    shop.write(sql("DELETE FROM cart"), clock="10:00:00.4")
+    shop.write(sql("DELETE FROM shop_order"), clock="10:00:00.5")
+    shop.flush()
+
+    assert commands() == [
+        f"{routine - 1} --missing-rows cart",
+        f"{mistake - 1} --missing-rows shop_order",
+    ]
+
+
+def test_a_deletion_includes_only_the_recent_clearing_of_its_own_file(shop, monkeypatch):
+    columns = [("scan", "id", "file")]
+    monkeypatch.setattr(cleared_files, "_file_fields", lambda: columns)
+    shop.write(sql("CREATE TABLE scan (id integer PRIMARY KEY, file)"))
+    shop.write(sql("INSERT INTO scan VALUES (1, 'a'), (2, 'b')"))
+    shop.write(sql("UPDATE scan SET file = '' WHERE id = 1"), clock="10:00")
+    first = shop.write(sql("UPDATE scan SET file = NULL WHERE id = 2"), clock="10:00:05")
+    shop.write(sql("DELETE FROM scan WHERE id = 2"), clock="10:00:06")
+    second = shop.write(sql("DELETE FROM scan"), clock="10:05")
+    shop.write(sql("ALTER TABLE scan DROP COLUMN file"))
+    shop.write(sql("INSERT INTO scan VALUES (3)"))
+    shop.flush()
+
+    assert commands() == [f"{index - 1} --missing-rows scan" for index in (first, second)]
+    assert not history("--overview")["problems"]
+
+
+def test_backups_are_listed_with_the_archive(shop, settings, tmp_path):
+    shop.order(clock="10:00")
+    shop.flush()
+    assert "makes no daily backups" in raftctl("backups", "--overview")
+    directory = tmp_path / "backups"
+    raftctl("backup", directory, "--all", "--as-of", "latest")
+    assert "manage.py raftctl restore" in raftctl("backups", directory)
+
+    settings.RAFTDJANGO = {**settings.RAFTDJANGO, "BACKUPS": directory}
+    report = json.loads(raftctl("backups", "--overview", "--json"))
+    assert report["archive"][0]["until"] == "2025-06-02T10:00:00+00:00"
+    command = f"raftdjango restore --site staging --run {report['runs'][0]['name']}"
+    assert command in raftctl("backups", "--overview")

@@ -1,0 +1,1 @@
+"""An app whose deletions cascade to rows with uploads."""

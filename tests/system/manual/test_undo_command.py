@@ -1,0 +1,109 @@
+"""The command that `raftdjango history` prints undoes a deletion, including its uploads."""
+
+import re
+import shlex
+import sys
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+
+from raftdjango.archive import open_archive
+from tests.raftdjango.cli.script import raftdjango
+from tests.raftdjango.hosting.raftsite.machines import start_hosts
+from tests.support.harness import ROOT, Cluster
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.needs("ssh")]
+
+PRELUDE = """
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from tests.system.manual.albums.models import Album, Photo
+albums = Album.objects.using({alias!r})
+photos = Photo.objects.using({alias!r})
+names = ["after", "before", "cleared", "late"]
+"""
+PREPARE = """
+from raftdjango.storage import tables
+tables.UNUSED_RETENTION_S = 0  # The contents must come from the archive.
+album = albums.create(title="holiday")
+default_storage.save("unrelated", ContentFile(b"x"))
+after, before, *_ = [photos.create(album=album, file=n, preview=n) for n in names]
+for name in names:
+    after.preview.storage.save(name, ContentFile(name.upper()))
+    if name != "late":
+        default_storage.save(name, ContentFile(name))
+default_storage.delete("unrelated")
+before.file.delete(save=False)
+before.preview.delete(save=False)
+"""
+DELETE = """
+albums.create(title="meanwhile")
+default_storage.save("late", ContentFile("late"))
+photos.get(file="cleared").file.delete()
+albums.filter(title="holiday").delete()
+for name in ("after", "late"):
+    default_storage.delete(name)
+Photo.preview.field.storage.delete("after")
+albums.create(title="later")
+"""
+CHECK = """
+assert sorted(map(str, albums)) == ["holiday", "later", "meanwhile"]
+assert default_storage.listdir("")[1] == names, default_storage.listdir("")
+assert [photo.file.read().decode() for photo in photos.order_by("pk")] == names
+assert all(photo.preview.read().decode() == photo.file.name.upper() for photo in photos)
+"""
+
+
+def is_archived(archive, alias, index):
+    timelines = open_archive(alias, archive).timelines()
+    return any(span.last >= index for timeline in timelines for span in timeline.spans())
+
+
+def succeed(*words):
+    result = raftdjango(*words)
+    assert result.status == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.mark.parametrize(
+    ("settings", "alias"),
+    [("settings", "default"), pytest.param("sharded", "shard_1", marks=pytest.mark.slow)],
+)
+def test_files_come_back_whenever_they_were_deleted(tmp_path, monkeypatch, settings, alias):
+    def manage(*arguments):
+        result = cluster.manage("n1", *arguments)
+        assert result.returncode == 0, result.stderr
+
+    def python(script):
+        manage("shell", "-c", PRELUDE.format(alias=alias) + script)
+
+    def wait_for_archive():
+        for name in {"default", "files", alias}:
+            index = cluster.await_status("n1", name)["applied_index"]
+            wait_until(partial(is_archived, archive, name, index), "the archive")
+
+    archive = tmp_path / "archive"
+    archive.mkdir()
+    cluster = Cluster(tmp_path / "c", 1, COMMIT_TIMEOUT_S=60, ARCHIVE=str(archive))
+    cluster.django_settings = f"tests.system.manual.albums.{settings}"
+    cluster.files.append("files.sqlite3")
+    with cluster, ExitStack() as cleanup:
+        (host,) = start_hosts(tmp_path, monkeypatch, cleanup, count=1)
+        path = host.server.environment["PATH"]
+        host.server.environment |= cluster.environment("n1") | {"PATH": path}
+        host.on_manage(f'cd "{ROOT}"; exec "{sys.executable}" -m django "$@"')
+        cluster.start_and_migrate()
+        if alias != "default":
+            cluster.files.append(f"{alias}.sqlite3")
+            manage("migrate", "--run-syncdb", "--database", alias)
+        wait_for_archive()
+        python(PREPARE)
+        python(DELETE)
+        wait_for_archive()
+
+        (command,) = re.findall(r"To undo: raftdjango (.*)", succeed("history"))
+        succeed(*shlex.split(command), "--yes")
+
+        python(CHECK)

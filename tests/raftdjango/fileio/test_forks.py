@@ -201,7 +201,6 @@ NEVER_FORKED = (
     "node/",
     "cli/",
     "hosting/deploy/",
-    "management/relayed_terminal.py",
     "ops/restore/",
     "ops/timelines/",
     "applier/checkpoints.py",

@@ -37,7 +37,8 @@ def find_machine_problems(site: Site, report: Report, answer: Answer) -> list[Pr
     if report["maintenance"] is not None:
         return [describe_maintenance(report["maintenance"].strip(), site.node)]
     if report["has_missed_deploy"]:
-        return [Problem.create(ProblemKind.OUTDATED_RELEASE, machine=site.node)]
+        advice = f"Run '{site_command('deploy')}' without --skip."
+        return [Problem.create(ProblemKind.OUTDATED_RELEASE, advice, machine=site.node)]
     found = [
         *_check_web_server(site, report, kinds),
         *_check_units(site, report, kinds, answer),

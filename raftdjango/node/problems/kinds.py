@@ -357,8 +357,8 @@ class ProblemKind(Enum):
     STALE_CHECKS = Row(
         Severity.NOTE,
         text="The alert service on {machine} has stopped checking the site.",
-        next_step="Restart that service. If you have removed it on purpose, delete "
-        "DATA_DIR/*/checks.json on {machine}.",
+        next_step="Check that the disk has free space, and restart that service. If you have "
+        "removed the service on purpose, delete DATA_DIR/*/checks.json on {machine}.",
     )
     FAILED_CHECK = Row(
         Severity.NOTE,

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from pathlib import Path
 
-    from raftdjango.wire.status import CheckRecord, Status
+    from raftdjango.wire.status import CheckProblem, CheckRecord, Status
 
 STALE_AFTER_S = 300
 """Results are discarded at this age. A slow mail server can hold up the service for minutes."""
@@ -60,12 +60,28 @@ class RecordReader:
 
 
 def parse_record(encoded: bytes) -> CheckRecord | None:
-    """Decode a record. Return None if it is missing or a power failure has corrupted it."""
-    try:
-        record: CheckRecord | None = json.loads(encoded) if encoded else None
-    except ValueError:
+    """Decode a record. Return None if it is missing or corrupt, as after a power failure."""
+    if not encoded:
         return None
-    return record
+    try:
+        record: CheckRecord = json.loads(encoded)
+        is_valid = isinstance(record["stale"], bool) and all(map(_is_valid, record["problems"]))
+    except (ValueError, KeyError, TypeError):
+        return None
+    return record if is_valid else None
+
+
+def _is_valid(data: CheckProblem) -> bool:
+    texts = (data["check"], data["code"], data["text"], data["next_step"])
+    return all(isinstance(text, str) for text in texts) and isinstance(data["member"], str | None)
+
+
+def problems_in(record: CheckRecord) -> dict[str, list[Problem]]:
+    """Return the problems that one machine has recorded, by `Check.key`."""
+    found: dict[str, list[Problem]] = {}
+    for data in record["problems"]:
+        found.setdefault(data["check"], []).append(Problem.from_health_json(data))
+    return found
 
 
 def records_by_machine(statuses: Iterable[Status]) -> dict[str, CheckRecord]:
@@ -93,10 +109,7 @@ def problems_by_check(statuses: Iterable[Status]) -> dict[str, list[Problem]]:
     merged: dict[str, list[Problem]] = {}
     records = records_by_machine(statuses)
     for record in records.values():
-        found: dict[str, list[Problem]] = {}
-        for data in record["problems"]:
-            found.setdefault(data["check"], []).append(Problem.from_health_json(data))
-        merged = found | merged
+        merged = problems_in(record) | merged
     # These two checks need only the status, so they work even if no alert service is running.
     for machine, record in records.items():
         merged[f"checks:{machine}"] = find_stale_record(machine, record)

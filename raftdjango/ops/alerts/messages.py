@@ -35,21 +35,21 @@ class Email(NamedTuple):
     body: str
 
 
-def compose_alert(site: SiteView, overdue_backups: list[Problem]) -> Email:
+def compose_alert(site: SiteView, check_problems: list[Problem]) -> Email:
     """Compose an email that says what is wrong, what still works and what to do next."""
     subject = SUBJECTS.get(site.state, "The state of the cluster is unknown")
-    return Email(subject, _format_body(site, overdue_backups))
+    return Email(subject, _format_body(site, check_problems))
 
 
 def compose_recovery(
-    site: SiteView, overdue_backups: list[Problem], resolved: frozenset[Condition]
+    site: SiteView, check_problems: list[Problem], resolved: frozenset[Condition]
 ) -> Email:
     """Compose an email that says what has recovered, and lists any remaining problems."""
     if Condition.UNHEALTHY in resolved:
         subject = "The cluster has recovered"
     else:
         subject = "Backups have resumed"
-    return Email(subject, _format_body(site, overdue_backups))
+    return Email(subject, _format_body(site, check_problems))
 
 
 def compose_check_email(subject: str, problems_by_target: Mapping[str, list[Problem]]) -> Email:
@@ -60,12 +60,12 @@ def compose_check_email(subject: str, problems_by_target: Mapping[str, list[Prob
     return Email(subject.format(", ".join(problems_by_target)), "\n\n".join(paragraphs) + "\n")
 
 
-def _format_body(site: SiteView, overdue_backups: list[Problem]) -> str:
+def _format_body(site: SiteView, check_problems: list[Problem]) -> str:
     paragraphs = [IMPACTS.get(site.state, UNKNOWN_IMPACT)]
     if len({overview.status["health"]["state"] for overview in site.databases}) > 1:
         lines = [f"  {item.alias}: {item.status['health']['state']}" for item in site.databases]
         paragraphs.append("\n".join(["Not all databases are affected equally:", *lines]))
-    paragraphs.extend(_describe_problems([*site.problems, *overdue_backups]))
+    paragraphs.extend(_describe_problems([*site.problems, *check_problems]))
     paragraphs.append(
         f"This is the view from machine {get_settings().node_id}. Machines that cannot reach each "
         "other send separate emails, and their views may differ. For the current state, run: "

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 from uuid import uuid4
 
 from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.node.problems import Problem
 from raftdjango.node.status.audit_trail.files import new_event, wall_time
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.alerts.mail import send_to_admins
@@ -36,6 +35,7 @@ from raftdjango.ops.alerts.watch import Watch
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import read_audit_trail, submit
 from raftdjango.ops.health.backup_age import expect_backups
+from raftdjango.ops.health.checks import merge_results
 from raftdjango.ops.health.overview import Overview, get_overview, run_concurrently
 from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.wire.status import Health, MemberState
@@ -117,11 +117,12 @@ class Monitor:
             self._log(text)
 
     def _poll_cluster(self, site: SiteView, overviews: list[Overview]) -> None:
-        overdue_backups = self._recorder.probes["backup:"].findings or []
-        now = time.monotonic()
-        observation = _observe(site, overdue_backups, can_publish=overviews[0].is_local)
-        self._history = self._history.after_observing(observation, now)
         reported = self._read_reported(overviews[0])
+        now = time.monotonic()
+        observation = _observe(
+            site, is_backup_overdue=self._is_backup_overdue(), can_publish=overviews[0].is_local
+        )
+        self._history = self._history.after_observing(observation, now)
         decision = decide(
             self._history,
             reported,
@@ -136,15 +137,23 @@ class Monitor:
             self._publish(decision, "Writes work again.")
             return
 
+        # The recovery of the cluster must not suggest that the site has no other problems.
+        problems = merge_results(site, self._recorder.latest_results)
         if decision.action is Action.ALERT:
-            email = compose_alert(site, overdue_backups)
+            email = compose_alert(site, problems)
         else:
-            email = compose_recovery(site, overdue_backups, resolved=reported - decision.reported)
+            email = compose_recovery(site, problems, resolved=reported - decision.reported)
         if not self._send(email):
             return
         if decision.action is Action.ALERT:
             self._history = self._history.after_sending_alert()
         self._publish(decision, f"An email was sent to ADMINS: {email.subject}.")
+
+    def _is_backup_overdue(self) -> bool:
+        findings = self._recorder.probes["backup:"].findings
+        if findings is None:  # A check that cannot tell causes neither an alert nor a recovery.
+            return Condition.BACKUP_OVERDUE in self._reported
+        return bool(findings)
 
     def _send(self, email: Email) -> bool:
         try:
@@ -182,7 +191,7 @@ def _fetch_overview(alias: str) -> Overview:
         return Overview(alias, status, source=None, local_problem=problem)
 
 
-def _observe(site: SiteView, overdue_backups: list[Problem], *, can_publish: bool) -> Observation:
+def _observe(site: SiteView, *, is_backup_overdue: bool, can_publish: bool) -> Observation:
     conditions = set()
     affected_machines = set()
     if site.state != Health.HEALTHY:
@@ -193,6 +202,6 @@ def _observe(site: SiteView, overdue_backups: list[Problem], *, can_publish: boo
                 affected_machines.add(machine.row["id"])
     if site.state in {Health.READ_ONLY, Health.DOWN}:
         conditions.add(Condition.NO_WRITES)
-    if overdue_backups:
+    if is_backup_overdue:
         conditions.add(Condition.BACKUP_OVERDUE)
     return Observation(frozenset(conditions), frozenset(affected_machines), can_publish)

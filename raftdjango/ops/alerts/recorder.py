@@ -9,8 +9,15 @@ from typing import TYPE_CHECKING
 from django.db import connections
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.node.status.site_checks import STALE_AFTER_S, write_record
-from raftdjango.ops.health.checks import Cost, Scope, list_checks
+from raftdjango.node.problems import ProblemKind
+from raftdjango.node.status.site_checks import (
+    STALE_AFTER_S,
+    RecordReader,
+    parse_record,
+    problems_in,
+    write_record,
+)
+from raftdjango.ops.health.checks import Check, Cost, Scope, list_checks
 from raftdjango.ops.health.verdict import NOTE_KINDS
 from raftdjango.ops.parallel import start_threads
 
@@ -18,7 +25,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from raftdjango.node.problems import Problem
-    from raftdjango.ops.health.checks import Check
+    from raftdjango.ops.health.checks import Results
     from raftdjango.ops.health.services import Findings
     from raftdjango.ops.health.site_view import SiteView
 
@@ -29,13 +36,16 @@ INTERVAL_MAX_S = 60.0
 class Probe:
     """Runs one check repeatedly, and keeps its latest result."""
 
-    def __init__(self, check: Check) -> None:
+    def __init__(self, check: Check, recorded: list[Problem]) -> None:
         self.check = check
         self.findings: Findings = None
+        self.failure: Problem | None = None
+        """The reason why the latest run could not finish. `findings` is None in that case."""
         self.found_at = -math.inf
         """The time at which the run that produced `findings` started."""
-        self.confirmed: list[Problem] = []
+        self.confirmed = recorded
         """The findings, if the previous run also had some. This hides a routine restart."""
+        self._had_findings = bool(recorded)
         self._interval_s = min(
             max(get_settings().alert_after_s / 3, INTERVAL_MIN_S), INTERVAL_MAX_S
         )
@@ -74,21 +84,62 @@ class Probe:
             connections.close_all()
 
     def _set_result(self, findings: Findings, started_at: float) -> None:
-        if findings:
+        self.failure = None
+        if findings and self._is_failure(findings[0]):
+            self.failure = findings[0]
+            findings = None
+        if findings is None:
+            self.confirmed = []
+        else:
             findings = [problem for problem in findings if problem.kind not in NOTE_KINDS]
-        self.confirmed = findings if findings and self.findings else []
+            self.confirmed = findings if self._had_findings else []
+            self._had_findings = bool(findings)
         self.findings = findings
         self.found_at = started_at
+
+    def _is_failure(self, problem: Problem) -> bool:
+        # For the check that collects the failures of the other checks, these are ordinary findings.
+        return problem.kind is ProblemKind.FAILED_CHECK and problem.kind not in self.check.alerts
 
 
 class Recorder:
     """Runs all checks. The results are stored in the directory of the database `alias`."""
 
     def __init__(self, alias: str) -> None:
-        self.probes = {check.key: Probe(check) for check in list_checks()}
         self._directory = get_settings().group_dir(group_of(alias))
-        self._written: dict[str, list[Problem]] = {}
+        self._written: Results = {}
         self._written_at = -math.inf
+        # A restart of the service must not erase a problem before its check has run again.
+        record = parse_record(RecordReader(self._directory).read())
+        recorded = problems_in(record) if record else {}
+        checks = [*list_checks(), self._failure_check()]
+        self.probes = {check.key: Probe(check, recorded.get(check.key, [])) for check in checks}
+
+    @property
+    def latest_results(self) -> Results:
+        """The latest findings of each check, including those that are not yet confirmed."""
+        return {
+            key: probe.findings for key, probe in self.probes.items() if probe.findings is not None
+        }
+
+    def _failure_check(self) -> Check:
+        """Return the check that reports which other checks fail on this machine.
+
+        If a failure were recorded as the result of the check that failed, another machine's result
+        for that check would hide it.
+        """
+        return Check(
+            "failure",
+            self._find_failures,
+            scope=Scope.THIS_MACHINE,
+            alerts={ProblemKind.FAILED_CHECK: "A health check cannot be completed on {}"},
+            recovery="The health checks are working again on {}",
+            target=get_settings().node_id,
+        )
+
+    def _find_failures(self, site: SiteView) -> Findings:
+        # A check with several targets often fails in the same way for all of them.
+        return list(dict.fromkeys(item.failure for item in self.probes.values() if item.failure))
 
     def run_checks(self, site: SiteView, now: float) -> None:
         """Bring the results of all probes up to date."""
@@ -98,9 +149,6 @@ class Recorder:
 
     def record(self, now: float) -> None:
         """Write the results if they have changed, and regularly to show that they are current."""
-        is_unconfirmed = any(item.findings and not item.confirmed for item in self.probes.values())
-        if is_unconfirmed and not self._written:
-            return  # A restart of the service must not erase a problem that still exists.
         results = {key: probe.confirmed for key, probe in self.probes.items()}
         if results != self._written or now - self._written_at >= INTERVAL_MAX_S:
             with suppress(OSError):  # If the error persists, the raftnode reports stale results.

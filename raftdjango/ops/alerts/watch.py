@@ -102,7 +102,7 @@ class Watch:
         if state is None or not self._needs_email(state, running):
             self._since = None
             return
-        if self._since is None or (state == OK) != (self._state == OK):
+        if self._since is None or self._restarts_delay(state):
             self._since = self.probe.found_at
         self._state = state
 
@@ -117,6 +117,12 @@ class Watch:
         event = new_event(self._event_kind, node, text, key=key, at=event_time)
         self._read_reports([event])
         return event
+
+    def _restarts_delay(self, state: str) -> bool:
+        if self._scope is Scope.EACH_MACHINE:
+            # A broken proxy can alternate between problems.
+            return (state == OK) != (self._state == OK)
+        return state != self._state
 
     def _find_state(self) -> str | None:
         """Return the worst state that was found, or None if the check has failed or cannot tell."""

@@ -82,7 +82,8 @@ class Check:
             with local():
                 return self.find(site, self.target) if self.targets else self.find(site)
         except Exception as error:  # One broken check must not hide the results of the others.
-            return [self.describe_failure(f"It raised {repr(error)[:500]}.")]
+            # The repr() of some exceptions, such as UnicodeError, contains all of their input.
+            return [self.describe_failure(f"{type(error).__name__}: {str(error)[:500]}")]
 
     def describe_failure(self, reason: str) -> Problem:
         """Return the problem that stands in for the result of a check that could not finish."""
@@ -204,6 +205,12 @@ def check_site(site: SiteView, results: Results | None = None) -> SiteView:
     """
     if results is None:
         results = run_checks(site, Cost.QUICK)
+    return add_problems(site, merge_results(site, results))
+
+
+def merge_results(site: SiteView, results: Results) -> list[Problem]:
+    """Return the problems in `results` and those recorded for other checks, in display order."""
     merged = problems_by_check(site.statuses) | results
-    problems = dict.fromkeys(problem for key in sorted(merged) for problem in merged[key])
-    return add_problems(site, sorted(problems, key=lambda problem: problem.kind.value))
+    # A check that fails here may also have failed in this machine's alert service.
+    distinct = {problem.text: problem for key in sorted(merged) for problem in merged[key]}
+    return sorted(distinct.values(), key=lambda problem: problem.kind.value)

@@ -115,6 +115,8 @@ def site(tmp_path_factory):
         **STEADY,
     ) as cluster:
         cluster.start_and_migrate()
+        # By the alert service's fast clock, a member that is catching up would cause an email.
+        wait_until(lambda: cluster.await_status("n2")["health"]["state"] == "healthy", "health")
         yield Site(cluster)
         cluster.assert_quiet_logs()
 

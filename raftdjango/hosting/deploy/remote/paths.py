@@ -37,6 +37,10 @@ class SitePaths:
         """The default directory for the databases and uploaded files."""
         return Path("/srv", self.name, "data")
 
+    def find_check_records(self) -> list[Path]:
+        """Return the alert service's result files, if `DATA_DIR` is in its default location."""
+        return list(self.data_directory.glob("raft/*/checks.json"))
+
     @property
     def tls_directory(self) -> Path:
         """The default directory for the node's certificate and key."""

@@ -102,6 +102,10 @@ def remove_other_units(site: Site, files: Files) -> None:
         if str(path) not in files:
             run(["systemctl", "disable", "--now", unit])
             sync_enabled_units()
+            if unit == site.alerts_unit:
+                # Otherwise, the raftnode would report forever that the service has stopped.
+                for record in site.find_check_records():
+                    durable.remove(record)
             durable.remove(path)
     if site.proxy_file.exists() and str(site.proxy_file) not in files:
         durable.remove(site.proxy_file)

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.celery import unit_status
+from raftdjango.data_dir.layout import CHECKS
 from raftdjango.hosting.deploy import background
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.remote import durable, pausing, services, workers
@@ -195,6 +196,18 @@ def test_only_the_units_of_the_site_are_removed(systemd, tmp_path):
     (tmp_path / f"{JOB}.d").mkdir()
     services.remove_other_units(SITE, {})
     assert {path.name for path in tmp_path.iterdir()} == {*others, f"{JOB}.d"}
+
+
+def test_results_of_the_alert_service_are_removed_with_it(systemd, tmp_path, monkeypatch):
+    monkeypatch.setattr(type(SITE), "data_directory", tmp_path)
+    systemd.add(SITE.alerts_unit)
+    record = tmp_path / "raft/default" / CHECKS
+    record.parent.mkdir(parents=True)
+    record.touch()
+    services.remove_other_units(SITE, {str(tmp_path / SITE.alerts_unit): ""})
+    assert record.exists()
+    services.remove_other_units(SITE, {})
+    assert not record.exists()
 
 
 def test_unit_of_the_operator_is_not_replaced(systemd, tmp_path):

@@ -1,9 +1,12 @@
 import fcntl
 import json
+from types import SimpleNamespace
 
 import pytest
 from django.core.management import CommandError
 
+from raftdjango.hosting.raftsite.machine_problems import find_machine_problems
+from raftdjango.hosting.raftsite.site_status import Answer
 from raftdjango.management.commands import raftsite
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health.overview import Overview
@@ -92,6 +95,13 @@ def test_a_lost_machine_and_a_maintenance_page_are_one_problem_each(hosts):
     hosts[0].write("states/shop-celery.service", "inactive")
     hosts[0].write("var/lib/shop.maintenance", "A migration failed.\n")
     assert read_problems() == [("down", "n2"), ("maintenance", "n1")]
+
+
+def test_a_skipped_machine_has_a_next_step():
+    report = {"maintenance": None, "has_missed_deploy": True}
+    summary = Answer("n1", {"problems": []})
+    (problem,) = find_machine_problems(SimpleNamespace(node="n2"), report, summary)
+    assert "raftdjango deploy" in problem.next_step
 
 
 def test_another_machine_answers_if_the_command_fails(hosts):

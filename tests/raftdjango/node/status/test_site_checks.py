@@ -57,3 +57,10 @@ def test_old_or_corrupt_results_are_ignored_after_a_reboot(tmp_path):
     os.utime(tmp_path / layout.CHECKS, (0, 0))
     assert site_checks.RecordReader(tmp_path).read() == b""
     assert site_checks.parse_record(bytes(40)) is None
+
+
+@pytest.mark.parametrize(
+    "encoded", [b"[1]", b'{"problems": []}', b'{"stale": false, "problems": [{"check": "web:"}]}']
+)
+def test_record_with_another_structure_is_ignored(encoded):
+    assert site_checks.parse_record(encoded) is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from concurrent.futures import Future
 from dataclasses import replace
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ from raftdjango.conf import get_settings
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.models import JobRun
 from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.node.status import site_checks
 from raftdjango.node.status.audit_trail import files
 from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
 from raftdjango.node.status.summary import down_health
@@ -21,6 +23,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import checks, services
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.health.overview import Overview
+from raftdjango.ops.health.site_view import build_site_view
 
 pytestmark = pytest.mark.extended
 
@@ -75,6 +78,7 @@ def site(settings, tmp_path, monkeypatch):
     clock = SimpleNamespace(time=lambda: site.now, monotonic=lambda: site.now)
     monkeypatch.setattr(monitor, "time", clock)
     monkeypatch.setattr(files, "time", clock)
+    monkeypatch.setattr(site_checks, "STALE_AFTER_S", math.inf)  # Files use the real clock.
     monkeypatch.setattr(monitor, "replicated_aliases", lambda: ["default"])
     monkeypatch.setattr(monitor, "get_overview", site.overview)
     monkeypatch.setattr(monitor, "send_to_admins", site.send)
@@ -124,6 +128,7 @@ def test_failed_rehearsal_does_not_suppress_the_alert_about_a_machine(site):
     assert site.run_new_service() == ["The cluster is degraded"]
     site.status["health"] = HEALTHY
     assert site.run_new_service() == ["The cluster has recovered"]
+    assert "Problem: It failed." in site.emails[0][1]
     rehearsal["failed"] = False
     assert site.run_new_service() == ["The restore rehearsal is no longer failing"]
 
@@ -238,11 +243,14 @@ def test_polls_are_frequent_only_from_a_failure_until_its_recovery_is_reported(s
         assert intervals_until_email() == {15}
 
 
+def read_record():
+    return json.loads((get_settings().group_dir("default") / "checks.json").read_text())
+
+
 def recorded_codes(site, service):
     site.now += 60
     service.poll()
-    record = json.loads((get_settings().group_dir("default") / "checks.json").read_text())
-    return [problem["code"] for problem in record["problems"]]
+    return [problem["code"] for problem in read_record()["problems"]]
 
 
 def test_lasting_problems_are_recorded_without_email_and_across_restarts(site, web_unit):
@@ -269,8 +277,55 @@ def test_broken_check_is_not_mistaken_for_a_recovery(site, web_unit):
     web_unit["ActiveState"] = "inactive"
     assert site.run_new_service()
     del web_unit["ActiveState"]
-    assert site.run_new_service() == []
+    node = get_settings().node_id
+    assert site.run_new_service() == [f"A health check cannot be completed on {node}"]
     assert recorded_codes(site, monitor.Monitor(log=print)) == ["failed_check"]
+    web_unit["ActiveState"] = "inactive"
+    assert site.run_new_service() == [f"The health checks are working again on {node}"]
+
+
+@pytest.mark.parametrize("was_overdue", [False, True])
+def test_broken_backup_check_says_nothing_about_the_backups(site, monkeypatch, was_overdue):
+    if was_overdue:
+        problem = Problem.create(ProblemKind.OVERDUE_BACKUP, "There is no backup.")
+        replace_check(monkeypatch, "backup", lambda site: [problem])
+        assert site.run_new_service() == ["Backups are overdue"]
+    replace_check(monkeypatch, "backup", lambda site: b"password\xff".decode())
+    (subject,) = site.run_new_service()
+    assert subject.startswith("A health check cannot be completed")
+    assert "UnicodeDecodeError" in site.emails[0][1]
+    assert "password" not in site.emails[0][1]
+
+
+def test_recorded_failure_is_shown_once_even_if_the_check_works_here(site, monkeypatch):
+    replace_check(monkeypatch, "backup", lambda site: 1 / 0)
+    site.run_new_service()
+    site.status["checks"] = {"n1": read_record()}
+    view = build_site_view([site.overview("default")])
+    assert len(checks.check_site(view).problems) == 1
+    replace_check(monkeypatch, "backup", lambda site: [])
+    assert len(checks.check_site(view).problems) == 1
+
+
+def test_restart_keeps_the_problem_of_a_background_check(site, monkeypatch):
+    problem = Problem.create(ProblemKind.UNTAKEN_TASKS, "Tasks wait.")
+    replace_check(monkeypatch, "task", lambda site: [problem])
+    site.run_new_service()
+    service = monitor.Monitor(log=print)
+    for _ in range(3):
+        assert recorded_codes(site, service) == ["untaken_tasks"]
+
+
+def test_cutover_does_not_count_toward_the_delay_for_the_web_server(site, web_unit, tmp_path):
+    service = monitor.Monitor(log=print)
+    web_unit["ActiveState"] = "activating"
+    file = tmp_path / "shop.maintenance"
+    for change in (file.touch, file.unlink):
+        change()
+        for _ in range(15):
+            site.now += 10
+            service.poll()
+    assert not site.emails
 
 
 def test_stopped_alert_service_is_reported_by_another_machine(site, settings):

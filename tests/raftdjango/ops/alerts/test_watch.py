@@ -2,6 +2,7 @@
 
 from concurrent.futures import Future
 from types import SimpleNamespace
+from unittest.mock import ANY
 
 import pytest
 
@@ -144,7 +145,8 @@ def test_dead_machine_is_reported_once_and_hides_nothing(site):
 def test_probes_are_infrequent_and_are_never_awaited(site):
     site.hanging = {"n3"}
     site.states["n2"] = ProblemKind.UNRESPONSIVE_PROXY
-    assert site.run(600) == [UNREACHABLE]
+    assert site.run(600) == [UNREACHABLE, *[ANY] * len(NAMES)]
+    assert "It has timed out." in site.body
     assert site.probes.count(("n2", "n1", None)) == 10
     assert site.probes.count(("n1", "n3", None)) == 1
 
@@ -189,9 +191,12 @@ def test_each_machine_probes_only_itself_behind_a_load_balancer(site):
     assert set(site.probes) == {(name, name, 9000) for name in NAMES}
 
 
-@pytest.mark.parametrize("deploy", [{"NAME": "shop"}, {"DOMAINS": "not a list"}])
-def test_cluster_alerts_work_without_valid_proxy_settings(site, deploy):
+@pytest.mark.parametrize(
+    ("deploy", "failing"), [({"NAME": "shop"}, []), ({"DOMAINS": "not a list"}, ["n1", "n2"])]
+)
+def test_cluster_alerts_work_without_valid_proxy_settings(site, deploy, failing):
     site.deploy = deploy
     site.dead = {"n3"}
-    assert site.run() == [DEGRADED]
+    failures = [f"A health check cannot be completed on {name}" for name in failing]
+    assert sorted(site.run()) == [*failures, DEGRADED]
     assert not site.probes

@@ -55,10 +55,10 @@ def measure(site: EarlierSite) -> dict[str, dict[str, str]]:
     checkout = site.checkout
     site.install()
     checkout.run("git restore --source=earlier .")
-    checkout.raftdjango = checkout.laptop.home / EARLIER_RELEASE
+    checkout.earlier_sources = checkout.laptop.home / EARLIER_RELEASE
     earlier = measure_release(site)
 
-    checkout.raftdjango = None
+    checkout.earlier_sources = None
     checkout.run("git restore --source=earlier~ requirements.txt")
     measure_deploy(site, "Upgrade")
     return {EARLIER_RELEASE: earlier, "current": measure_release(site)}

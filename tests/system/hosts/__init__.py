@@ -1,4 +1,4 @@
-"""`raftctl deploy` on empty Debian hosts with real systemd. `tests/README.md` shows how to run it.
+"""`raftdjango deploy` on empty Debian hosts with real systemd. `tests/README.md` shows how to run it.
 
 | module        | job                                                                        |
 |---------------|----------------------------------------------------------------------------|
@@ -20,6 +20,7 @@
 | `deployment`  | sets up the sample project in `project`, and observes the machines         |
 | `shop`        | sets up a cookiecutter-style project with the app in `orders`              |
 | `faults`      | pauses that app's tasks and migrations, or makes them fail                 |
+| `quiet_shop`  | sets up that project without clients, and with uploads and a job           |
 | `procedures`  | sets up a site without clients, and finds commands in the manual           |
 | `terminal`    | runs those commands in a terminal, and answers their prompts               |
 | `plugin`      | provides the site to the tests                                             |

@@ -1,4 +1,4 @@
-"""Test `raftctl deploy` on Debian hosts with real systemd, or boot empty hosts to use by hand."""
+"""Test `raftdjango deploy` on Debian hosts with real systemd, or boot empty hosts to use by hand."""
 
 # ruff: noqa: T201
 
@@ -32,6 +32,7 @@ from tests.system.hosts.host import QUICK_SERVER, SMALL_SERVER, Server
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.plugin import SitePlugin
 from tests.system.hosts.procedures import ManualSite
+from tests.system.hosts.quiet_shop import QuietShop
 from tests.system.hosts.services import WRITABLE_PATH
 from tests.system.hosts.shop import ShopSite
 
@@ -53,6 +54,7 @@ SITES = {
     "balancer": BalancedSite,
     "migrations": ShopSite,
     "growth": GrowingShop,
+    "commands": QuietShop,
     "procedures": ManualSite,
 }
 ALL_SCENARIOS = [

@@ -21,8 +21,10 @@ class Checkout:
     def __init__(self, laptop: Laptop, logs: Path) -> None:
         self.laptop = laptop
         self.directory = laptop.home / "mysite"
-        self.raftdjango: Path | None = None
+        self.earlier_sources: Path | None = None
         """The sources of the release that runs the deploy, instead of the working tree."""
+        self.uses_raftctl = False
+        """Whether to deploy with `manage.py raftctl deploy` instead of `raftdjango deploy`."""
         self.settings = "mysite.production"
         self.prelude = "cd mysite"
         """The shell commands that precede every script."""
@@ -56,22 +58,29 @@ class Checkout:
         self.commands.append(Command(self.laptop, f"{self.prelude}; {script}", log))
         return closing(self.commands[-1])
 
+    def raftdjango(self, name: str, *arguments: str) -> Result:
+        """Run a command without a terminal, as in CI."""
+        with self.start(f"exec raftdjango {name} {shlex.join(arguments)}", name) as command:
+            return command.wait()
+
     def raftsite(self, subcommand: str, *arguments: str) -> Result:
         words = shlex.join([subcommand, f"--settings={self.settings}", *arguments])
         with self.start(f"exec python manage.py raftsite {words}", subcommand) as command:
             return command.wait()
 
     def start_deploy(self, *options: str) -> closing[Command]:
-        command = f"python manage.py raftctl deploy --settings {self.settings} --yes"
+        command = "raftdjango deploy --yes --trust-new-hosts"
+        if self.uses_raftctl or self.earlier_sources:
+            command = f"python manage.py raftctl deploy --settings {self.settings} --yes"
         script = f"exec {command} {shlex.join(options)}"
         if "API_KEY" in options:
             script = f"export API_KEY={API_KEY}; {script}"
-        if self.raftdjango:
-            script = f"export PYTHONPATH={self.raftdjango}; {script}"
+        if self.earlier_sources:
+            script = f"export PYTHONPATH={self.earlier_sources}; {script}"
         return self.start(script, "deploy")
 
     def deploy(self, *options: str, kill_when: Callable[[], bool] | None = None) -> Result:
-        """Run `raftctl deploy`. If `kill_when` returns true meanwhile, kill the command."""
+        """Deploy the checkout. If `kill_when` returns true meanwhile, kill the command."""
         with self.start_deploy(*options) as deploy:
             if kill_when:
                 what = f"the deploy that writes to {deploy.log}"

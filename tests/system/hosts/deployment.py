@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import shutil
 import socket
 import ssl
@@ -14,14 +15,16 @@ from pathlib import Path
 import requests
 from cryptography import x509
 
+from raftdjango.archive import open_archive
 from tests.system.hosts import image, network
 from tests.system.hosts.authority import ROOT_CERTIFICATE
 from tests.system.hosts.checkout import Checkout
 from tests.system.hosts.clients import TIMEOUT_S, URL, Clients, new_session
 from tests.system.hosts.command import Result
-from tests.system.hosts.host import Host
+from tests.system.hosts.host import NAS, SSH_USER, Host
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.network import SITE_NAME
+from tests.system.hosts.terminal import run_in_terminal
 from tests.system.hosts.waiting import wait_until, wait_while
 
 PROJECT = Path(__file__).with_name("project")
@@ -99,6 +102,15 @@ class Site(ABC):
             self.deploy("--env", "API_KEY")
             self.clients = Clients(self.addresses(self.hosts))
 
+    def type(self, host: Host | None, script: str, *, answer: str = "yes", status: int = 0) -> str:
+        """Type commands after logging in to a machine, or in the checkout if `host` is None."""
+        if host:
+            script = shlex.join(["ssh", "-qt", f"{SSH_USER}@{host.address}", f"set -e\n{script}"])
+        script = f"{self.checkout.prelude}\n{script}"
+        result = run_in_terminal(self.lab.laptop, script, answer, self.lab.logs / "terminal.log")
+        assert result.status == status, f"{script}\n{result.output}"
+        return result.output
+
     def commit_new_version(self, checkout: Checkout | None = None) -> None:
         """Commit the checkout's changes, and increase the version that `/about/` shows."""
         checkout = checkout or self.checkout
@@ -141,6 +153,30 @@ class Site(ABC):
             host.power_off()
             self.route_to(self.others(host))
             self.clients.wait_for_writes(10)
+
+    def replace_with_empty_machine(self, host: Host) -> None:
+        host.wipe()
+        host.power_on()
+        host.wait_until_booted()
+        self.checkout.run(f"ssh-keygen -R {host.address}")
+
+    def wait_until_archived(self) -> None:
+        """Wait until the archive has every write that the first machine has applied."""
+        for alias in ("default", "files"):
+            status = json.loads(
+                self.hosts[0].run(f"mysite-manage raftctl status --json --database {alias}")
+            )
+            archive = open_archive(alias, str(NAS / "archive"))
+
+            def is_archived(archive=archive, status=status) -> bool:
+                timelines = archive.timelines(status["cluster_id"])
+                return any(
+                    timeline.bases
+                    and timeline.bases_for(max(status["applied_index"], timeline.end.last))
+                    for timeline in timelines
+                )
+
+            wait_until(is_archived, f"the archive of {alias}")
 
     def assert_tasks_run(self) -> None:
         """Check that a worker runs a task that a view sends, and that beat sends periodic tasks."""
@@ -266,10 +302,10 @@ class EarlierSite(BalancedSite):
             checkout.append("mysite/production.py", SETTINGS_WITHOUT_PROXY)
             checkout.append("requirements.txt", "whitenoise")
         checkout.commit(f"Use raftdjango {self._release}")
-        checkout.raftdjango = sources
+        checkout.earlier_sources = sources
         super().install()
         self.first_release = current_release(self.hosts[0]).name
-        checkout.raftdjango = None
+        checkout.earlier_sources = None
         checkout.run("git tag earlier; git revert --no-edit HEAD")
 
 

@@ -11,7 +11,7 @@ from tests.support.caddy_mirror import publish_caddy
 from tests.system.hosts import disks, image, network, sandbox
 from tests.system.hosts.authority import Authority
 from tests.system.hosts.host import NAS, SMALL_SERVER, Host, Server
-from tests.system.hosts.laptop import Laptop
+from tests.system.hosts.laptop import Laptop, install_on_laptops
 from tests.system.hosts.name_server import NameServer
 from tests.system.hosts.services import WRITABLE_PATH, LoadBalancer, MailServer
 
@@ -46,6 +46,7 @@ class Lab:
         for _ in range(3):
             self.add_host()
         self.wheel = image.build_wheel(self.laptop.home)
+        install_on_laptops(self.wheel)
         self.load_balancer = LoadBalancer(logs, self.authority.issue_with_key(), health_path)
         self.mail_server = MailServer(logs)
         for host in self.hosts:

@@ -1,4 +1,4 @@
-"""A developer's computer: a home directory with an SSH key, and this checkout's Python."""
+"""A developer's computer: a home directory with an SSH key, and raftdjango from its wheel."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests import ROOT
 from tests.system.hosts import authority, image, sandbox
 from tests.system.hosts.host import generate_ssh_key
+
+PACKAGES = sandbox.DIRECTORY / "packages"
 
 # OpenSSH finds the home directory in /etc/passwd and ignores $HOME. Replacing that file keeps ssh
 # and ssh-keygen away from the real user's keys and known hosts.
@@ -19,6 +20,13 @@ cd {home}
 exec env -i {variables} TERM="$TERM" unshare --mount \\
     sh -ec 'mount --bind {passwd} /etc/passwd; exec bash "$@"' sh "$@"
 """
+
+
+def install_on_laptops(wheel: Path) -> None:
+    """Install raftdjango and its script. The dependencies come from this process's environment."""
+    options = ["--quiet", "--no-deps", "--no-index", "--no-compile", "--root-user-action=ignore"]
+    command = [sys.executable, "-m", "pip", "install", *options, f"--target={PACKAGES}", wheel]
+    subprocess.run(command, check=True)
 
 
 class Laptop:
@@ -45,10 +53,10 @@ class Laptop:
         variables = {
             "HOME": self.home,
             "LANG": "C.UTF-8",
-            "PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/sbin:/usr/bin",
+            "PATH": f"{PACKAGES}/bin:{Path(sys.executable).parent}:/usr/local/bin:/usr/sbin:/usr/bin",
             "PIP_FIND_LINKS": wheelhouse,
             "PIP_NO_INDEX": "1",
-            "PYTHONPATH": ROOT,
+            "PYTHONPATH": PACKAGES,
             "PYTHONUNBUFFERED": "1",
             "SSL_CERT_FILE": authority.ROOT_CERTIFICATE,
         }

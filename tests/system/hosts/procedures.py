@@ -8,11 +8,9 @@ import shlex
 import textwrap
 import uuid
 
-from raftdjango.archive import open_archive
 from tests import ROOT
 from tests.system.hosts.deployment import BalancedSite
-from tests.system.hosts.host import NAS, SSH_USER, Host
-from tests.system.hosts.terminal import run_in_terminal
+from tests.system.hosts.host import Host
 from tests.system.hosts.waiting import wait_until
 
 DATA = "/srv/mysite/data"
@@ -93,15 +91,6 @@ class ManualSite(BalancedSite):
             self.deploy()
             self.add_order()
 
-    def type(self, host: Host | None, script: str, *, answer: str = "yes", status: int = 0) -> str:
-        """Type commands after logging in to a machine, or in the checkout if `host` is None."""
-        if host:
-            script = shlex.join(["ssh", "-qt", f"{SSH_USER}@{host.address}", f"set -e\n{script}"])
-        script = f"{self.checkout.prelude}\n{script}"
-        result = run_in_terminal(self.lab.laptop, script, answer, self.lab.logs / "terminal.log")
-        assert result.status == status, f"{script}\n{result.output}"
-        return result.output
-
     def add_order(self, *, survives: bool = True) -> str:
         """Write an order on the first machine, and return its name."""
         name = uuid.uuid4().hex
@@ -130,12 +119,6 @@ class ManualSite(BalancedSite):
         for host in self.hosts:
             self.assert_has_data(host)
 
-    def replace_with_empty_machine(self, host: Host) -> None:
-        host.wipe()
-        host.power_on()
-        host.wait_until_booted()
-        self.checkout.run(f"ssh-keygen -R {host.address}")
-
     def boot_spare_machine(self) -> Host:
         """Return an empty machine that is not in `hosts`."""
         if host := self._spare:
@@ -154,21 +137,3 @@ class ManualSite(BalancedSite):
         host.wipe()
         self.checkout.run(f"ssh-keygen -R {host.address}")
         self._spare = host
-
-    def wait_until_archived(self) -> None:
-        """Wait until the archive has every write that the first machine has applied."""
-        for alias in ("default", "files"):
-            status = json.loads(
-                self.hosts[0].run(f"mysite-manage raftctl status --json --database {alias}")
-            )
-            archive = open_archive(alias, str(NAS / "archive"))
-
-            def is_archived(archive=archive, status=status) -> bool:
-                timelines = archive.timelines(status["cluster_id"])
-                return any(
-                    timeline.bases
-                    and timeline.bases_for(max(status["applied_index"], timeline.end.last))
-                    for timeline in timelines
-                )
-
-            wait_until(is_archived, f"the archive of {alias}")

@@ -34,6 +34,8 @@ SCENARIOS = {
     ],
     # The same project, which starts on one server and keeps its backups in a bucket.
     "growth": ["growth"],
+    # The same project, which a new user operates with the `raftdjango` command.
+    "commands": ["commands", "health", "lost_site"],
     # The manual's procedures, with the commands that its pages print.
     "procedures": ["repairs", "restores", "disasters", "rotation", "other_sites", "membership"],
 }

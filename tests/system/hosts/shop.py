@@ -13,6 +13,7 @@ from pathlib import Path
 
 import requests
 
+from raftdjango.init.site_record import read_sites
 from tests.system.hosts import image, network
 from tests.system.hosts.checkout import Checkout
 from tests.system.hosts.clients import Clients
@@ -100,7 +101,11 @@ def run_init(
     with checkout.start(script, "init") as command:
         result = command.wait()
     assert result.status == 0, result.output
-    checkout.settings = re.findall(r"--settings[ =]([\w.]*\w)", result.output)[-1]
+    if sites := read_sites(checkout.directory):
+        checkout.settings = sites["production"]
+    else:  # The benchmarks also run release 0.6, which has no `raftdjango deploy`.
+        checkout.settings = re.findall(r"--settings[ =]([\w.]*\w)", result.output)[-1]
+        checkout.uses_raftctl = True
     checkout.append(checkout.settings_file, CLUSTER_SETTINGS + extra_settings)
     checkout.commit("Start the project")
 

@@ -12,11 +12,15 @@ from pathlib import Path
 from tests.system.hosts.command import Result
 from tests.system.hosts.laptop import Laptop
 
-PROMPT = re.compile(rb"(\[y/N\]|\(yes/no.*\)\?|'no' to cancel:) $")
+PROMPT = re.compile(rb"(\[y/N\]|\[Y/n\]|\(yes/no.*\)\?|'no' to cancel:) $")
+CHOICE = b"or press Enter to cancel: "
 
 
 def run_in_terminal(laptop: Laptop, script: str, answer: str, log_path: Path) -> Result:
-    """Run a script until its first failing command, and give the same answer to every prompt."""
+    """Run a script until its first failing command, and give the same answer to every prompt.
+
+    From a list of choices, select the first.
+    """
     controller, terminal = os.openpty()
     command = ["setsid", "--ctty", laptop.shell, "-eo", "pipefail", "-c", script]
     process = subprocess.Popen(command, stdin=terminal, stdout=terminal, stderr=terminal)
@@ -30,5 +34,7 @@ def run_in_terminal(laptop: Laptop, script: str, answer: str, log_path: Path) ->
                 output += chunk
                 if PROMPT.search(output):
                     screen.write(f"{answer}\n".encode())
+                elif output.endswith(CHOICE):
+                    screen.write(b"1\n")
         status = process.wait()
     return Result(status, output.decode().replace("\r\n", "\n"))

@@ -65,7 +65,7 @@ def test_rename_removal_and_data_migration_wait_for_a_task_and_are_rolled_back(
     with faults.Pause("pay_slowly") as task, new_session() as session:
         assert site.clients.place_order(session, "pay_slowly")
         task.wait_until_reached()
-        with site.checkout.start_deploy() as deploy:
+        with site.checkout.start_deploy("--drop-data") as deploy:
             deploy.wait_for("shop.orders.tasks.pay_slowly")
             assert site.about() == before
             task.end()

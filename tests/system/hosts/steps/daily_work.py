@@ -1,4 +1,4 @@
-"""The subcommands of `raftsite`, which a developer runs on the laptop."""
+"""The subcommands of `manage.py raftsite`, which existing scripts still use."""
 
 from __future__ import annotations
 

@@ -19,6 +19,14 @@ def test_repeated_deploy_restarts_nothing(site: Site) -> None:
         site.deploy()
 
 
+def test_status_covers_every_machine(site: Site) -> None:
+    result = site.checkout.raftdjango("status")
+
+    assert result.status == 0, result.output
+    for host in site.hosts:
+        assert host.name in result.output
+
+
 def test_migration_and_stylesheet_are_deployed_from_a_second_laptop(site: Site) -> None:
     secrets_before = secrets(site.hosts[0])
     site.clients.wait_for_writes(1)
@@ -26,6 +34,7 @@ def test_migration_and_stylesheet_are_deployed_from_a_second_laptop(site: Site) 
     path = f"/notes/{site.clients.acknowledged[0]}/"
     old_stylesheet = site.get(site.hosts[0], path)["stylesheet"]
     checkout = Checkout(site.lab.second_laptop, site.lab.logs)
+    checkout.uses_raftctl = True
     checkout.commands = site.checkout.commands  # Report the figures of this deploy too.
     checkout.laptop.run(f"git clone {site.checkout.directory} mysite")
     # The column has no default in the database, so the inserts of the old code would fail.

@@ -95,7 +95,7 @@ def test_cluster_is_recovered_from_the_database_files_alone(site: ManualSite) ->
     site.type(chosen, f"{RECOVER}\n{START}")
     for host in others:
         site.type(host, printed(RECOVERY, "set-aside"))
-    site.type(None, printed(RECOVERY, "raftctl deploy"))
+    site.type(None, printed(RECOVERY, "raftdjango deploy"))
 
 
 def test_site_is_restored_after_all_disks_are_lost(site: ManualSite) -> None:

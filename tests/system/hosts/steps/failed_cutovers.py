@@ -45,9 +45,9 @@ def test_migration_raises_before_and_after_another_has_been_applied(site: ShopSi
 
         assert result.status == 1, result.output
         assert "The test has made second fail." in result.output
-        assert "raftctl deploy" in result.output
+        assert "raftdjango deploy" in result.output
         assert_in_maintenance(site)
-        wait_for_alert(site, "raftctl deploy", alert_count)
+        wait_for_alert(site, "raftdjango deploy", alert_count)
 
         site.deploy()
 
@@ -69,13 +69,13 @@ def test_code_fails_after_its_migration_and_is_rolled_back(site: ShopSite) -> No
         assert_in_maintenance(site)
         wait_for_alert(site, "raftdjango rollback", alert_count)
 
-        offer = site.checkout.raftsite("rollback", "--yes")
+        offer = site.checkout.raftdjango("rollback", "--yes")
 
         assert offer.status == 1, offer.output
         assert "--reverse-migrations" in offer.output
         assert_in_maintenance(site)
 
-        rollback = site.checkout.raftsite("rollback", "--yes", "--reverse-migrations")
+        rollback = site.checkout.raftdjango("rollback", "--yes", "--reverse-migrations")
 
         site.revert()
         site.assert_deployed(rollback)
@@ -86,8 +86,8 @@ def test_skipped_machine_neither_serves_nor_writes_with_its_old_code(site: ShopS
     skipped = site.hosts[0]
     with site.expecting_loss_of(skipped):
         site.power_off(skipped)
-    assert site.checkout.raftsite("status").status != 0
-    assert site.checkout.raftsite("manage", "heartbeat", "laptop").status == 0
+    assert site.checkout.raftdjango("status").status != 0
+    assert site.checkout.raftdjango("manage", "heartbeat", "laptop").status == 0
     site.change_unit(2)
     site.commit_new_version()
 

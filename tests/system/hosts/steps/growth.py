@@ -18,7 +18,7 @@ def test_one_server_backs_up_to_the_bucket_and_reports_its_risk(site: GrowingSho
 
     keys = [file.key for file in site.bucket.storage().bucket.objects.all()]
     assert {"archive", "backups"} <= {key.split("/")[0] for key in keys}
-    status = site.checkout.raftsite("status")
+    status = site.checkout.raftdjango("status")
     assert status.status == 0, status.output
     assert site.status()["health"]["survives"] == 0
 

@@ -12,7 +12,7 @@ REMOVE = "guides/machines#Remove a machine"
 def deploy_change(site: ManualSite, old: str, new: str) -> None:
     site.checkout.replace("mysite/production.py", old, new)
     site.checkout.commit("Change the machines")
-    site.type(None, printed(REPLACE, "raftctl deploy"))
+    site.type(None, printed(REPLACE, "raftdjango deploy"))
     site.wait_until_healthy()
 
     def voter_addresses() -> set[str]:
@@ -28,7 +28,7 @@ def test_lost_machine_is_replaced_at_another_address(site: ManualSite) -> None:
     site.discard(lost)
     site.hosts.append(replacement)
     wait_until(lambda: site.status()["health"]["state"] == "degraded", "a degraded cluster")
-    assert "Degraded" in site.type(None, printed(REPLACE, "raftsite status"), status=1)
+    assert "Degraded" in site.type(None, printed(REPLACE, "raftdjango status"), status=1)
 
     deploy_change(site, f'"{lost.address}"', f'"{replacement.address}"')
 

@@ -55,7 +55,7 @@ def test_secret_is_rotated_without_a_failed_request(site: ManualSite) -> None:
     site.checkout.commit("Accept a second secret")
 
     with closing(Clients(site.addresses(site.hosts))) as clients:
-        site.type(None, printed(section, "raftctl deploy"))
+        site.type(None, printed(section, "raftdjango deploy"))
         clients.assert_no_failures()
 
     saved_secrets = (site.lab.laptop.home / "mysite-new.env").read_text()

@@ -64,7 +64,7 @@ def test_current_caddy_offers_http2_and_compresses_static_files(site: ShopSite) 
 def test_access_log_shows_the_requests(site: ShopSite) -> None:
     site.clients.wait_for_writes(3)
 
-    result = site.checkout.raftsite("logs", "--service=access")
+    result = site.checkout.raftdjango("logs", "--service=access")
 
     assert result.status == 0, result.output
     assert "/orders/" in result.output

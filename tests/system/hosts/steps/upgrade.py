@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
 from raftdjango import __version__
 from raftdjango.settings.site_defaults import LATEST_DEFAULTS
 from tests.system.hosts.deployment import (
     PROXY,
     EarlierSite,
     Site,
+    nothing_restarts,
     proxies_are_undisturbed,
     runs_current_caddy,
 )
@@ -22,6 +25,19 @@ def runs_current_raftdjango(host: Host) -> bool:
 def proxy_services(host: Host) -> list[str]:
     units = host.run("systemctl list-units --all --plain --no-legend 'mysite-proxy*.service'")
     return [line.split()[0] for line in units.splitlines()]
+
+
+def test_commands_work_before_the_machines_are_upgraded(site: Site) -> None:
+    site.checkout.run("git restore --source=earlier mysite")
+    site.hosts[0].run("systemctl start mysite-backup")
+
+    assert "Healthy" in site.type(None, "raftdjango status")
+    assert "note" in site.type(None, "raftdjango history").lower()
+    assert "raftdjango deploy" in site.type(None, "raftdjango backups", status=1)
+    with nothing_restarts(site):
+        error = site.type(None, "raftdjango restore latest", status=1)
+    advice = re.search(r"raftdjango manage .*", error)[0]
+    assert "notes_note" in site.type(None, f"{advice} --dry-run")
 
 
 def test_site_is_upgraded_with_its_earlier_settings(site: Site) -> None:
@@ -54,7 +70,7 @@ def test_site_opts_in_to_the_new_defaults_and_is_rolled_back(site: EarlierSite) 
         assert proxy_services(host) == [PROXY]
     site.assert_tasks_run()
 
-    rollback = checkout.raftsite("rollback", site.first_release, "--yes")
+    rollback = checkout.raftdjango("rollback", site.first_release, "--yes")
 
     assert rollback.status == 0, rollback.output
     for host in site.hosts:

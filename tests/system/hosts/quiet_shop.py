@@ -1,0 +1,73 @@
+"""The shop without background traffic, so that a restore discards only what a step expects."""
+
+from __future__ import annotations
+
+import shlex
+
+from tests.system.hosts import faults
+from tests.system.hosts.lab import Lab
+from tests.system.hosts.procedures import query
+from tests.system.hosts.shop import ShopSite
+from tests.system.hosts.waiting import wait_until
+
+MODELS = """
+
+class Invoice(models.Model):
+    document = models.FileField()
+"""
+FAILING_JOB_HOOK = "report"
+JOB = f"""
+RAFTDJANGO["DEPLOY"].setdefault("JOBS", {{}})["report"] = {{
+    "schedule": "*/2 * * * *",
+    "command": "/usr/bin/test ! -e {faults.DIRECTORY}/{FAILING_JOB_HOOK}.fail",
+}}
+"""
+IMPORTS = """
+from django.core.files.base import ContentFile
+from shop.orders import tasks
+"""
+SECRETS_FILE = ".local/share/raftdjango/mysite-mysite.test/secrets.env"
+"""Where the first deploy saves the secrets, relative to the laptop's home directory."""
+
+
+class QuietShop(ShopSite):
+    """The first deploy runs in a terminal, and each of its questions is answered with "yes"."""
+
+    def __init__(self, lab: Lab) -> None:
+        super().__init__(lab)
+        self.first_deploy_output = ""
+        self.invoices: set[str] = set()
+        """The file names of the invoices that the site must have."""
+        checkout = self.checkout
+        checkout.append("shop/orders/models.py", MODELS)
+        checkout.append(checkout.settings_file, JOB)
+        checkout.run("python manage.py makemigrations orders")
+        checkout.commit("Add invoices and a job")
+
+    def install(self) -> None:
+        if not self.first_deploy_output:
+            options = " ".join(f"--env {name}" for name in [*self.variables, "PAYMENT_KEY"])
+            script = f"PAYMENT_KEY=the-first-key raftdjango deploy {options}"
+            self.first_deploy_output = self.type(None, script)
+            self.wait_until_healthy()
+            self.add_invoice("first.pdf")
+
+    def python(self, code: str) -> str:
+        return self.hosts[0].run(f"mysite-manage shell -v 0 -c {shlex.quote(IMPORTS + code)}")
+
+    def add_invoice(self, name: str) -> None:
+        self.python(f"Invoice.objects.create(document=ContentFile(b'invoice', {name!r}))")
+        self.invoices.add(name)
+
+    def assert_has_invoices(self, names: set[str]) -> None:
+        """Check that every machine has exactly these invoices and their files."""
+        for host in self.hosts:
+
+            def has_invoices(host=host) -> bool:
+                rows = query(host, "SELECT document FROM orders_invoice")
+                return set(rows) == set(self.get(host, "/uploads/")["names"]) == names
+
+            wait_until(has_invoices, f"the invoices {names} on {host}")
+
+    def assert_no_write_is_lost(self) -> None:
+        self.assert_has_invoices(self.invoices)

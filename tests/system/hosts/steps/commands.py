@@ -1,0 +1,91 @@
+"""A new user's first days with the `raftdjango` command."""
+
+from __future__ import annotations
+
+import re
+import stat
+from datetime import UTC, datetime
+
+from tests.system.hosts.deployment import current_release, environment, nothing_restarts
+from tests.system.hosts.quiet_shop import SECRETS_FILE, QuietShop
+from tests.system.hosts.waiting import wait_until
+
+
+def test_yes_does_not_trust_an_unknown_host(project: QuietShop) -> None:
+    result = project.checkout.raftdjango("deploy", "--yes")
+
+    assert result.status == 1, result.output
+    assert "--trust-new-hosts" in result.output
+    assert not any(host.path("/srv/mysite").exists() for host in project.hosts)
+
+
+def test_first_deploy_saves_the_secrets(site: QuietShop) -> None:
+    path = site.lab.laptop.home / SECRETS_FILE
+    secret = environment(site.hosts[0])["RAFTDJANGO_SECRET"]
+
+    assert secret in path.read_text()
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert secret not in site.first_deploy_output
+
+
+def test_everyday_commands(site: QuietShop) -> None:
+    site.hosts[0].run("systemctl start mysite-backup")
+
+    assert "Healthy" in site.type(None, "cd shop/orders; raftdjango status")
+    assert current_release(site.hosts[0]).name in site.type(None, "raftdjango releases")
+    assert "gunicorn" in site.type(None, "raftdjango logs --service web")
+    assert "[X] 0001_initial" in site.type(None, "raftdjango manage showmigrations orders")
+    assert "raftdjango import" in site.type(None, "raftdjango backup")
+    assert "raftdjango restore --run" in site.type(None, "raftdjango backups")
+
+
+def test_deletion_is_undone_by_the_command_that_history_prints(site: QuietShop) -> None:
+    site.python(
+        "invoice = Invoice.objects.get(document='first.pdf')\n"
+        "invoice.document.delete(save=False)\n"
+        "invoice.delete()"
+    )
+    site.add_invoice("after-the-deletion.pdf")
+
+    history = site.type(None, "raftdjango history")
+    with nothing_restarts(site):
+        site.type(None, re.search(r"raftdjango restore .*Invoice.*", history)[0])
+
+
+def test_full_restore_holds_a_finished_task_and_is_undone(site: QuietShop) -> None:
+    # No worker takes this queue, so the task is still waiting at the restore point.
+    site.python("tasks.heartbeat.apply_async(['once'], queue='unused')")
+    point = datetime.now(UTC).isoformat()
+    earlier_invoices = set(site.invoices)
+    site.python("QueuedTask.objects.filter(queue='unused').update(queue='celery')")
+    wait_until(lambda: site.heartbeats("once", site.version), "the task")
+    site.add_invoice("after-the-point.pdf")
+
+    with nothing_restarts(site):
+        result = site.checkout.raftdjango("restore", point, "--yes")
+
+    assert result.status == 1, result.output
+    assert "--hold-tasks" in result.output
+
+    output = site.type(None, f"raftdjango restore {point}")
+
+    site.assert_has_invoices(earlier_invoices)
+    site.assert_tasks_run()
+    assert not site.heartbeats("once", site.version)
+
+    site.type(None, re.search(r"raftdjango restore .*--undo.*", output)[0])
+
+    site.assert_tasks_run()
+    assert site.heartbeats("once", site.version)
+
+
+def test_rollback_keeps_a_changed_key(site: QuietShop) -> None:
+    site.commit_new_version()
+    site.type(None, "PAYMENT_KEY=the-second-key raftdjango deploy --env PAYMENT_KEY")
+
+    result = site.checkout.raftdjango("rollback", "--yes")
+
+    site.revert()
+    site.assert_deployed(result)
+    assert "\x1b" not in result.output
+    assert {environment(host)["PAYMENT_KEY"] for host in site.hosts} == {"the-second-key"}

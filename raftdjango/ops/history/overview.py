@@ -2,7 +2,7 @@
 
 The mistake that an operator is looking for is either recent or large, and is usually a deletion.
 A third of the list therefore goes to the latest deletions, however small, and the rest to the most
-destructive changes. Routine cleanups, which would fill both parts, appear only on request.
+destructive changes. Routine writes, which would fill both parts, appear only on request.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftdjango.ops.history.summary import (
     merge_series,
     tables_to_restore,
 )
-from raftdjango.ops.history.terms import BOOKKEEPING_TABLES
+from raftdjango.ops.history.terms import BOOKKEEPING_TABLES, OUTBOX
 from raftdjango.ops.history.window import find_window
 from raftdjango.sql.schema import fold_case
 from raftdjango.storage.tables import FILE_TABLE
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.history.window import Window
 
 ROUTINE_TABLES = BOOKKEEPING_TABLES | {"django_session", "django_celery_results_taskresult"}
+SCHEDULE_TABLE = "django_celery_beat_periodictask"
 CANDIDATES_MAX = 1000
 """The number of changes beyond the limit that are kept in memory between selections."""
 
@@ -88,8 +89,7 @@ class SiteHistory:
     def _matches(self, change: Change) -> bool:
         if self.tables:
             return any(fold_case(table) in self.tables for table in change.tables)
-        is_routine = change.kind == "write" and change.tables.keys() <= ROUTINE_TABLES
-        return not is_routine and bool(describe_change(change, ()))
+        return not _is_routine(change) and bool(describe_change(change, ()))
 
     def _deleted_from(self, change: Change, reader: HistoryReader) -> list[str]:
         if change.kind == "restore":
@@ -115,6 +115,17 @@ class SiteHistory:
         others = (item for item in self.changes if _position(item) not in positions)
         largest = heapq.nlargest(self.limit - len(latest), others, key=_importance)
         self.changes = sorted([*latest, *largest], key=_position)
+
+
+def _is_routine(change: Change) -> bool:
+    if change.kind != "write":
+        return False
+    tables = change.tables.keys() - ROUTINE_TABLES
+    if tables == {SCHEDULE_TABLE} and OUTBOX in change.tables:
+        # The scheduler updates a periodic task's row in the transaction that sends the task.
+        count = change.tables[SCHEDULE_TABLE]
+        return count.updated == count.rows
+    return not tables
 
 
 def _removes_a_file(change: Change) -> bool:

@@ -48,6 +48,23 @@ def test_the_latest_deletion_is_listed_despite_larger_changes(shop, monkeypatch)
         commands("--table=Grup")
 
 
+def test_runs_of_periodic_tasks_do_not_displace_a_change_to_the_schedule(shop):
+    table = "django_celery_beat_periodictask"
+    shop.write(sql(f"CREATE TABLE {table} (id integer PRIMARY KEY, enabled, total_run_count)"))
+    shop.write(sql("CREATE TABLE raft_outbox (id integer PRIMARY KEY, task)"))
+    shop.write(sql(f"INSERT INTO {table} VALUES (1, 1, 0), (2, 1, 0)"))
+    mistake = shop.write(sql(f"UPDATE {table} SET enabled = 0 WHERE id = 1"), clock="10:00")
+    run = shop.write(
+        sql(f"UPDATE {table} SET total_run_count = 1 WHERE id = 2"),
+        sql("INSERT INTO raft_outbox VALUES (1, 'shop.tasks.report')"),
+        clock="10:01",
+    )
+    shop.flush()
+
+    assert history("--overview", "--limit=1")["changes"][0]["index"] == mistake
+    assert history("--overview", "--limit=1", f"--table={table}")["changes"][0]["index"] == run
+
+
 def test_a_command_covers_related_deletions_but_not_other_work_of_the_process(shop):
     shop.write(sql("CREATE TABLE cart (id integer PRIMARY KEY)"))
     shop.write(sql("INSERT INTO cart VALUES (1), (2)"))

@@ -15,5 +15,9 @@ class OutOfSpace(OperationAborted):
     """An operation failed because a disk is full, so another backup or option would not help."""
 
 
+class RestoreUncertain(OperationAborted):
+    """A restore was proposed but not confirmed, so it may have replaced the database."""
+
+
 class UsageError(Exception):
     """An operation was not started because its arguments are incompatible with each other."""

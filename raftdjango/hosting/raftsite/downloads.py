@@ -32,9 +32,6 @@ if TYPE_CHECKING:
     from raftdjango.hosting.raftsite.session import Session
     from raftdjango.ops.dialog import Dialog
 
-SECRETS_HEADER = "# The secrets of "
-"""The start of a file of saved secrets, in every release."""
-
 
 def download_backup(session: Session, destination: Path | None, dialog: Dialog) -> None:
     """Back up all databases to a new directory, which appears only when it is complete."""
@@ -123,12 +120,13 @@ def save_secrets(
     except OperationAborted as error:
         raise OperationAborted(f"{error} To save one machine's values, add --node.") from None
     lines = [format_assignment(name, value) for name, value in shared.variables.items()]
-    header = f"{SECRETS_HEADER}{config.name}, for the --env-file option of a deploy."
+    # The header keeps the secrets of staging from replacing those of production.
+    header = f"# The secrets of {private_files.site_label(config)}, for the --env-file option."
     content = "\n".join([header, *lines, ""]).encode()
     if destination is None:
         private_files.create_site_directory(config)
         destination = default_secrets_path(config)
-    if destination.is_file() and destination.read_bytes().startswith(SECRETS_HEADER.encode()):
+    if destination.is_file() and destination.read_bytes().startswith(header.encode()):
         _update_secrets(config, console, destination.resolve(), content)
     else:
         _check_is_new(destination)
@@ -136,8 +134,8 @@ def save_secrets(
     console.show_verbatim([str(destination)])
     console.say(
         f"Saved {', '.join(shared.variables)} in {destination}, which only you can read. Keep a "
-        "copy elsewhere, such as in a password manager. If you lose all machines, deploy with: "
-        f"--env-file {shlex.quote(str(destination))}"
+        "copy elsewhere, such as in a password manager. If you lose all machines, rebuild the site "
+        f"with:\n    {site_command('restore latest')} --env-file {shlex.quote(str(destination))}"
     )
     _warn_unless_ignored(console, destination)
 

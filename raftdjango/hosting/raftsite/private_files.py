@@ -23,9 +23,13 @@ def site_directory(config: Config) -> Path:
     data_home = Path(os.environ.get("XDG_DATA_HOME", ""))
     if not data_home.is_absolute():
         data_home = Path.home() / ".local/share"
-    # Production and staging often have the same name.
+    return data_home / "raftdjango" / site_label(config)
+
+
+def site_label(config: Config) -> str:
+    """Return a name that tells production from staging, which often has the same `NAME`."""
     qualifier = config.domains[0] if config.domains else os.environ.get("DJANGO_SETTINGS_MODULE")
-    return data_home / "raftdjango" / "-".join(filter(None, [config.name, qualifier]))
+    return "-".join(filter(None, [config.name, qualifier]))
 
 
 def create_site_directory(config: Config) -> Path:

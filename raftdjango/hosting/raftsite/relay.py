@@ -11,6 +11,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.conf import replicated_aliases
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.remote import commands
 from raftdjango.hosting.deploy.remote.releases import parse_json
@@ -84,6 +85,9 @@ def run_raftctl(
     """
     command = ["raftctl", arguments[0], *COMMON_OPTIONS, *arguments[1:]]
     variables = {relay.VARIABLE: "1", **advice_variables(command)}
+    # A variable such as QUEUE=default must not garble an undo command.
+    for alias in replicated_aliases():
+        session.console.show_verbatim([f" {alias}:", f"--database {alias}", f"Database {alias}"])
     output = _Output(session.console, machine, dialog, wants_json="--json" in arguments)
     machine.handle_output = output.handle
     with errors_of(machine.node), dialog.working(f"Waiting for {machine.node}"):

@@ -78,8 +78,10 @@ def check_copies_no_variables(request: DeployRequest) -> None:
     """Reject the options that apply only to a site that has not started."""
     if request.copied_variables or request.env_file:
         raise UsageError(
-            "The site has already been started, so this command does not deploy it. Remove --env "
-            f"and --env-file, or pass them to '{site_command('deploy')}'."
+            "Nothing was changed. --env and --env-file are for empty machines, but the site has "
+            "already been started on these machines. Check the addresses in your settings. To "
+            "replace this site's data, remove those options. To change its variables, pass them to "
+            f"'{site_command('deploy')}'."
         )
 
 
@@ -98,8 +100,9 @@ def start_with_data(
             if has_started(machines):
                 raise OperationAborted("Another deploy has started the site meanwhile.")
             load(selected(session, machines)[0])
-    except OperationAborted as error:
-        raise OperationAborted(
+    except (OperationAborted, UsageError) as error:
+        error_class = UsageError if isinstance(error, UsageError) else OperationAborted
+        raise error_class(
             f"{error}\nThe site does not have your data yet, so continue by repeating the "
             f"{command_name}. '{site_command('deploy')}' would start the site without your data."
         ) from None
@@ -139,16 +142,16 @@ def restore_running_site(
         if advice := workers.end_after_failure(chosen):
             raise OperationAborted(f"{error}\n{advice}") from None
         raise
-    if result.report is None:  # A dry run.
-        return
     with dialog.working("Restarting the site's processes"):
         for node in workers.wait_for_restored_data(chosen):
             session.console.warn(f"{node} has not received all of the restored data yet.")
         if warning := result.report["release_warning"]:
             # Code that does not fit the data would never pass its health checks.
             workers.restart_without_waiting()
-            session.console.warn(f"The data has been restored. {warning}")
-            return
+            raise OperationAborted(
+                "The data has been restored, so don't repeat this command. However, the site may "
+                f"not work yet. {warning}"
+            )
         workers.restart_applications()
     session.console.say("The site has been restored.")
 
@@ -205,7 +208,9 @@ class PausedWorkers:
         return (
             "The site may be partly restored, so its workers and jobs remain stopped. They will "
             "resume when you complete or undo the restore. To complete it, fix the cause and run "
-            "the command again. If you gave a relative time, use the exact time from the preview."
+            "the command again. If you gave a relative time, use the exact time from the preview. "
+            "Keep the undo command above, because undoing a second attempt would only return to "
+            "the partly restored site."
         )
 
     def wait_for_restored_data(self, chosen: Machine) -> list[str]:

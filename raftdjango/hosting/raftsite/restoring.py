@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import inspection, server
 from raftdjango.hosting.raftsite import restore_steps
+from raftdjango.hosting.raftsite.downloads import default_secrets_path
 from raftdjango.hosting.raftsite.relay import OutdatedRelease, run_raftctl
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.site_restore import RESTORE_SITE
-from raftdjango.ops.text.times import explain_time, format_time, parse_index
+from raftdjango.ops.text.times import explain_time, format_time, is_system_log_time, parse_index
 from raftdjango.ops.timelines.restore_points import parse_target
 from raftdjango.wire.advice import site_command
 
@@ -66,11 +67,14 @@ def restore_site(session: Session, request: SiteRestoreRequest, dialog: Dialog) 
         else:
             _restore_everything(session, request, dialog)
     except OutdatedRelease as error:
-        raise OperationAborted(f"{error}\n{_advice_for_earlier_release(request)}") from None
+        advice = _advice_for_earlier_release(session, request)
+        raise OperationAborted(f"{error}\n{advice}") from None
 
 
 def _make_absolute(point: str, dialog: Dialog) -> str:
     """Resolve a time at once, because logging in, waiting for a lock or deploying takes minutes."""
+    if is_system_log_time(point):  # Only a machine knows the time zone of its logs.
+        return point
     time_ms = parse_target(point).time_ms
     # This computer's "now" could be in the future for a machine.
     if time_ms is None or point.lower() == "now":
@@ -107,7 +111,8 @@ def _restore_everything(session: Session, request: SiteRestoreRequest, dialog: D
     if not (request.deploy.env_file or any(env_files.values())):
         raise OperationAborted(
             "Nothing was changed. The machines are empty, so they need the secrets of the lost "
-            f"site. Add --env-file with the file that '{site_command('secrets')}' has saved. If "
+            f"site. Add --env-file with the file that '{site_command('secrets')}' has saved. Its "
+            f"default location is {default_secrets_path(session.config)}. If "
             "that file is lost too, pass an empty file to generate new secrets, which logs all "
             "users out, and use --env for the other variables."
         )
@@ -121,16 +126,24 @@ def _restore_everything(session: Session, request: SiteRestoreRequest, dialog: D
     )
 
 
-def _advice_for_earlier_release(request: SiteRestoreRequest) -> str:
+def _advice_for_earlier_release(session: Session, request: SiteRestoreRequest) -> str:
+    command = site_command("manage")
+    if len(session.nodes) < len(session.config.nodes):
+        command += f" --node {session.nodes[0]}"
+    command += " raftctl restore"
+    if request.dry_run or not request.point:
+        return (
+            "That version has no --run, --undo or --dry-run, but it can restore a point in time or "
+            f"a backup's files. To restore without upgrading, see: {command} --help"
+        )
     words = replace(request, site_options=()).arguments
-    if not (request.point or any(word.startswith("--run=") for word in words)):
-        return f"To restore without upgrading, see: {site_command('manage raftctl restore --help')}"
-    if request.missing_rows or parse_index(request.point or "") is not None:
+    if request.missing_rows or parse_index(request.point) is not None:
         limits = "does not stop the workers, and restores only one database"
+        words = [word for word in words if not word.startswith("--exclude=")]
     else:
         limits = "does not stop the workers"
         words.insert(0, "--all")
     return (
         f"To restore without upgrading, use this command, which {limits}:\n"
-        f"    {site_command('manage raftctl restore')} {shlex.join(words)}"
+        f"    {command} {shlex.join(words)}"
     )

@@ -121,5 +121,6 @@ class Session:
 
 def _not_installed() -> OperationAborted:
     return OperationAborted(
-        f"The site is not installed on this machine. Run '{site_command('deploy')}'."
+        f"The site is not installed on this machine. Run '{site_command('deploy')}'. If you have "
+        f"lost all machines, run '{site_command('restore latest')}' instead."
     )

@@ -20,7 +20,7 @@ from raftdjango.ops.missing_rows.scratch_tables import TO_RESTORE
 from raftdjango.ops.text.times import format_time
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, has_table
-from raftdjango.storage.backend import bucket_of
+from raftdjango.storage.backend import ReplicatedStorage, bucket_of
 from raftdjango.storage.tables import FILE_TABLE, display_name
 from raftdjango.wire.advice import gettext
 
@@ -121,6 +121,16 @@ def find_file_storage_aliases(alias: str, backup: Path) -> list[str]:
             if isinstance(field, models.FileField) and has_table(connection, model._meta.db_table)
         ]
     return sorted({bucket.database for bucket in buckets if bucket} - {alias})
+
+
+def find_unreplicated_file_fields() -> list[str]:
+    """Return the labels of the `FileField`s whose files are outside the databases."""
+    return [
+        f"{model._meta.label}.{field.name}"
+        for model in apps.get_models()
+        for field in model._meta.local_fields
+        if isinstance(field, models.FileField) and not isinstance(field.storage, ReplicatedStorage)
+    ]
 
 
 def _field_notes(

@@ -6,8 +6,9 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, assert_never
 
 from raftdjango.client.local_database import local_state
+from raftdjango.conf import database_path
 from raftdjango.ops import clone
-from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.errors import OperationAborted, RestoreUncertain
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.missing_rows.writing import RowWriter
@@ -86,8 +87,15 @@ def replace_without_pause(
     try:
         for replacement in plan.replacements:
             alias = replacement.alias
+            state = local_state(database_path(alias))
             with annotate_errors(alias, list(indexes)):
-                indexes[alias] = _commit(replacement, *uploads[alias], listener)
+                try:
+                    indexes[alias] = _commit(replacement, *uploads[alias], listener)
+                except RestoreUncertain:
+                    # The undo command must cover this database too, from the last known entry.
+                    if state is not None:
+                        indexes[alias] = state.applied_index + 1
+                    raise
         caches.empty_caches(list(indexes), listener)
     finally:
         for alias, index in indexes.items():

@@ -31,7 +31,7 @@ from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups.shard_files import check_shard_keys_preserved, check_source_shard
-from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.errors import OperationAborted, RestoreUncertain
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import get_status, wait_for_leader, wait_until_open
 from raftdjango.ops.local_node import node_client
@@ -148,7 +148,7 @@ class PendingRestore:
                 proposal_id, command, timeout_s=APPLY_TIMEOUT_S, wait_while_applying=True
             )
         except CommitUncertain as uncertain:
-            raise OperationAborted(
+            raise RestoreUncertain(
                 gettext(
                     "It is not known yet whether the database will be replaced. %(error)s To see "
                     "whether this machine is still applying the restore, run: manage.py raftctl "

@@ -11,23 +11,28 @@ import re
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import open_archive
+from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import backed_up_aliases, get_settings, group_of
 from raftdjango.data_dir import layout
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
+from raftdjango.ops.site_databases import excludable_aliases
 from raftdjango.ops.text.times import format_time, parse_index
 from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
 from raftdjango.ops.timelines.restore_points import find_restore_point, now_ms
+from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
+    from raftdjango.archive import PointInTime
     from raftdjango.ops.restore.request import RestoreRequest
     from raftdjango.ops.restore.undo import ArchiveUndo
 
+IDLE_MAX_MS = 10_000
+"""A log index identifies a time only if the next entry followed within this period."""
 _UNDO_POINT = re.compile(
     r"(?P<alias>[^:]+):(?:(?P<timestamp>\d{8}T\d{12})|(?P<index>\d+)(?::(?P<timeline>.+))?)"
 )
@@ -42,12 +47,36 @@ def extend_log_index(request: RestoreRequest) -> RestoreRequest:
     archive = open_archive(group_of(alias), source.archive)
     resolver = TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)
     point = find_restore_point(alias, archive, resolver, source.as_of, now_ms())
+    if request.all_databases:
+        _check_identifies_time(request, point.position)
     others = replace(
         source,
         as_of=format_time(point.position.time_ms),
         timeline=point.position.timeline.name if point.other_timelines else "",
     )
     return replace(request, source=others, source_by_alias={alias: source})
+
+
+def _check_identifies_time(request: RestoreRequest, position: PointInTime) -> None:
+    """Reject a log index that would discard more of the other databases' rows than intended.
+
+    In a quiet database, the entry before a mistake can be days older than the mistake. That does
+    no harm to the uploads, because the restored rows refer only to earlier files.
+    """
+    others = set(request.source.aliases) - {request.alias, KEYS_ALIAS, *excludable_aliases()}
+    if not others:
+        return
+    try:
+        until_ms = position.timeline.at_index(position.index + 1).time_ms - 1
+    except ArchiveError:
+        until_ms = now_ms()
+    if until_ms - position.time_ms > IDLE_MAX_MS:
+        raise OperationAborted(
+            f"Nothing was changed. Database {request.alias} was at log index {position.index} from "
+            f'"{format_time(position.time_ms)}" to "{format_time(until_ms)}", so that index does '
+            f"not identify a restore point for {', '.join(sorted(others))}. Specify a time in that "
+            "period instead, without --database. A later time keeps more writes."
+        )
 
 
 def format_archive_undo(alias: str, undo: ArchiveUndo) -> str:

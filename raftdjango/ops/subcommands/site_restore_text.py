@@ -7,8 +7,11 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, main_alias
 from raftdjango.ops.health.audit_trail import record_event
+from raftdjango.ops.missing_rows.files import find_unreplicated_file_fields
 from raftdjango.ops.restore import site_sources
+from raftdjango.ops.restore.plan import ReplacementPlan
 from raftdjango.ops.restore.tasks import RestoredTasks
+from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
 from raftdjango.ops.subcommands import backup_text
 from raftdjango.ops.subcommands.formatting import shell_quote
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
@@ -52,6 +55,12 @@ class SiteRestorePrinter(RestorePrinter):
 
     def preview_plan(self, plan: RestorePlan) -> None:
         self._is_previewing = False
+        if isinstance(plan, ReplacementPlan) and (fields := find_unreplicated_file_fields()):
+            self._dialog.warn(
+                f"The uploaded files of {', '.join(fields)} will not be restored, because they are "
+                "not in a ReplicatedStorage. Restored rows may refer to files that have since been "
+                "deleted or replaced."
+            )
         super().preview_plan(plan)
 
     # Tasks
@@ -127,6 +136,11 @@ class SiteRestorePrinter(RestorePrinter):
             "To undo this restore and all writes made after it, run:\n"
             f"    {site_command('restore')} {options}"
         )
+        if self._has_undo_backup:
+            self._dialog.say(
+                "That command uses undo backups, which omit any writes made while the restore was "
+                f"running. Only the last {UNDO_BACKUPS_MAX} undo backups of a database are kept."
+            )
         if self._aliases_without_undo:
             self._dialog.say(
                 f"That command does not cover {', '.join(self._aliases_without_undo)}."

@@ -53,6 +53,11 @@ def parse_index(text: str) -> int | None:
     return int(text.replace(",", "")) if _INDEX.fullmatch(text.strip()) else None
 
 
+def is_system_log_time(text: str) -> bool:
+    """Return whether the meaning of a time depends on the system's time zone."""
+    return bool(_SYSTEM_LOG_TIME.fullmatch(" ".join(text.split())))
+
+
 def parse_time(text: str, now_ms: int) -> int:
     """Parse a time and return it in milliseconds since the Unix epoch.
 
@@ -137,7 +142,7 @@ def _parse(text: str, now_ms: int) -> int:
     if seconds_ago is not None:
         return now_ms - round(1000 * seconds_ago)
     zones = [_project_zone()]
-    if _SYSTEM_LOG_TIME.fullmatch(text):
+    if is_system_log_time(text):
         zones.append(_machine_zone())
     try:
         parsed = parse_common_formats(text, local_time(now_ms).date())
@@ -196,7 +201,7 @@ def _ambiguity_error(
             'The time "%(text)s" occurred twice because the clocks were set back. Use %(first)s '
             "for the first occurrence or %(others)s for the second."
         )
-    elif _SYSTEM_LOG_TIME.fullmatch(text):
+    elif is_system_log_time(text):
         message = gettext(
             '"%(text)s" could mean %(first)s or %(others)s, because the logs on this machine use a '
             "different time zone from TIME_ZONE. Specify which time you mean."

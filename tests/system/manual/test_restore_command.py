@@ -47,6 +47,19 @@ def commit(self, digest, commit=PendingRestore.commit):
     return commit(self, digest)
 PendingRestore.commit = commit
 """
+UNCERTAIN_COMMIT = """
+from raftdjango.exceptions import CommitUncertain
+from raftdjango.ops.local_node import node_client
+client = node_client("files")
+def propose(*args, propose=client.propose, **options):
+    propose(*args, **options)
+    raise CommitUncertain("No response.")
+client.propose = propose
+"""
+LONG_IDLE_PERIODS = """
+from raftdjango.ops.restore import site_sources
+site_sources.IDLE_MAX_MS = 0
+"""
 
 
 class Site:
@@ -138,6 +151,33 @@ def test_rows_and_then_the_site_are_restored_from_the_archive(start_site, tmp_pa
 
         undo(output)
         assert site.contents() == (["new", "old"], ["new", "old"])
+
+
+@pytest.mark.slow
+def test_the_undo_command_covers_a_commit_that_was_uncertain(start_site, tmp_path):
+    with start_site(ARCHIVE=tmp_path) as site:
+        site.archived_index("files")
+        index = site.archived_index("default")
+        site.python(CHANGE)
+        site.inject(UNCERTAIN_COMMIT)
+        output = confirmed("restore", index, status=1)
+        assert site.contents() == FILLED
+        site.inject("")
+        undo(output)
+        assert site.contents() == CHANGED
+
+
+@pytest.mark.slow
+def test_the_index_of_an_idle_database_does_not_roll_back_other_rows(start_site, tmp_path):
+    with start_site(ARCHIVE=tmp_path) as site:
+        index = site.archived_index("files")
+        site.archived_index("default")
+        site.python(CHANGE)
+        site.archived_index("files")
+        site.inject(LONG_IDLE_PERIODS)
+        output = confirmed("restore", index, "--database=files", status=1)
+        confirmed("restore", re.search(r'to "(.*)", so that index', output)[1])
+        assert site.contents() == FILLED
 
 
 @pytest.mark.slow

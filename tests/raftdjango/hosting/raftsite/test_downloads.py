@@ -53,6 +53,14 @@ def test_nothing_is_overwritten(hosts, tmp_path, subcommand):
         run(subcommand, tmp_path)
 
 
+def test_the_secrets_of_another_site_are_not_replaced(hosts, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
+    file = tmp_path / "shop.env"
+    assert f"restore latest --env-file {file}" in raftdjango("secrets", file, "--node=n1").stdout
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop.staging")
+    assert "already exists" in raftdjango("secrets", file, "--node=n1").stderr
+
+
 def test_saved_secrets_are_given_to_new_machines(hosts, tmp_path):
     secrets = {"SECRET_KEY": "a $b `c` \"d\" 'e'\\\nf", "PASSWORD": ""}
     text = environment.format_env_file({**secrets, "RAFTDJANGO_SERVICE": "shop-raftnode"})

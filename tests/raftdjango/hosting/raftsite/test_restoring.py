@@ -6,6 +6,7 @@ import re
 import pytest
 
 from raftdjango.hosting.raftsite import restore_steps
+from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.subcommands.site_restore import COMMITTING_EVENT, CONFIRMED_EVENT
 from raftdjango.ops.text import times
@@ -81,14 +82,49 @@ def test_a_disconnected_machine_finds_the_outcome_by_itself(hosts, monkeypatch, 
 
 
 def test_a_machine_that_is_down_must_be_skipped(hosts):
-    install(hosts, warning="Deploy now.")
+    install(hosts)
     hosts[0].go_down()
     assert raftdjango("restore", "latest", "--yes").status == 1
     assert hosts[1].actions() == []
     result = raftdjango("restore", "latest", "--yes", "--skip=n1")
     assert "will not stop the workers on n1" in result.stderr
-    assert "has been restored. Deploy now." in result.stderr
+    assert result.status == 0
     assert hosts[1].actions() == AFTER["restored"]
+
+
+def test_the_command_fails_if_the_site_still_needs_a_deploy(hosts):
+    install(hosts, warning="Deploy now.")
+    result = raftdjango("restore", "latest", "--yes", "--skip=n2")
+    assert result.status == 1
+    assert re.search(r"has been restored.* Deploy now", result.stderr)
+    assert hosts[0].actions() == AFTER["restored"]
+
+
+@pytest.mark.parametrize(("answer", "actions"), [("y", AFTER["restored"]), ("", [])])
+def test_the_operator_answers_on_a_terminal(hosts, monkeypatch, answer, actions):
+    install(hosts)
+    monkeypatch.setattr(Terminal, "can_ask", True)
+    monkeypatch.setattr("builtins.input", lambda prompt: answer)
+    raftdjango("restore", "latest", "--skip=n2")
+    assert hosts[0].actions() == actions
+
+
+def test_the_machine_interprets_a_time_from_its_journal(hosts):
+    hosts[0].on_manage('echo "$@"')
+    assert "--as-of=Dec  6 14:02:59" in raftdjango("restore", "Dec  6 14:02:59", "--dry-run").stdout
+
+
+def test_a_variable_does_not_garble_the_undo_command(hosts):
+    hosts[0].write("etc/shop.env", "QUEUE=default\n")
+    hosts[0].on_manage("echo --undo default:7")
+    assert "--undo default:7" in raftdjango("restore", "latest", "--dry-run").stdout
+
+
+def test_any_failure_on_empty_machines_warns_against_a_deploy(hosts, monkeypatch):
+    (hosts[0].root / "units/shop-web.service").unlink()
+    monkeypatch.setattr(restore_steps, "deploy", lambda request, dialog: None)
+    hosts[0].on_manage("exit 2")
+    assert "without your data" in raftdjango("restore", "latest", "--yes", "--skip=n2").stderr
 
 
 def test_empty_machines_need_the_secrets(hosts):
@@ -97,10 +133,19 @@ def test_empty_machines_need_the_secrets(hosts):
     assert "Add --env-file" in raftdjango("restore", "latest", "--yes", "--skip=n2").stderr
 
 
-def test_an_earlier_release_gets_its_own_spelling(hosts):
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("latest --run-tasks", "raftctl restore --all --as-of=latest"),
+        ("7 --exclude=files --node=n1", "--node n1 raftctl restore --as-of=7"),
+        ("--run=latest", "raftctl restore --help"),
+        ("latest --dry-run", "--node n1 raftctl restore --help"),
+    ],
+)
+def test_an_earlier_release_gets_its_own_spelling(hosts, line, advice):
     hosts[0].on_manage("echo 'usage: error: argument subcommand: invalid choice' >&2; exit 2")
-    result = raftdjango("restore", "latest", "--run-tasks", "--skip=n2", "--site=staging")
-    assert "manage --site staging raftctl restore --all --as-of=latest\n" in result.stderr
+    result = raftdjango("restore", *line.split(), "--skip=n2", "--site=staging")
+    assert f"manage --site staging {advice}\n" in result.stderr
     assert hosts[0].actions() == []
 
 

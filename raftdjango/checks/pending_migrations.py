@@ -35,8 +35,8 @@ def check_pending_migrations(**kwargs: Any) -> list[CheckMessage]:
             "W037",
             f"The pending migration {name} may break the code that is running. {hazard}",
             "Stop the web servers and workers on all machines, but not the raftnodes. Then run "
-            f"'{MANAGE} migrate', and start the new code. 'raftdjango deploy' does this for you. To "
-            "avoid the pause, see "
+            f"'{MANAGE} migrate', and start the new code. 'raftdjango deploy' does this for you. "
+            "To avoid the pause, see "
             f"'{help_command('ref/sql/migrations-that-running-code-tolerates')}'.",
         )
         for name, hazard in hazards.items()

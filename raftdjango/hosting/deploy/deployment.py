@@ -354,10 +354,12 @@ class _Deployment:
             environment.check_keeps_secrets(variables, self._copied, self._request.copied_variables)
         removed = [*self._request.removed_variables, *self._request.reverted_variables]
         shared = environment.merge(installed, copied=self._copied, removed=removed)
-        if warnings := environment.describe_partly_set(installed, [*self._copied, *removed]):
-            self._console.warn("\n".join(warnings))
+        warnings = environment.describe_partly_set(installed, [*self._copied, *removed])
+        for name, warning in warnings.items():
+            self._console.warn(warning)
+            # `--yes` is not enough, because a skipped machine may still have a revoked secret.
             if self._request.safe_defaults and not self._request.dry_run:
-                self._console.confirm("Copy these variables to all machines?")
+                self._console.require(f"Set {name} on all machines?", flag=f"--env {name}")
         self._installed = installed
         for variables in (*installed.values(), shared.variables):
             self._console.hide(environment.secret_values(variables))

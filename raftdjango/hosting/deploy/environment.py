@@ -124,14 +124,14 @@ def differing_names(first: Mapping[str, str], second: Mapping[str, str]) -> list
 
 def describe_partly_set(
     installed: Mapping[str, Mapping[str, str]], named: Collection[str]
-) -> list[str]:
+) -> dict[str, str]:
     """Return a warning for each variable whose addition or removal has missed a machine."""
     existing = {node: variables for node, variables in installed.items() if variables}
-    warnings = []
+    warnings = {}
     for name in sorted(set().union(*existing.values()) - {*named, *PUBLIC_VARIABLES}):
         nodes = [node for node in existing if name in existing[node]]
         if len(nodes) < len(existing):
-            warnings.append(
+            warnings[name] = (
                 f"{name} is set only on {', '.join(nodes)}, and will be copied to the other "
                 f"machines. To remove it instead, add: --unset-env {name}"
             )

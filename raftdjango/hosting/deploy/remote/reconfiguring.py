@@ -14,7 +14,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from . import caddy_choice, releases
+from . import caddy_choice, proxy, releases
 from .system import progress
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ def replace_variables(
     build["layout"] = layout
     build["paths"] = report["paths"] | {"static_root": build["paths"]["static_root"]}
     build["files"] = caddy_choice.with_earlier_choice(site, files, build["files"])
+    proxy.validate(site, build["files"])
     if "fingerprint" in build:
         build["fingerprint"] = releases.read_fingerprint(site, release)
     releases.write_record(site, release["id"], build)

@@ -10,6 +10,8 @@ from django.core.management.base import BaseCommand
 from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.parser import Parser
 from raftdjango.hosting.deploy.environment import parse_env_file
+from raftdjango.hosting.deploy.remote import proxy
+from raftdjango.hosting.deploy.remote.system import StepFailed
 from raftdjango.hosting.raftsite.downloads import default_secrets_path
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -119,6 +121,16 @@ def test_deploy_of_the_original_inputs_does_not_use_the_replaced_variables(opera
     assert operator.values("KEY") == {"first"}
 
 
+def test_regenerated_proxy_configuration_is_validated(operator):
+    operator.release(1, KEY="first")
+    operator.release(2, KEY="second")
+    with mock.patch.object(proxy, "validate", side_effect=StepFailed("Invalid configuration.")):
+        for _attempt in range(2):  # The first attempt must not record the configuration.
+            with pytest.raises(OperationAborted, match="Invalid configuration"):
+                operator.type("rollback --yes")
+    operator.fleet.assert_runs(2)
+
+
 def test_variable_that_would_move_the_data_stops_the_rollback(operator):
     operator.release(1, PLACE="data")
     operator.release(2, PLACE="other")
@@ -141,8 +153,8 @@ def test_skipped_machine_loses_the_old_key_although_the_rollback_is_interrupted(
     operator.type("deploy --env KEY --unset-env OLD --skip n3")
     with pytest.raises(OperationAborted, match="add --env KEY"):
         operator.type(f"rollback {first} --yes")
-    with pytest.raises(OperationAborted, match="Copy these variables"):
-        operator.type("deploy --env KEY")
+    with pytest.raises(OperationAborted, match="Pass --env OLD"):
+        operator.type("deploy --yes --env KEY")
     line = f"rollback {first} --yes --env KEY --unset-env OLD"
     with (
         mock.patch.object(operator.fleet.hosts["n3"], "say", interrupt),

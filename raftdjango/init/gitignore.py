@@ -58,13 +58,14 @@ def _directory_pattern(path: Path) -> str:
 
 
 def _database_patterns(path: Path) -> list[str]:
-    """Return the patterns for a database, its journals, its lock file and its original."""
+    """Return the patterns for a database, its journals, its lock file and its earlier files."""
     if path.suffix == ".sqlite3":
         return [f"*{_escape(path.name)}*"]
     # With a name such as "db", the short pattern would also match source files.
     name = _escape(path.as_posix())
     lock = _escape(path.with_name(f".{path.name}.lock").as_posix())
-    return [f"/{name}", f"/{name}-wal", f"/{name}-shm", f"/{name}.before*", f"/{lock}"]
+    suffixes = ["", "-wal", "-shm", ".before*", "*.set-aside-*"]
+    return [*(f"/{name}{suffix}" for suffix in suffixes), f"/{lock}"]
 
 
 def _escape(name: str) -> str:

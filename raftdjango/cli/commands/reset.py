@@ -17,7 +17,8 @@ DESCRIPTION = (
     "Run this command after you have deleted or replaced a database file on this computer. It "
     "sets the database's Raft log aside and continues from the file, or with an empty database if "
     "there is no file. It deletes no data, and never acts on a deployed site.\n\n"
-    "Stop the development server before you delete or replace the file."
+    "Stop the development server first. To replace the file, delete or move it before you copy "
+    "in the new file."
 )
 INTERRUPT_MESSAGE = "Run the command again to finish."
 

@@ -34,3 +34,14 @@ def test_imported_uploads_are_ignored_unless_the_project_tracks_them(tmp_path, a
 
     assert set(git(tmp_path, "ls-files")) == expected
     assert edit_gitignore(tmp_path, settings, tmp_path / "media") is None
+
+
+def test_files_that_were_set_aside_are_ignored(tmp_path):
+    for name in ("db.py", "db.set-aside-1", "db.set-aside-1-wal", "db-wal.set-aside-1"):
+        (tmp_path / name).touch()
+    database = Store("raftdjango.backends.sqlite3", tmp_path / "db")
+    settings = SimpleNamespace(databases={"default": database}, data_dir=None)
+    edit = edit_gitignore(tmp_path, settings, None)
+    edit.path.write_bytes(edit.new)
+    git(tmp_path, "init", "--quiet")
+    assert git(tmp_path, "ls-files", "--others", "--exclude-standard") == [".gitignore", "db.py"]

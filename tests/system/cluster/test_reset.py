@@ -6,6 +6,8 @@ import signal
 import sqlite3
 from contextlib import closing
 
+import pytest
+
 from raftdjango.conf import RESERVED_FOR
 from raftdjango.data_dir.on_demand_files import claim
 from raftdjango.data_dir.replica_marker import mark_as_replica
@@ -102,6 +104,28 @@ def test_only_the_wal_of_the_former_database_is_set_aside(project):
     assert user.call("sql('SELECT text FROM note')") == [["old"]]
     (kept,) = project.directory.glob("*-wal.set-aside-*")
     assert kept.read_bytes() == content
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_changed_permissions_do_not_discard_the_latest_writes(project, has_checkpoint):
+    user = project.user()
+    user.call("create_table() or write()")
+    if has_checkpoint:
+        stop(project, user)
+    user.call("write() or connections.close_all()")
+    os.kill(project.pid(), signal.SIGKILL)
+    wait_until(lambda: not project.is_running(), "the end of the node")
+    wal = project.directory / "db.sqlite3-wal"
+
+    def database_is_newer():
+        project.database.chmod(0o600)
+        return project.database.stat().st_ctime_ns > wal.stat().st_ctime_ns
+
+    wait_until(database_is_newer, "a tick of the file system's clock")
+    assert f"touch {wal}" in user.call("reset(status=1)")
+    wal.touch()
+    assert NOTHING_TO_DO in user.call("reset()")
+    assert user.call("count()") == 2
 
 
 def test_files_that_cannot_be_reset_are_left_unchanged(project):

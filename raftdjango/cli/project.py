@@ -29,34 +29,43 @@ if TYPE_CHECKING:
 
 def find_manage_py(start: Path) -> Path:
     """Return the nearest `manage.py`, without leaving the repository."""
+    visited = []
     for directory in (start, *start.parents):
+        visited.append(directory)
         path = directory / "manage.py"
         # Another user could leave a script in a shared directory such as /tmp.
         if path.is_file() and path.stat().st_uid in _trusted_owners(start, path):
             return path
         if (directory / ".git").exists():
-            return _find_below(directory)
-    return _find_below(start)
+            return _find_below(visited)
+    return _find_below([start])
 
 
 def _trusted_owners(start: Path, path: Path) -> set[int]:
     return {0, (path if path.parent == start else start).stat().st_uid}
 
 
-def _find_below(directory: Path) -> Path:
-    """Return the `manage.py` of a project that keeps it in a subdirectory such as `src`."""
+def _find_below(directories: list[Path]) -> Path:
+    """Return the `manage.py` of a project that keeps it in a subdirectory such as `src`.
+
+    The nearest directory is searched first, because a repository may contain several projects.
+    """
+    candidates: list[Path] = next(filter(None, map(_scripts_below, directories)), [])
+    if len(candidates) != 1:
+        raise UsageError(
+            f"There is no manage.py in {directories[0]}. Run this command in the directory that "
+            "contains your project's manage.py."
+        )
+    return candidates[0]
+
+
+def _scripts_below(directory: Path) -> list[Path]:
     owner = directory.stat().st_uid
-    candidates = [
+    return [
         path
         for path in directory.glob("*/manage.py")
         if path.is_file() and path.stat().st_uid == owner and not path.with_name(".git").exists()
     ]
-    if len(candidates) != 1:
-        raise UsageError(
-            f"There is no manage.py in {directory}. Run this command in the directory that "
-            "contains your project's manage.py."
-        )
-    return candidates[0]
 
 
 def import_from_working_directory() -> None:

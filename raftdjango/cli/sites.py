@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 PRODUCTION_CALL = re.compile(rb"^[ \t]*configure_production\(", re.MULTILINE)
+STAR_IMPORT = re.compile(rb"^from ([\w.]+) import \*", re.MULTILINE)
 
 
 def select_settings(manage_py: Path, site: str | None) -> str:
@@ -51,23 +52,35 @@ def _look_up(directory: Path, site: str) -> str:
 
 def _find_unrecorded(directory: Path, site: str, recorded: dict[str, str]) -> str:
     """Find a site that release 0.6 set up, or whose module is a copy of production's."""
-    modules = sorted(_find_deployable_modules(directory))
+    modules = dict(sorted(_find_deployable_modules(directory)))
     names = {site, "prod"} if site == PRODUCTION else {site}
-    matches = [module for module in modules if module.rpartition(".")[2] in names]
+    matches = [module for module, source in modules.items() if names & _site_names(module, source)]
     if len(matches) == 1:
         return matches[0]
     unrecorded = [module for module in modules if module not in recorded.values()]
     raise UsageError(_explain_unknown(directory, site, [*recorded, *unrecorded]))
 
 
-def _find_deployable_modules(directory: Path) -> Iterator[str]:
+def _site_names(module: str, source: bytes) -> set[str]:
+    """Return the values of `--site` that may refer to a settings module."""
+    stem = module.rpartition(".")[2]
+    names = {stem, re.sub(r"^settings_|_settings$", "", stem)}
+    # If a site's settings use other data, init extends them in a new module with this name.
+    if stem == "cluster" and (base := STAR_IMPORT.search(source)):
+        names |= _site_names(base[1].decode(), b"")
+    return names
+
+
+def _find_deployable_modules(directory: Path) -> Iterator[tuple[str, bytes]]:
+    """Yield the name and source code of each module that calls `configure_production()`."""
     for path in python_files(directory):
         with suppress(OSError):
-            if PRODUCTION_CALL.search(path.read_bytes()):
+            source = path.read_bytes()
+            if PRODUCTION_CALL.search(source):
                 parts = path.relative_to(directory).with_suffix("").parts
                 if parts[0] == "src" and not (directory / "src" / "__init__.py").exists():
                     parts = parts[1:]
-                yield ".".join(parts).removesuffix(".__init__")
+                yield ".".join(parts).removesuffix(".__init__"), source
 
 
 def _explain_unknown(directory: Path, site: str, choices: list[str]) -> str:

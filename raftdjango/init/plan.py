@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from raftdjango.init.requirements import RequirementsPlan
     from raftdjango.init.survey import Survey
 
+STAGING_WORDS = {"staging", "stage", "preprod", "preview", "qa", "uat"}
 EXTRAS = {"celery", "channels"}
 """The features that need the extra of the same name."""
 
@@ -92,6 +93,9 @@ def _record_site(survey: Survey, module: str | None) -> list[Edit]:
     """Make the project's first site its default. A later site is usually for staging."""
     directory = survey.project.working_directory
     if module is None or PRODUCTION in read_sites(directory) or _has_site(survey):
+        return []
+    # Otherwise, `--site production` would still select this site after production is added.
+    if not STAGING_WORDS.isdisjoint(module.rpartition(".")[2].split("_")):
         return []
     return [record_production(directory, module)]
 

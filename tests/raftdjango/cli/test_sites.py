@@ -20,7 +20,7 @@ def select(project, site=None):
     return select_settings(project.root / "manage.py", site)
 
 
-@pytest.mark.parametrize("name", ["production", "prod"])
+@pytest.mark.parametrize("name", ["production", "prod", "settings_production"])
 def test_sites_of_release_0_6_need_no_record(project, name):
     project.add_module(name, CALL)
     project.add_module("staging", CALL)
@@ -28,6 +28,14 @@ def test_sites_of_release_0_6_need_no_record(project, name):
     project.append("venv/production.py", CALL)
     assert select(project) == f"mysite.{name}"
     assert select(project, "staging") == select(project, "mysite.staging") == "mysite.staging"
+
+
+@pytest.mark.parametrize(("base", "other"), [("production", "staging"), ("staging", None)])
+def test_cluster_module_is_the_site_that_it_extends(project, base, other):
+    project.append("mysite/cluster.py", f"from .{base} import *  # noqa: F403", CALL)
+    assert select(project, base) == "mysite.cluster"
+    with pytest.raises(UsageError, match="are not known"):
+        select(project, other)
 
 
 @pytest.mark.parametrize("modules", [[], ["staging"], ["prod", "production"]])
@@ -95,3 +103,12 @@ def test_project_of_another_repository_is_not_used(project, tmp_path):
     for start in (tmp_path, project.root / "other"):
         with pytest.raises(UsageError, match="There is no manage"):
             find_manage_py(start)
+
+
+def test_sibling_project_is_not_preferred_to_a_nearer_project(project, tmp_path):
+    (tmp_path / ".git").mkdir()
+    blog = SmallProject(tmp_path / "blog/src", None)
+    assert find_manage_py(tmp_path / "blog") == blog.root / "manage.py"
+    SmallProject(tmp_path / "blog/legacy", None)
+    with pytest.raises(UsageError, match="There is no manage"):
+        find_manage_py(tmp_path / "blog")

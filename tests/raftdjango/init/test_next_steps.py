@@ -37,6 +37,12 @@ def test_a_project_without_data_is_only_deployed(site):
 def test_a_second_site_does_not_become_the_default(site):
     site.init("--yes", *PRODUCTION)
     (site.root / "raftdjango.toml").unlink()  # Release 0.6 wrote no record.
+    output = site.init("--yes", *PRODUCTION, "--production-settings=mysite.second")
+    assert output.endswith(f"{DEPLOY} --site mysite.second")
+    assert read_sites(site.root) == {}
+
+
+def test_staging_does_not_become_production_by_being_first(site):
     output = site.init("--yes", *PRODUCTION, "--production-settings=mysite.staging")
     assert output.endswith(f"{DEPLOY} --site mysite.staging")
     assert read_sites(site.root) == {}

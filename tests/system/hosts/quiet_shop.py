@@ -19,7 +19,7 @@ FAILING_JOB_HOOK = "report"
 JOB = f"""
 RAFTDJANGO["DEPLOY"].setdefault("JOBS", {{}})["report"] = {{
     "schedule": "*/2 * * * *",
-    "command": "/usr/bin/test ! -e {faults.DIRECTORY}/{FAILING_JOB_HOOK}.fail",
+    "command": "/usr/bin/test ! -e /mnt/nas/hooks/{FAILING_JOB_HOOK}.fail",
 }}
 """
 IMPORTS = """

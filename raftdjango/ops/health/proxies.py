@@ -14,7 +14,7 @@ from raftdjango.conf import get_settings
 from raftdjango.hosting.deploy.config import Config, read_deploy_setting
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.audit_trail.files import wall_time
-from raftdjango.ops.health.services import deploy_setting
+from raftdjango.ops.health.services import Findings, deploy_setting, is_locked_by_deploy
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -59,8 +59,11 @@ def probed_machines() -> list[str]:
     return [settings.node_id] if "BALANCER" in deploy and settings.node_id in settings.nodes else []
 
 
-def check_proxy(site: SiteView, node: str) -> list[Problem]:
+def check_proxy(site: SiteView, node: str) -> Findings:
     """Return the problems of the proxy of one of the `probed_machines()`."""
+    # The first deploy starts the alert service before the proxies have their certificates.
+    if is_locked_by_deploy():
+        return None
     deploy = read_deploy_setting()
     host = urlsplit(get_settings().nodes[node]).hostname or ""
     if domains := deploy.get("DOMAINS"):

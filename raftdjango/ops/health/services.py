@@ -110,7 +110,7 @@ def check_web_server(site: SiteView) -> Findings:
 
 def check_units(site: SiteView) -> Findings:
     """Return a problem for each worker, process or timer that should be running and is not."""
-    if not (name := _site_name()) or _is_locked_by_deploy() or _is_deploying():
+    if not (name := _site_name()) or is_locked_by_deploy() or _is_deploying():
         return None
     return [
         describe_stopped_unit(path.name, get_settings().node_id)
@@ -151,7 +151,7 @@ def _is_permanent_unit(name: str, path: Path) -> bool:
     return path.name.removeprefix(f"{name}-") in STANDARD_UNITS
 
 
-def _is_locked_by_deploy() -> bool:
+def is_locked_by_deploy() -> bool:
     """Return whether a deploy is using this machine. Only root can open the lock file itself."""
     with suppress(OSError):
         file = SitePaths(_site_name()).lock_file.stat()

@@ -17,7 +17,7 @@ from raftdjango.celery.unit_status import FINISHING_PREFIX
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import ownership_line
 from raftdjango.node.problems import Problem, ProblemKind
-from raftdjango.ops.health import services, untaken_tasks
+from raftdjango.ops.health import proxies, services, untaken_tasks
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.ops.restore.tasks import HELD_REASON
@@ -145,3 +145,8 @@ def test_only_the_sites_own_permanent_units_are_reported(units, monkeypatch, tmp
         if Path("/proc/locks").exists():
             fcntl.flock(lock, fcntl.LOCK_EX)
             assert checked_summary(monkeypatch)["state"] == "healthy"
+
+
+def test_proxies_are_not_probed_during_a_deploy(monkeypatch):
+    monkeypatch.setattr(proxies, "is_locked_by_deploy", lambda: True)
+    assert proxies.check_proxy(build_site_view([OVERVIEW]), "n1") is None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 
-from tests.system.hosts import faults
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.procedures import query
 from tests.system.hosts.shop import ShopSite

@@ -16,7 +16,8 @@ def raftsite(site: ShopSite, *arguments: str) -> str:
 
 
 def test_status_logs_releases_and_a_management_command(site: ShopSite) -> None:
-    assert "Healthy" in raftsite(site, "status")
+    # The recorded results of the health checks may still show the previous step's deploy.
+    wait_until(lambda: "Healthy" in raftsite(site, "status"), "a healthy site")
     assert current_release(site.hosts[0]).name in raftsite(site, "releases")
     logs = raftsite(site, "logs", "--service=web", "--lines=1000")
     for host in site.hosts:

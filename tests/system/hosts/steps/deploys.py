@@ -12,6 +12,7 @@ from tests.system.hosts.deployment import (
     proxies_are_undisturbed,
     secrets,
 )
+from tests.system.hosts.waiting import wait_while
 
 
 def test_repeated_deploy_restarts_nothing(site: Site) -> None:
@@ -19,12 +20,14 @@ def test_repeated_deploy_restarts_nothing(site: Site) -> None:
         site.deploy()
 
 
-def test_status_covers_every_machine(site: Site) -> None:
-    result = site.checkout.raftdjango("status")
+def test_status_finds_no_problem_with_the_generated_units(site: Site) -> None:
+    def unhealthy_output() -> str:
+        result = site.checkout.raftdjango("status")
+        assert all(host.name in result.output for host in site.hosts), result.output
+        return result.output if result.status else ""
 
-    assert result.status == 0, result.output
-    for host in site.hosts:
-        assert host.name in result.output
+    # The status includes recorded results, which lag behind the previous steps.
+    wait_while(unhealthy_output, "a healthy site")
 
 
 def test_migration_and_stylesheet_are_deployed_from_a_second_laptop(site: Site) -> None:

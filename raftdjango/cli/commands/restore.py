@@ -37,9 +37,9 @@ _REQUIREMENTS = {
     "timeline": ("point", "a restore point"),
 }
 _INCOMPATIBLE = {
-    "missing_rows": ("undo", "hold_tasks", "run_tasks", "env_file"),
+    "missing_rows": ("undo", "hold_tasks", "run_tasks", "env_file", "copied"),
     "undo": ("exclude",),
-    "dry_run": ("env_file",),
+    "dry_run": ("env_file", "copied"),
 }
 
 
@@ -139,4 +139,4 @@ def _format(options: Namespace, *names: str) -> list[str]:
 
 
 def _flag(name: str) -> str:
-    return f"--{name.replace('_', '-')}"
+    return "--env" if name == "copied" else f"--{name.replace('_', '-')}"

@@ -73,3 +73,16 @@ def test_manage_py_cannot_redirect_a_command_to_another_site(project):
     result = run(project, "releases", "--site=staging")
     assert "has loaded other settings than mysite.staging" in result.stderr
     assert "Connection refused" not in result.stderr
+
+
+def test_manage_py_that_restarts_itself_does_not_run_the_released_command(project):
+    lines = [
+        "import os, sys",
+        'if "FROM_DOTENV" not in os.environ:',
+        '    os.environ["FROM_DOTENV"] = "1"',
+        "    os.execv(sys.executable, [sys.executable, *sys.argv])",
+    ]
+    (project.root / "manage.py").write_text("\n".join([*lines, MANAGE_PY]))
+    result = run(project, "releases")
+    assert result.returncode == 2
+    assert "Connection refused" not in result.stderr

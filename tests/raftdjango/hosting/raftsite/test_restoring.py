@@ -157,6 +157,7 @@ def test_an_earlier_release_gets_its_own_spelling(hosts, line, advice):
         "latest --database files",
         "latest --hold-tasks --run-tasks",
         "latest --skip-conflicts",
+        "latest --dry-run --env KEY",
         "--undo default:1 --exclude files",
     ],
 )

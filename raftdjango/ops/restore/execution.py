@@ -5,8 +5,9 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, assert_never
 
+from raftdjango.checks.storages import storage_databases
 from raftdjango.client.local_database import local_state
-from raftdjango.conf import database_path
+from raftdjango.conf import database_path, main_alias
 from raftdjango.ops import clone
 from raftdjango.ops.errors import OperationAborted, RestoreUncertain
 from raftdjango.ops.health.audit_trail import record_event
@@ -85,7 +86,7 @@ def replace_without_pause(
     before_first_change()
     indexes: dict[str, int] = {}
     try:
-        for replacement in plan.replacements:
+        for replacement in sorted(plan.replacements, key=_commit_order):
             alias = replacement.alias
             state = local_state(database_path(alias))
             with annotate_errors(alias, list(indexes)):
@@ -100,6 +101,16 @@ def replace_without_pause(
     finally:
         for alias, index in indexes.items():
             _report_undo(alias, undo_points[alias], index, listener)
+
+
+def _commit_order(replacement: Replacement) -> tuple[bool, bool]:
+    """Sort the uploads before the rows that refer to them, because visitors are still served.
+
+    Otherwise, a row that is added between the two replacements would remain but lose its file.
+    """
+    alias = replacement.alias
+    has_uploads = alias != main_alias() and alias in storage_databases().values()
+    return alias != KEYS_ALIAS, not has_uploads
 
 
 def _error_context(

@@ -42,7 +42,7 @@ undo.describe_restore_shortage = lambda _, path, *a, **k: "Full." if "files" in 
 FAILING_COMMIT = """
 from raftdjango.ops.restore.pending import OperationAborted, PendingRestore
 def commit(self, digest, commit=PendingRestore.commit):
-    if self._alias == "files":
+    if self._alias == "default":
         raise OperationAborted("No leader.")
     return commit(self, digest)
 PendingRestore.commit = commit
@@ -50,11 +50,19 @@ PendingRestore.commit = commit
 UNCERTAIN_COMMIT = """
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.ops.local_node import node_client
-client = node_client("files")
+client = node_client("default")
 def propose(*args, propose=client.propose, **options):
     propose(*args, **options)
     raise CommitUncertain("No response.")
 client.propose = propose
+"""
+VISITORS = f"""{IMPORTS}
+from raftdjango.ops.restore.pending import PendingRestore
+def commit(self, digest, commit=PendingRestore.commit):
+    index = commit(self, digest)
+    Invoice.objects.create(file=ContentFile(b"x", "after-" + self._alias))
+    return index
+PendingRestore.commit = commit
 """
 LONG_IDLE_PERIODS = """
 from raftdjango.ops.restore import site_sources
@@ -153,6 +161,15 @@ def test_rows_and_then_the_site_are_restored_from_the_archive(start_site, tmp_pa
         assert site.contents() == (["new", "old"], ["new", "old"])
 
 
+def test_an_upload_during_the_restore_leaves_no_row_without_its_file(start_site, tmp_path):
+    with start_site(BACKUPS=tmp_path) as site:
+        site.cluster.raftctl("n1", "autobackup")
+        site.inject(VISITORS)
+        confirmed("restore", "--run=latest")
+        rows, files = site.contents()
+        assert {"old", "after-default"} <= set(rows) <= set(files)
+
+
 @pytest.mark.slow
 def test_the_undo_command_covers_a_commit_that_was_uncertain(start_site, tmp_path):
     with start_site(ARCHIVE=tmp_path) as site:
@@ -211,7 +228,7 @@ def test_a_half_imported_site_gets_its_workers_back_by_an_undo(start_site, tmp_p
         site.python(CHANGE)
         site.inject(FAILING_COMMIT)
         output = confirmed("import", tmp_path, "--replace", status=1)
-        assert site.contents() == (["old"], ["new"])
+        assert site.contents() == (["new"], ["old", "unrelated"])
         for host in site.hosts:
             assert host.actions()[-1] == "stop celery"
             host.write("states/shop-celery.service", "inactive")

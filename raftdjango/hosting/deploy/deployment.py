@@ -186,7 +186,20 @@ class _Deployment:
                 "The earlier node certificates are no longer trusted. If a replica or Prometheus "
                 "has a copy of CA_FILE, update that copy now."
             )
+        self._remind_to_save(release["environment"])
         return {"release": release["id"], "nodes": self._nodes}
+
+    def _remind_to_save(self, variables: Mapping[str, str]) -> None:
+        """Name the changed secrets. Rebuilding from an old copy would bring back a revoked key."""
+        names: set[str] = set()
+        for installed in filter(None, self._installed.values()):
+            names.update(environment.differing_names(installed, variables))
+        names.difference_update(environment.PUBLIC_VARIABLES)
+        if names and self._request.safe_defaults:
+            self._console.warn(
+                f"These variables have changed: {', '.join(sorted(names))}. To update your saved "
+                f"copy, run: {site_command('secrets')}"
+            )
 
     def report_first_start(self, handler: FirstStartHandler) -> None:
         if self._first_variables:

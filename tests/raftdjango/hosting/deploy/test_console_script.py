@@ -86,6 +86,14 @@ def test_revoked_key_does_not_come_back(operator, code):
     assert operator.values("RAFTDJANGO_SECRET") == {"rotated"}
 
 
+def test_changed_key_causes_a_reminder_to_save_the_secrets(operator, monkeypatch):
+    operator.release(1, KEY="revoked")
+    monkeypatch.setenv("KEY", "valid")
+    reminder = "KEY. To update your saved copy, run: raftdjango secrets --site staging"
+    assert reminder in operator.type("deploy --env KEY")
+    assert "saved copy" not in operator.type("deploy --env KEY")
+
+
 def test_only_named_variables_and_the_settings_module_are_reverted(operator):
     first = operator.release(1, HOST="good", KEY="revoked", NEEDED="1")
     operator.release(2, HOST="typo", ADDED="1", DJANGO_SETTINGS_MODULE="shop.renamed")

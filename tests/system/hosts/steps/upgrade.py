@@ -37,7 +37,8 @@ def test_commands_work_before_the_machines_are_upgraded(site: Site) -> None:
     with nothing_restarts(site):
         error = site.type(None, "raftdjango restore latest", status=1)
     advice = re.search(r"raftdjango manage .*", error)[0]
-    assert "notes_note" in site.type(None, f"{advice} --dry-run")
+    # Without a terminal, the command stops after its preview.
+    assert "Replace these databases" in site.type(None, f"{advice} < /dev/null", status=1)
 
 
 def test_site_is_upgraded_with_its_earlier_settings(site: Site) -> None:

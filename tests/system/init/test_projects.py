@@ -82,7 +82,14 @@ def test_startproject(checkout, machines):
     subprocess.run(["git", "init", "--quiet"], cwd=checkout.root, check=True)
     status = subprocess.check_output(["git", "status", "--porcelain"], cwd=checkout.root, text=True)
     untracked = set(status.split()) - {"??"}
-    assert untracked == {".gitignore", "manage.py", "mysite/", "requirements.txt", "vendor/"}
+    assert untracked == {
+        ".gitignore",
+        "manage.py",
+        "mysite/",
+        "raftdjango.toml",
+        "requirements.txt",
+        "vendor/",
+    }
 
     machines.start("mysite.production")
     machines.log_in("/admin/login/", username="ada", password="secret")

@@ -73,7 +73,8 @@ def test_advice_after_a_reset_keeps_the_data(site, initial):
     reset = migration(initial, CREATE, ADD_NOTE) | migration("shop.paid", ADD_PAID, after=[initial])
     with pytest.raises(OperationAborted, match="Restore the migration files") as caught:
         site.plan(site.build(reset | MODELS_3, aliases=aliases), ["other"])
-    assert "-migrations" not in str(caught.value)
+    assert "--reverse-migrations" not in str(caught.value)
+    assert "--keep-migrations" not in str(caught.value)
 
     restored = site.build(V2 | MODELS_3, aliases=aliases)
     site.manage(restored, "makemigrations")

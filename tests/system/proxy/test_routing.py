@@ -17,6 +17,11 @@ def wait_for_route(machine, node):
     wait_until(lambda: {machine.echo()["node"] for _ in range(20)} == {node}, f"a route to {node}")
 
 
+def wait_for_peer_status(machine, status):
+    # This route has its own health checks, which can notice a change later than the visitors' do.
+    wait_until(lambda: machine.request("/raft/proxy/peer").status == status, f"status {status}")
+
+
 @both_versions
 def test_visitors_go_to_a_peer_only_if_it_can_write(start):
     n1, n2, n3 = start()
@@ -25,12 +30,12 @@ def test_visitors_go_to_a_peer_only_if_it_can_write(start):
     n2.status = "read_only"
     wait_for_route(n1, "n3")
     assert n1.request("/raft/health").status == 503
-    assert n1.request("/raft/proxy/peer").status == 200
+    wait_for_peer_status(n1, 200)
     assert n2.echo()["node"] == "n2"
 
     n3.status = "draining"
     wait_for_route(n1, "n1")
-    assert n1.request("/raft/proxy/peer").status == 503
+    wait_for_peer_status(n1, 503)
     assert n1.echo(body="order")["body"] == "order"
 
 

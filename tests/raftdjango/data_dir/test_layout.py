@@ -16,6 +16,12 @@ from tests.support.node.notes import ENOUGH, Notes, await_compaction
 pytestmark = pytest.mark.extended
 
 NAMES = {name for key, name in vars(layout).items() if key.isupper() and isinstance(name, str)}
+EXCEPTIONS = {
+    # This module runs on machines without raftdjango, so it cannot import the name.
+    f"raftdjango/hosting/deploy/remote/paths.py: raft/*/{layout.CHECKS}",
+    # This `context.directory` is the user's working directory.
+    "raftdjango/cli/commands/restore.py: *.sqlite3",
+}
 
 
 def is_declared(name):
@@ -62,7 +68,7 @@ def test_no_other_module_names_a_file_in_the_data_directory():
         for path in (ROOT / "raftdjango").rglob("*.py")
         for name in literal_names(path.read_text())
     ]
-    assert not found, "Declare these names in raftdjango/data_dir/layout.py."
+    assert set(found) == EXCEPTIONS, "Declare these names in raftdjango/data_dir/layout.py."
 
 
 @pytest.mark.usefixtures("small_logs")

@@ -27,7 +27,7 @@ def is_module_name(value: object) -> bool:
 
 
 def site_lines(name: str, module: str) -> list[str]:
-    """Return the lines that record a site. They can be appended to any record that lacks it."""
+    """Return the TOML table for a new site, which can be appended to the file."""
     return [f"[sites.{name if name.isascii() else literal(name)}]", f"settings = {literal(module)}"]
 
 

@@ -1,4 +1,4 @@
-"""Run the installed release's management commands for `raftsite`."""
+"""Run the installed release's management commands for the developer's computer."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None
     """
     restored_aliases: list[str] = []
     uploads = _send_files(plan, listener)
-    for replacement in plan.replacements:
+    for replacement in sorted(plan.replacements, key=_commit_order):
         alias = replacement.alias
         with _error_context(plan, alias, restored_aliases):
             listener.database_started(alias)

@@ -96,7 +96,7 @@ class ReplacementPlan:
     """A plan to replace one or all databases on every node of the running cluster."""
 
     replacements: tuple[Replacement, ...]
-    """The replacements in commit order, except that a site restore moves the uploads forward."""
+    """The replacements in the order of the preview. `execution.py` commits the uploads earlier."""
     all_databases: bool
     overwrites_rows: bool
     """Whether any affected table currently contains rows. If so, the operator must confirm."""

@@ -161,11 +161,12 @@ def test_rows_and_then_the_site_are_restored_from_the_archive(start_site, tmp_pa
         assert site.contents() == (["new", "old"], ["new", "old"])
 
 
-def test_an_upload_during_the_restore_leaves_no_row_without_its_file(start_site, tmp_path):
+@pytest.mark.parametrize("command", ["restore", "manage raftctl restore --all"])
+def test_an_upload_during_the_restore_leaves_no_row_without_its_file(start_site, tmp_path, command):
     with start_site(BACKUPS=tmp_path) as site:
         site.cluster.raftctl("n1", "autobackup")
         site.inject(VISITORS)
-        confirmed("restore", "--run=latest")
+        confirmed(*command.split(), "--run=latest")
         rows, files = site.contents()
         assert {"old", "after-default"} <= set(rows) <= set(files)
 

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import shlex
 
 import pytest
 
 from tests.system.hosts.host import Host
-from tests.system.hosts.procedures import DATA, ORDERS, ManualSite, printed, query
+from tests.system.hosts.procedures import DATA, ORDERS, ManualSite, printed, python, query
 from tests.system.hosts.waiting import wait_until
 
 PLAIN_SETTINGS = """
 INSTALLED_APPS += ["django_celery_beat", "django_celery_results"]
 DATABASES["default"]["NAME"] = BASE_DIR / "export" / {name!r}
+"""
+ADD_DEAD_LETTER = """
+from raftdjango.ops.restore.tasks import HELD_REASON
+task = QueuedTask.objects.filter(task_id=tick.apply_async(countdown=86400).id)
+assert task.update(state=QueuedTask.State.ASIDE, error=HELD_REASON)
+print(*QueuedTask.objects.filter(state=QueuedTask.State.ASIDE).values_list("task_id", flat=True))
 """
 
 
@@ -111,6 +118,8 @@ def test_site_is_exported_for_plain_django(site: ManualSite) -> None:
     page = "guides/leaving#"
     first = site.hosts[0]
     site.schedule_task()
+    # There may be several, because a restore holds any periodic task that its backup contains.
+    dead_letters = python(first, ADD_DEAD_LETTER).split()
     uploads = set(site.get(first, "/uploads/")["names"])
     for host in site.hosts:
         site.type(host, printed(page, "systemctl stop"))
@@ -118,7 +127,9 @@ def test_site_is_exported_for_plain_django(site: ManualSite) -> None:
     # The hosts have no Redis. The test of this page in `system/manual` uses a real server.
     script = printed(page, "QueuedTask").replace("redis://localhost:6379/0", "memory://")
     first.path("/home/admin/move_tasks.py").write_text(script)
-    assert "Not moved: []" in site.type(first, printed(page, "move_tasks.py"))
+    output = site.type(first, printed(page, "move_tasks.py"))
+    not_moved = ast.literal_eval(output.partition("Not moved:")[2].strip())
+    assert sorted(task_id for _, task_id in not_moved) == sorted(dead_letters)
     site.type(first, printed(page, "raftfiles export"))
     site.type(first, printed(page, "raftctl backup"))
     site.type(first, printed(page, "export/default.yaml"))

@@ -27,6 +27,9 @@ def assert_proxies_serve_the_site(site: Site) -> None:
 
 
 def test_site_keeps_its_hosting_with_its_earlier_settings(site: Site) -> None:
+    # The rejected settings in `data_paths.py` ask for the proxy, so their deploy installs Caddy.
+    for host in site.hosts:
+        host.run("dpkg --purge caddy")
     checkout = site.checkout
     checkout.uses_raftctl = True
     checkout.run("git restore --source=earlier mysite")

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.wire.releases import is_supported
+from raftdjango import __version__
+from raftdjango.wire.releases import is_at_least, is_supported
 from tests.support.harness.forked import ROOT
 from tests.support.harness.worker import MAIN
 from tests.support.sources import CACHE, extract
@@ -19,9 +20,14 @@ COMMITS = {
     "0.4": "e896c45",
     "0.5": "b502c50",
     "0.6": "68ea55cb",
+    "0.7": "c82efa49",
 }
-SUPPORTED = [release for release in COMMITS if is_supported(release)]
-"""The releases that can run in one cluster with the current code, oldest first."""
+SUPPORTED = [
+    release
+    for release in COMMITS
+    if is_supported(release) and not is_at_least(release, __version__)
+]
+"""The earlier releases that can run in one cluster with the current code, oldest first."""
 UNNUMBERED = ("0.1", "0.2", "0.3")
 MOVED_MODULES = {
     "tests.support.project.settings": "tests.cluster.project.settings",

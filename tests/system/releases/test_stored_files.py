@@ -33,6 +33,7 @@ CONFLICTS = {
     "0.4": set(),
     "0.5": set(),
     "0.6": set(),
+    "0.7": set(),
 }
 """The reasons for which each release rejected entries. Current code triggers few of them."""
 

@@ -23,9 +23,14 @@ pytestmark = pytest.mark.needs("git")
 
 OLD_NODE = describe_old_release("This machine's raftnode")
 OLD_PEER = describe_old_release("Node 'n1'")
+# CI upgrades only from the oldest and the newest supported release.
+RELEASES = [
+    pytest.param(release, marks=pytest.mark.slow if release in releases.SUPPORTED[1:-1] else ())
+    for release in releases.SUPPORTED
+]
 
 
-@pytest.fixture(scope="module", params=releases.SUPPORTED)
+@pytest.fixture(scope="module", params=RELEASES)
 def previous(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source tree of a supported release, with the current workload scripts."""
     root = releases.unpack(request.param, tmp_path_factory.mktemp("previous"))
@@ -131,7 +136,7 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
     cluster.assert_quiet_logs()
 
 
-@pytest.mark.sampled(every=2)
+@pytest.mark.sampled(every=len(RELEASES))
 def test_both_releases_send_and_receive_files_of_many_chunks(
     bare_cluster: Cluster, previous: Path
 ) -> None:

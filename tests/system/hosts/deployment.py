@@ -283,7 +283,7 @@ class EarlierSite(BalancedSite):
 
     def __init__(self, lab: Lab, release: str) -> None:
         super().__init__(lab)
-        self._release = release
+        self.release = release
         self.first_release: str | None = None
         """The id of the release that the earlier raftdjango has built on the machines."""
 
@@ -291,17 +291,17 @@ class EarlierSite(BalancedSite):
         if self.clients:
             return
         checkout = self.checkout
-        sources = checkout.laptop.home / self._release
-        wheel = image.build_earlier_wheel(self._release, sources)
+        sources = checkout.laptop.home / self.release
+        wheel = image.build_earlier_wheel(self.release, sources)
         checkout.run(
             f"cp {wheel} vendor; cp {sources}/tests/system/hosts/project/mysite/"
             "{settings,production}.py mysite"
         )
         checkout.replace("requirements.txt", self.lab.wheel.name, wheel.name)
-        if self._release == RELEASE_WITHOUT_PROXY:
+        if self.release == RELEASE_WITHOUT_PROXY:
             checkout.append("mysite/production.py", SETTINGS_WITHOUT_PROXY)
             checkout.append("requirements.txt", "whitenoise")
-        checkout.commit(f"Use raftdjango {self._release}")
+        checkout.commit(f"Use raftdjango {self.release}")
         checkout.earlier_sources = sources
         super().install()
         self.first_release = current_release(self.hosts[0]).name

@@ -6,6 +6,7 @@ import re
 
 from raftdjango import __version__
 from raftdjango.settings.site_defaults import LATEST_DEFAULTS
+from raftdjango.wire.releases import is_at_least
 from tests.system.hosts.deployment import (
     PROXY,
     EarlierSite,
@@ -27,12 +28,16 @@ def proxy_services(host: Host) -> list[str]:
     return [line.split()[0] for line in units.splitlines()]
 
 
-def test_commands_work_before_the_machines_are_upgraded(site: Site) -> None:
+def test_commands_work_before_the_machines_are_upgraded(site: EarlierSite) -> None:
     site.checkout.run("git restore --source=earlier mysite")
     site.hosts[0].run("systemctl start mysite-backup")
 
     assert "Healthy" in site.type(None, "raftdjango status")
     assert "note" in site.type(None, "raftdjango history").lower()
+    if is_at_least(site.release, "0.7"):
+        assert "raftdjango restore --run" in site.type(None, "raftdjango backups")
+        return
+    # The machines' release does not have the subcommands that these two commands call.
     assert "raftdjango deploy" in site.type(None, "raftdjango backups", status=1)
     with nothing_restarts(site):
         error = site.type(None, "raftdjango restore latest", status=1)

@@ -90,7 +90,7 @@ class Settings:
 
     See `backends/sqlite3/lock_hold.py` for the exact rules.
     """
-    default_consistency: str = "local"
+    default_consistency: str = "request"
     """The consistency level for reads that do not specify one. See `raftdjango.consistency`."""
     verify_hours: float = 24.0
     """Interval between automatic comparisons of the nodes' databases, or 0 to disable them."""

@@ -4,8 +4,8 @@ A transaction releases the GIL for every call to SQLite. If another thread is re
 transaction then waits for the GIL after each call, while it holds the write lock of the whole
 cluster. A view therefore needs one of a few *slots* to start, under these rules:
 
-* A view gives up its slot as soon as it waits for a lock or a commit. `slots.py` takes the slot
-  from a view that waits for anything else.
+* A view gives up its slot as soon as it waits for a lock, a commit or current data. `slots.py`
+  takes the slot from a view that waits for anything else.
 * A view that has started never waits here again. While the holder of a write lock is running, no
   other view starts.
 * Each page that has waited for the cluster gets its own *lane*, and the lanes take turns. A rush on
@@ -257,7 +257,8 @@ class RequestGate:
                 # Wake no other request, which would only compete with the holder for the GIL.
                 self._slots[ticket] = Slot(threading.current_thread(), is_exclusive=True)
                 return
-            if self._has_free_slot():
+            is_async_view = ticket not in self._requests[ticket.kind]
+            if self._has_free_slot() and not is_async_view:
                 self._slots[ticket] = Slot(threading.current_thread())
             else:
                 self._release_slot(ticket)

@@ -121,8 +121,7 @@ class _Reporter:
 
 def _send(alias: str, count: int) -> None:
     with suppress(DatabaseError), closing(SocketClient(alias, pooled=True)) as client:
-        client.queue_lock_event(LockEvent(rejected_requests=count))
-        client.keep_alive(b"")  # Any request carries the event, and this one has no other effect.
+        client.report(LockEvent(rejected_requests=count))
 
 
 _reporter = PerProcess(_Reporter)

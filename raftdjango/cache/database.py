@@ -20,7 +20,7 @@ from raftdjango.cache import blind, marks, refills, restores, tables
 from raftdjango.cache.after_commit import mark_after_commit
 from raftdjango.cache.event_loop import outside_event_loop
 from raftdjango.cache.sessions import session_key_prefix
-from raftdjango.client import LockedOut
+from raftdjango.client import LockedOut, request_reads
 from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.client.own_writes import record_write, unrecorded
 from raftdjango.entries import WriteSet
@@ -70,7 +70,7 @@ class CacheDatabase:
                 # yielded the write lock, or move the transaction to a newer snapshot.
                 query = self._query_through_backend
             else:
-                replication.consistency.before_statement()
+                current.before_direct_query()
             values = {key: self._read_value(query, key) for key in keys}
             if not other_databases(self.alias):
                 return values
@@ -156,11 +156,13 @@ class CacheDatabase:
                 mark_after_commit(others, writer.written_buckets, self._mark_again)
                 return result
 
-        if self._in_transaction():
-            with transaction.atomic(self.alias):
-                result = run()
-        else:
-            result = atomic_retry(self.alias)(run)()
+        # A request that has read stale data may still invalidate a value or release a lock.
+        with request_reads.using(None):
+            if self._in_transaction():
+                with transaction.atomic(self.alias):
+                    result = run()
+            else:
+                result = atomic_retry(self.alias)(run)()
         # For example, the new holder of a lock must see what the previous holder has written.
         refills.catch_up(observed)
         return result

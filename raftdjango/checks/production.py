@@ -124,11 +124,11 @@ def _check_recommendations(
     if find_middleware(middleware, ReadYourWritesMiddleware) is None:
         yield warning(
             "W054",
-            "ReadYourWritesMiddleware is not in MIDDLEWARE. Users may not see their own changes "
-            "if their next request is served by a different machine.",
+            "ReadYourWritesMiddleware is not in MIDDLEWARE. Browsers must therefore wait for the "
+            "leader on every page, or they may not see their own changes.",
             "Call configure(globals()) after any line that sets MIDDLEWARE, or add "
             "'raftdjango.middleware.ReadYourWritesMiddleware' to MIDDLEWARE, directly after "
-            "HealthCheckMiddleware. If each user is always served by the same machine, you can "
+            "HealthCheckMiddleware. If your site only serves an API and has no replicas, you can "
             "silence this check.",
         )
     if field_names := fields_with_local_files():

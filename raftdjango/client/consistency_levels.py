@@ -11,7 +11,11 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 SECONDS_MAX = 86_400.0
-LEVEL_SYNTAX = "'local', 'linearizable', or 'bounded:<seconds>' (for example, 'bounded:0.5')"
+PER_REQUEST = "request"
+"""The `DEFAULT_CONSISTENCY` with which a request waits once, and all other reads are local."""
+LEVEL_SYNTAX = (
+    "'request', 'local', 'linearizable', or 'bounded:<seconds>' (for example, 'bounded:0.5')"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +88,7 @@ def linearizable_level(timeout_s: float | None = None) -> Level:
 @lru_cache(maxsize=16)
 def parse_level(text: str) -> Level:
     """Parse a value of `DEFAULT_CONSISTENCY`, or raise `ValueError`."""
-    if text == "local":
+    if text in {PER_REQUEST, "local"}:
         return Level()
     if text == "linearizable":
         return linearizable_level()

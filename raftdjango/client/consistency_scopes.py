@@ -42,12 +42,20 @@ _innermost_scope: ContextVar[Scope | None] = ContextVar("raftdjango_consistency"
 
 def active_scope(alias: str) -> Scope | None:
     """Return the scope that applies to reads of a database, or None for local reads."""
+    scope = _explicit_scope(alias) or _default_scope(get_settings().default_consistency)
+    return None if scope.level.is_local else scope
+
+
+def has_explicit_level(alias: str) -> bool:
+    """Return whether the running code has chosen a level for a database, even if it is local."""
+    return _explicit_scope(alias) is not None
+
+
+def _explicit_scope(alias: str) -> Scope | None:
     scope = _innermost_scope.get()
     while scope is not None and scope.alias is not None and scope.alias != alias:
         scope = scope.outer
-    if scope is None:
-        scope = _default_scope(get_settings().default_consistency)
-    return None if scope.level.is_local else scope
+    return scope
 
 
 @functools.lru_cache(maxsize=16)

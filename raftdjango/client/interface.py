@@ -107,8 +107,11 @@ class NodeClient(Protocol):
         write lock as soon as it has appended the leases. The caller must still call `unlock`.
         """
 
-    def refresh(self, *, timeout_s: float) -> int:
-        """Wait until this node has applied all committed entries, and return its applied index."""
+    def refresh(self, *, timeout_s: float, is_strict: bool = False) -> int:
+        """Wait until this node has applied all committed entries, and return its applied index.
+
+        If `is_strict` is true, don't wait beyond the timeout for the node to explain its failure.
+        """
 
     def lock(self, request: LockRequest, *, timeout_s: float) -> LockState:
         """Request row locks or the write lock, as described in `wire/application.proto`.

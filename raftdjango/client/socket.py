@@ -108,6 +108,7 @@ class _RetryState:
 
     timeout_s: float
     deadline: float
+    grace_s: float
     absence: NodeAbsence | None = None
     delay_s: float = RECONNECT_DELAY_S_MIN
     maybe_accepted: bool = False
@@ -246,7 +247,7 @@ class SocketClient:
                     results[proposal_id] = outcome.apply_result
         return results
 
-    def refresh(self, *, timeout_s: float, by_entry: bool = False) -> int:
+    def refresh(self, *, timeout_s: float, is_strict: bool = False, by_entry: bool = False) -> int:
         """See `NodeClient.refresh`.
 
         If `by_entry` is true, append a log entry, which also advances the database's cluster time.
@@ -254,7 +255,8 @@ class SocketClient:
         request = application_pb2.Request()
         request.refresh.SetInParent()
         request.refresh.by_entry = by_entry
-        return self._read_only_request(request, timeout_s).refreshed.applied_index
+        grace_s = 0.0 if is_strict else RESPONSE_GRACE_S
+        return self._read_only_request(request, timeout_s, grace_s).refreshed.applied_index
 
     def lock(
         self, request: application_pb2.LockRequest, *, timeout_s: float
@@ -287,6 +289,11 @@ class SocketClient:
     def queue_lock_event(self, event: application_pb2.LockEvent) -> None:
         """See `NodeClient.queue_lock_event`."""
         self._queued_lock_events.append(event)
+
+    def report(self, event: application_pb2.LockEvent) -> None:
+        """Send an event for the node's statistics now, or raise `ClusterUnavailable`."""
+        self.queue_lock_event(event)
+        self.keep_alive(b"")  # Any request carries the event, and this one has no other effect.
 
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """See `NodeClient.status`."""
@@ -342,18 +349,24 @@ class SocketClient:
             self._time_may_lag = connection.time_may_lag
 
     def _read_only_request(
-        self, request: application_pb2.Request | None, timeout_s: float
+        self,
+        request: application_pb2.Request | None,
+        timeout_s: float,
+        grace_s: float = RESPONSE_GRACE_S,
     ) -> application_pb2.Response:
         """Send a request that writes no data, and return the response."""
         try:
-            return self._request(request, timeout_s)
+            return self._request(request, timeout_s, grace_s)
         except UnknownOutcome as error:
             # The request writes no data, so it doesn't matter whether a raftnode accepted it.
             reason = f"The request to the raftnode failed. {error}"
             raise unavailable_error(reason, has_remedy=error.has_remedy, prefix="") from error
 
     def _request(
-        self, request: application_pb2.Request | None, timeout_s: float
+        self,
+        request: application_pb2.Request | None,
+        timeout_s: float,
+        grace_s: float = RESPONSE_GRACE_S,
     ) -> application_pb2.Response:
         """Send a request and return the response. Only one request can be in flight at a time.
 
@@ -368,7 +381,7 @@ class SocketClient:
                 self._is_busy = True
                 while self._queued_lock_events and request is not None:
                     request.lock_events.append(self._queued_lock_events.popleft())
-                response = self._request_with_retries(request, timeout_s)
+                response = self._request_with_retries(request, timeout_s, grace_s)
             finally:
                 self._is_busy = False
             if self._was_interrupted and not response.HasField("outcome"):
@@ -397,7 +410,7 @@ class SocketClient:
             return responses
 
     def _request_with_retries(
-        self, request: application_pb2.Request | None, timeout_s: float
+        self, request: application_pb2.Request | None, timeout_s: float, grace_s: float
     ) -> application_pb2.Response:
         """Retry a request until it receives a response or times out, reconnecting as needed.
 
@@ -405,7 +418,7 @@ class SocketClient:
         have accepted the request. Otherwise, raise `ClusterUnavailable`, without waiting for the
         full timeout if no raftnode is running.
         """
-        retry = _RetryState(timeout_s, deadline=time.monotonic() + timeout_s)
+        retry = _RetryState(timeout_s, deadline=time.monotonic() + timeout_s, grace_s=grace_s)
         while True:
             was_sent = False
             has_remedy = False
@@ -439,7 +452,7 @@ class SocketClient:
         """Send the request once, and extend the deadline while the node reports progress."""
         # The node responds promptly to an optional lock request, even if the request is queued.
         respond_by = time.monotonic() if request.lock.optional else retry.deadline
-        response = self._round_trip(stream, request, respond_by + RESPONSE_GRACE_S)
+        response = self._round_trip(stream, request, respond_by + retry.grace_s)
         while response.WhichOneof("body") == "applying":
             retry.deadline = time.monotonic() + retry.timeout_s
             retry.absence = None

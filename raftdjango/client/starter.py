@@ -108,6 +108,13 @@ class Starter:
         except OSError:
             return False
 
+    def is_claimed(self) -> bool:
+        """Return whether an operator has started a raftnode, which may have other members."""
+        try:
+            return is_locked(self._directory / layout.CLAIM)
+        except OSError:
+            return False
+
     def start(self) -> bool:
         """Start a node if none is running, and wait until it is ready.
 

@@ -15,7 +15,7 @@ class WaitObserver:
     """Receives the notifications about one request. This base class ignores them."""
 
     def waiting(self, alias: str) -> AbstractContextManager[None]:
-        """Return a context manager that surrounds a wait for a lock or a commit."""
+        """Return a context manager that surrounds a wait for a lock, a commit or current data."""
         return nullcontext()
 
     def on_progress(self, expected_wait_s: float) -> None:
@@ -37,7 +37,7 @@ current_observer: ContextVar[WaitObserver] = ContextVar("raftdjango_waits", defa
 
 
 def waiting(alias: str) -> AbstractContextManager[None]:
-    """Mark a block in which the current request waits for a lock or a commit in a database."""
+    """Mark a block in which the current request waits for the cluster of a database."""
     return current_observer.get().waiting(alias)
 
 

@@ -113,7 +113,7 @@ class HealthCheckMiddleware(Middleware):
 
     def __call__(self, request: HttpRequest) -> Any:
         """Respond to a health check, and pass any other request on."""
-        if request.path_info in {HEALTH_PATH, WRITABLE_PATH} and request.method in METHODS:
+        if is_health_check(request):
             respond = self._respond
         elif time.monotonic() >= self._next_retirement_check_at and self._is_retired():
             respond = _maintenance_page
@@ -206,6 +206,11 @@ class HealthCheckMiddleware(Middleware):
         if self._peers.any_peer_passes("reads", get_settings()):
             return MachineStatus.NOT_READY
         return MachineStatus.READ_ONLY
+
+
+def is_health_check(request: HttpRequest) -> bool:
+    """Return whether `HealthCheckMiddleware` responds to a request itself."""
+    return request.path_info in {HEALTH_PATH, WRITABLE_PATH} and request.method in METHODS
 
 
 def _maintenance_page(request: HttpRequest) -> HttpResponseBase:

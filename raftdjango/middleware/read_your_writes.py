@@ -5,6 +5,8 @@ index of the last write. The token is sent both in a cookie, for browsers, and i
 other clients. When a later request includes the token, the middleware waits until the local
 database has applied that entry. Usually, the entry has already been applied. Tokens that belong to
 another cluster or have an invalid signature are ignored.
+
+The cookie is enough for a browser, so its safe requests don't also wait for other clients' writes.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from django.db import connections
 from django.http import HttpResponse
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.client import request_reads
 from raftdjango.client.consistency_levels import at_least_level
 from raftdjango.client.own_writes import recording
 from raftdjango.conf import group_of, is_shard, replicated_aliases
@@ -73,6 +76,8 @@ class ReadYourWritesMiddleware(Middleware):
 
     def __call__(self, request: HttpRequest) -> Any:
         """Wait for the writes in the request's token, process the request, and add a new token."""
+        if (reads := request_reads.current()) and reads.is_safe and self._is_browser(request):
+            reads.deactivate()
         if self._async:
             return self._call_async(request)
         positions: Positions = {}
@@ -101,6 +106,17 @@ class ReadYourWritesMiddleware(Middleware):
         return response
 
     # -- request handling -----------------------------------------------------------------------
+
+    def _is_browser(self, request: HttpRequest) -> bool:
+        """Return whether the client is known to send back the cookie after it has written."""
+        headers = request.META
+        if self.cookie_name is None or "HTTP_AUTHORIZATION" in headers:
+            return False
+        return (
+            headers.get("HTTP_SEC_FETCH_MODE") == "navigate"
+            or headers.get("HTTP_SEC_FETCH_SITE") == "same-origin"
+            or self.cookie_name in request.COOKIES
+        )
 
     def _requested_positions(self, request: HttpRequest) -> Positions:
         """Merge the tokens in the header and the cookie, keeping the highest index for each log."""

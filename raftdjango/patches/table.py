@@ -38,6 +38,7 @@ from raftdjango.patches import (
     commands,
     database_cache,
     logins,
+    request_reads,
     requests,
     shards,
     testcases,
@@ -300,6 +301,17 @@ FEATURES = (
         uses=("core.management.base:BaseCommand._called_from_command_line",),
     ),
     # Request handling
+    Feature(
+        "let each request see the writes that precede it",
+        uses=("http.response#file_to_stream", "http.response#is_async"),
+        patches={
+            "core.handlers.base:BaseHandler.get_response": request_reads.read_current_data,
+            "core.handlers.base:BaseHandler.get_response_async": (
+                request_reads.read_current_data_async
+            ),
+        },
+        protects_data=True,
+    ),
     Feature(
         "restore the original request before retrying a view",
         uses=(

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from django.db import connections, transaction
 
 from raftdjango.backends.sqlite3.tracing import executemany_untraced
+from raftdjango.client import request_reads
 from raftdjango.consistency import linearizable
 from raftdjango.transaction import atomic_retry
 
@@ -31,6 +32,8 @@ PURGE_CHUNKS_MAX = 32
 """Maximum number of chunks purged per transaction."""
 LIST_PAGE_ROWS = 1000
 """Number of names fetched per query when listing a directory."""
+OUTAGE_TIMEOUT_S = 0.05
+"""How long a request tries to confirm a miss if its wait for current data has already failed."""
 AFTER_SLASH = "0"
 """The character after "/". `directory + AFTER_SLASH` sorts after every path in the directory."""
 FILE_TABLE = "raft_file"
@@ -136,7 +139,9 @@ class FileTables:
         result = lookup()
         if result or connections[self._alias].in_atomic_block:
             return result
-        with linearizable(self._alias):
+        request = request_reads.current()
+        has_waited_in_vain = request is not None and self._alias in request.stale_aliases
+        with linearizable(self._alias, timeout_s=OUTAGE_TIMEOUT_S if has_waited_in_vain else None):
             return lookup()
 
     def _select(self, sql: str, *params: Any) -> list[Any]:

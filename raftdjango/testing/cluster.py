@@ -373,7 +373,7 @@ class InProcessClient:
                 results[proposal_id] = outcome.apply_result
         return results
 
-    def refresh(self, *, timeout_s: float) -> int:
+    def refresh(self, *, timeout_s: float, is_strict: bool = False) -> int:
         """Return the applied index immediately, since there is no other node to catch up with."""
         if in_test_case(self._django.wrapper):
             connection = self._django.wrapper.connection

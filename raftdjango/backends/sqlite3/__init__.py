@@ -32,6 +32,7 @@ voluntary_yields.py   releases the lock for `yield_lock()` and `authenticate()`
 idle/                 finds and reports the line at which a lock holder waits
 row_locks.py          `select_for_update()`
 consistent_reads.py   delays reads until the local file is recent enough
+request_waits.py      delays an HTTP request's first read until it sees all earlier writes
 
 Ways to replicate a write:
 

@@ -215,7 +215,7 @@ class ReplicatedDatabaseWrapperMixin:
             if not self.autocommit or self.connection.is_customized:  # type: ignore[attr-defined]
                 cursor: Any = self.replicated_cursor(SpillingCursor)
             else:
-                self.replication.consistency.before_statement()
+                self.replication.transaction.before_direct_query()
                 cursor = self._dedicated_connection_cursor()
             return self._prepare_cursor(cursor)  # type: ignore[attr-defined]
 

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.database_file import DatabaseFile
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
+    from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.client.consistency_levels import Level
 
 # Bounds of the exponential backoff for a read that waits for a future log index.
@@ -53,12 +54,10 @@ def record_sync_point(path: str, requested_at: float, index: int) -> None:
 class ConsistencyTracker:
     """Tracks how up to date a connection's snapshots are, and waits for newer data when needed."""
 
-    def __init__(
-        self, django: DjangoState, local: LocalTransaction, refresh: Callable[[float], int]
-    ) -> None:
+    def __init__(self, django: DjangoState, local: LocalTransaction, proposer: Proposer) -> None:
         self._django = django
         self._local = local
-        self._request_refresh = refresh
+        self._proposer = proposer
         self._index = 0
         """A lower bound on the applied index of the local database."""
         self._began_at = -math.inf
@@ -132,10 +131,12 @@ class ConsistencyTracker:
             self.record_index(self.wait_for_index(level, deadline, timeout_s))
 
     def _is_recent(self, level: Level, read_at: float) -> bool:
-        if level.staleness_s == math.inf:
-            return True
+        return level.staleness_s == math.inf or self.has_commits_before(read_at - level.staleness_s)
+
+    def has_commits_before(self, moment: float) -> bool:
+        """Return whether the local file is known to contain all commits before a monotonic time."""
         synced_at, synced_index = _sync_point_by_path.get(self._django.path, _NEVER_SYNCED)
-        if synced_at <= read_at - level.staleness_s:
+        if synced_at <= moment:
             return False
         if self._index < synced_index:
             applied_index = self._read_index()
@@ -171,9 +172,9 @@ class ConsistencyTracker:
                 "local data, which may be stale, use raftdjango.consistency.local()."
             ) from error
 
-    def refresh(self, timeout_s: float) -> int:
+    def refresh(self, timeout_s: float, *, is_strict: bool = False) -> int:
         """Wait until the local file contains all commits so far, and return the commit index."""
-        index = self._request_refresh(timeout_s)
+        index = self._proposer.refresh(timeout_s, is_strict=is_strict)
         if not self._file.is_current():
             self._raise_file_replaced()
         self.record_index(index)

@@ -73,7 +73,7 @@ class Executor:
             return
         has_waited = False
         while True:
-            self._prepare_statement(kind, for_update)
+            self.prepare_statement(kind, for_update)
             hold = self.lock.hold
             locked_tables: frozenset[str] = frozenset()
             if hold and kind is StatementKind.WRITE and not has_waited:
@@ -113,7 +113,8 @@ class Executor:
         state.history.add(statement.step(StatementResult(None)))
         return True
 
-    def _prepare_statement(self, kind: StatementKind, for_update: WaitPolicy | None) -> None:
+    def prepare_statement(self, kind: StatementKind, for_update: WaitPolicy | None) -> None:
+        """Acquire the write lock if the statement takes it, and replay if that is necessary."""
         state = self.state
         if kind in SAVEPOINT_KINDS and not state.is_suspended:
             return

@@ -159,10 +159,10 @@ class Proposer:
             )
         return command
 
-    def refresh(self, timeout_s: float) -> int:
+    def refresh(self, timeout_s: float, *, is_strict: bool = False) -> int:
         """Wait until this machine has applied all commits so far, and return the commit index."""
         requested_at = time.monotonic()
-        index = self.client.refresh(timeout_s=timeout_s)
+        index = self.client.refresh(timeout_s=timeout_s, is_strict=is_strict)
         record_sync_point(self._django.path, requested_at, index)
         return index
 

@@ -17,6 +17,7 @@ from raftdjango.backends.sqlite3.django_state import DjangoState
 from raftdjango.backends.sqlite3.executor import Executor
 from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 from raftdjango.backends.sqlite3.proposer import Proposer
+from raftdjango.backends.sqlite3.request_waits import RequestWaiter
 from raftdjango.backends.sqlite3.routing import StatementRouter
 from raftdjango.backends.sqlite3.transaction import Transaction
 from raftdjango.backends.sqlite3.transaction_state import Phase
@@ -84,11 +85,13 @@ class Replication:
             client=lambda: proposer.client,
             new_client=partial(_new_client, django),
         )
-        self.consistency = components.consistency(django, local, proposer.refresh)
+        self.consistency = components.consistency(django, local, proposer)
         executor = Executor(local, lock, proposer)
         committer = components.committer(django, executor, self.consistency)
         router = components.router(django, executor, committer)
-        self.transaction = Transaction(router, self.consistency)
+        has_raftnode = django.alias not in component_overrides
+        waiter = RequestWaiter(django, self.consistency, executor, has_raftnode=has_raftnode)
+        self.transaction = Transaction(router, self.consistency, waiter)
         self._is_attached = True
 
     def detach(self, *, in_child: bool = False) -> None:

@@ -33,7 +33,7 @@ from raftdjango.backends.sqlite3.transaction_state import AutocommitWrite, Phase
 from raftdjango.backends.sqlite3.voluntary_yields import VoluntaryYields
 from raftdjango.client import INTERRUPTED
 from raftdjango.entries import WaitPolicy
-from raftdjango.sql.classify import SAVEPOINT_KINDS, StatementKind, explains_pragma
+from raftdjango.sql.classify import SAVEPOINT_KINDS, WRITE_KINDS, StatementKind, explains_pragma
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.history import HistoryStep, StatementResult
     from raftdjango.backends.sqlite3.keys import ReturnedKeys
     from raftdjango.backends.sqlite3.lock_hold import LockHold
+    from raftdjango.backends.sqlite3.request_waits import RequestWaiter
     from raftdjango.backends.sqlite3.routing import StatementRouter
     from raftdjango.entries import LockedRow
 
@@ -52,9 +53,12 @@ R = TypeVar("R")
 class Transaction:
     """Runs the transactions of one connection sequentially."""
 
-    def __init__(self, router: StatementRouter, consistency: ConsistencyTracker) -> None:
+    def __init__(
+        self, router: StatementRouter, consistency: ConsistencyTracker, waiter: RequestWaiter
+    ) -> None:
         self.router = router
         self.consistency = consistency
+        self.request_waiter = waiter
         self.committer = router.committer
         self.executor = router.executor
         self.django = router.django
@@ -146,6 +150,9 @@ class Transaction:
         """Execute a statement if it is supported. Abort the transaction if SQLite rolls it back."""
         local = self.local
         kind = statement.kind
+        # `select_for_update()` announces a write, and often precedes a side effect.
+        if kind in WRITE_KINDS or self.for_update is WaitPolicy.WAIT:
+            self.request_waiter.check_can_write()
         if kind is not StatementKind.READ and kind is not StatementKind.WRITE:
             unsupported.check_replicable(statement, self.django, in_transaction=self.is_open)
             # Waiting during a write would block the applier.
@@ -171,13 +178,40 @@ class Transaction:
         ):
             self._ensure_begun()
             if kind is StatementKind.READ:
-                self.consistency.inside_transaction(self.router.renew_snapshot)
+                self._before_query()
             self.router.execute(statement, self.for_update)
         elif kind is StatementKind.READ:
             self.consistency.before_statement()
+            self.request_waiter.wait()
             self.local.run(statement.run)
         else:
             self._write_in_autocommit(statement)
+
+    def _before_query(self) -> None:
+        """Move the open transaction to a newer snapshot if its next query requires that."""
+        self.consistency.inside_transaction(self.router.renew_snapshot)
+        if self.needs_locks and self._must_wait_for_request():
+            # The query may take the write lock, which makes the wait unnecessary.
+            self.executor.prepare_statement(StatementKind.READ, self.for_update)
+        if self._must_wait_for_request():
+            self.router.renew_snapshot(self.request_waiter.wait)
+        self.state.record_query()
+
+    def _must_wait_for_request(self) -> bool:
+        """Return whether the open transaction can and must move to the request's current data."""
+        state = self.state
+        # A `TestCase` has one transaction for all its requests, and never needs a replay.
+        has_snapshot = self.needs_locks and (state.has_queried or state.history.has_writes)
+        return self.lock.hold is None and not has_snapshot and self.request_waiter.is_pending
+
+    def before_direct_query(self) -> None:
+        """Wait as a query would, before a read that bypasses `execute()` and takes no lock."""
+        self.consistency.before_statement()
+        if not self.is_open:
+            self.request_waiter.wait()
+        elif self._must_wait_for_request() and not self.state.rejects_writes:
+            with self.state.mutex:
+                self.router.renew_snapshot(self.request_waiter.wait)
 
     def _explain(self, statement: UserStatement) -> None:
         """Run an EXPLAIN statement without making it part of the transaction.

@@ -107,6 +107,8 @@ class TransactionState:
         """Whether a new local transaction must replay the history before the next statement."""
         self.lock_at_next_query = mode.name != DEFERRED
         """Whether the next query tries to acquire the write lock."""
+        self.has_queried = False
+        """Whether the application may have seen a result, so that a new snapshot needs a replay."""
         self.autocommit_write: AutocommitWrite | None = None
         self.had_outage = False
         """Whether the transaction ran without the lock because of a leader or raftnode outage."""
@@ -203,6 +205,10 @@ class TransactionState:
             self.history.snapshot = snapshot
         self.voluntary_yield = None
         self.is_suspended = False
+
+    def record_query(self) -> None:
+        """Record that the application is about to read from the transaction's snapshot."""
+        self.has_queried = True
 
     def start_preparing(self) -> None:
         """Reject writes from signal handlers during lock acquisition and the replay."""

@@ -235,6 +235,7 @@ EXPLAINED = {
         "fileio/temporary.py": 1,
         "admission/gate.py": 1,
         "admission/rejections.py": 2,
+        "client/read_outages.py": 2,
         "applier/regexp.py": 1,
         "backends/sqlite3/idle/warning.py": 1,
         "backends/sqlite3/lock_queue.py": 1,

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import connection
 
-from raftdjango.backends.sqlite3 import consistent_reads, proposer
-from raftdjango.client import consistency_scopes
+from raftdjango.backends.sqlite3 import consistent_reads, proposer, request_waits
+from raftdjango.client import consistency_scopes, request_reads
 from raftdjango.exceptions import ClusterUnavailable
 from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Account
@@ -44,7 +44,7 @@ class Node:
         self._refresh = self.client.refresh
         self._lock = self.client.lock
 
-    def refresh(self, *, timeout_s: float) -> int:
+    def refresh(self, *, timeout_s: float, is_strict: bool = False) -> int:
         self.asked.append(timeout_s)
         self._catch_up()
         return self._refresh(timeout_s=timeout_s)
@@ -69,7 +69,7 @@ class Node:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in (consistent_reads, proposer, consistency_scopes):
+    for module in (consistent_reads, proposer, consistency_scopes, request_reads, request_waits):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(consistent_reads, "_sync_point_by_path", {})
     return clock

@@ -131,7 +131,7 @@ def test_sync_point_is_shared_by_the_connections_of_a_process(node: Node, clock:
     def other() -> int:
         connection.ensure_connection()
         client = connection.replication.client
-        client.refresh = lambda timeout_s: others.append(1) or 0  # type: ignore[method-assign]
+        client.refresh = lambda **options: others.append(1) or 0  # type: ignore[method-assign]
         return fresh()
 
     assert elsewhere(other) == 7
@@ -271,7 +271,7 @@ def test_default_consistency_setting_applies_unless_overridden(
 def test_invalid_default_consistency_is_rejected() -> None:
     with (
         override_settings(RAFTDJANGO={"DEFAULT_CONSISTENCY": "strong"}),
-        pytest.raises(ImproperlyConfigured, match=r"must be 'local', 'linearizable'.*not 'strong'"),
+        pytest.raises(ImproperlyConfigured, match=r"must be .*'linearizable'.*not 'strong'"),
     ):
         active_scope("default")
 

@@ -1,0 +1,59 @@
+"""The state with which an HTTP request sees every write that was acknowledged before it began.
+
+`patches/request_reads.py` creates the state, and `backends/sqlite3/request_waits.py` does the
+waiting. The state is stored in a context variable, so it follows a request into the threads and
+tasks that asgiref starts for it.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+class RequestReads:
+    """Records how one request's waits for current data have ended."""
+
+    __slots__ = ("began_at", "is_active", "is_safe", "stale_alias_by_path", "waited_s")
+
+    def __init__(self, *, is_safe: bool) -> None:
+        self.is_safe = is_safe
+        """Whether the request's method is GET, HEAD or OPTIONS."""
+        self.began_at = time.monotonic()
+        self.waited_s = 0.0
+        self.stale_alias_by_path: dict[str, str] = {}
+        """The databases that the request has read although its wait had failed."""
+        self.is_active = True
+
+    @property
+    def stale_aliases(self) -> set[str]:
+        """The aliases of the databases from which the request may have read stale data."""
+        return set(self.stale_alias_by_path.values())
+
+    def deactivate(self) -> None:
+        """Let the request, and any background task that it has started, read without waiting."""
+        self.is_active = False
+
+
+_current: ContextVar[RequestReads | None] = ContextVar("raftdjango_request_reads", default=None)
+
+
+def current() -> RequestReads | None:
+    """Return the current request's state, or None outside a request and in an exempt request."""
+    reads = _current.get()
+    return reads if reads is not None and reads.is_active else None
+
+
+@contextmanager
+def using(reads: RequestReads | None) -> Iterator[None]:
+    """Treat a block as part of a request or, if `reads` is None, as if it ran outside requests."""
+    token = _current.set(reads)
+    try:
+        yield
+    finally:
+        _current.reset(token)

@@ -1,0 +1,95 @@
+"""Patches that let each HTTP request see the writes that were acknowledged before it began.
+
+These are patches rather than middleware, so that they also protect a project that has only added
+the app and the `ENGINE`, and so that they cover the reads of every middleware.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, Any
+
+from django.http import StreamingHttpResponse
+
+from raftdjango.backends.sqlite3.modes import SAFE_METHODS
+from raftdjango.client import request_reads
+from raftdjango.client.consistency_levels import PER_REQUEST
+from raftdjango.client.request_reads import RequestReads
+from raftdjango.conf import get_settings
+from raftdjango.middleware.health import is_health_check
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+
+    from django.core.handlers.base import BaseHandler
+    from django.http import HttpRequest
+
+
+def read_current_data(get_response: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `BaseHandler.get_response()` so that the request's reads wait for earlier writes."""
+
+    @functools.wraps(get_response)
+    def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
+        reads = _begin(request)
+        with request_reads.using(reads):
+            response = get_response(self, request)
+        _finish(reads, response)
+        return response
+
+    return wrapper
+
+
+def read_current_data_async(get_response: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+    """Wrap `BaseHandler.get_response_async()` in the same way as `read_current_data()`."""
+
+    @functools.wraps(get_response)
+    async def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
+        reads = _begin(request)
+        with request_reads.using(reads):
+            response = await get_response(self, request)
+        # If the visitor leaves, Django cancels this coroutine, but the view's thread continues and
+        # may still write. The request therefore stays active unless it has returned.
+        _finish(reads, response)
+        return response
+
+    return wrapper
+
+
+def _begin(request: HttpRequest) -> RequestReads | None:
+    if get_settings().default_consistency != PER_REQUEST or is_health_check(request):
+        return None
+    return RequestReads(is_safe=request.method in SAFE_METHODS)
+
+
+def _finish(reads: RequestReads | None, response: Any) -> None:
+    """End the request, or extend it over a body that is generated while it is being sent."""
+    if reads is None or not reads.is_active:
+        return
+    # A server can only pass a file to the operating system if the content has not been replaced.
+    is_file = getattr(response, "file_to_stream", None) is not None
+    if is_file or not isinstance(response, StreamingHttpResponse):
+        reads.deactivate()
+        return
+    content: Any = response.streaming_content
+    stream = _stream_async if response.is_async else _stream
+    response.streaming_content = stream(reads, content)
+
+
+def _stream(reads: RequestReads, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    while True:
+        with request_reads.using(reads):
+            chunk = next(chunks, None)
+        if chunk is None:
+            reads.deactivate()
+            return
+        yield chunk
+
+
+async def _stream_async(reads: RequestReads, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    while True:
+        with request_reads.using(reads):
+            chunk = await anext(chunks, None)
+        if chunk is None:
+            reads.deactivate()
+            return
+        yield chunk

@@ -209,7 +209,9 @@ def test_released_code_still_runs(module: str, names: Names, code: dict[str, Any
 def test_released_settings_commands_and_routes_still_exist() -> None:
     released = set(without_comments("released_interface.txt").splitlines())
     now = set(output_of("describe_interface.py").splitlines())
-    assert {line for line in released - now if not line.endswith(" is required")} == set()
+    # This default let API clients lose updates, so it was a wrong result that has been corrected.
+    corrected = {"setting DEFAULT_CONSISTENCY defaults to 'local'"}
+    assert {line for line in released - now if not line.endswith(" is required")} == corrected
     # An argument may become optional, but a released command must not gain a required argument.
     required = [line for line in now - released if line.endswith(" is required")]
     assert [line for line in required if line.rsplit(" ", 3)[0] in released] == []

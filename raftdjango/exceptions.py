@@ -6,6 +6,7 @@ violations raise `django.db.IntegrityError`, as in any Django project.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from django.db import IntegrityError, OperationalError, connections
@@ -110,6 +111,8 @@ class CommitUncertain(ReplicationError):
     def resolve(self, timeout_s: float = 30.0) -> bool | None:
         """Return True if the write was applied, False if it never will be, or None if unknown."""
         if self._resolver is not None:
+            with suppress(ValueError):  # The error has no token.
+                _yield_before_resolving(CommitToken.parse(self.token).alias)
             return self._resolver(timeout_s)
         if not self.token:
             return None
@@ -125,8 +128,17 @@ def resolve_token(token: str, timeout_s: float) -> bool | None:
             f"The token refers to database {commit_token.alias!r}, which is not replicated "
             "according to this process's settings."
         )
+    _yield_before_resolving(commit_token.alias)
     was_applied: bool | None = replication.client.resolve(commit_token, timeout_s=timeout_s)
     return was_applied
+
+
+def _yield_before_resolving(alias: str) -> None:
+    """Release this thread's write lock, which could keep the awaited entries from being applied."""
+    connection: Any = connections[alias]
+    if connection.replication.has_write_lock:
+        with connection.wrap_database_errors:
+            connection.replication.transaction.yields.before_waiting()
 
 
 class TransactionTooLarge(ReplicationError):

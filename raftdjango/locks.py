@@ -20,7 +20,7 @@ import threading
 import time
 from contextlib import ContextDecorator
 from itertools import count
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from asgiref.sync import iscoroutinefunction
 from django.db import Error, OperationalError, connections, router, transaction
@@ -35,6 +35,7 @@ from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import LockLost, LockNotAcquired
 from raftdjango.models import LockPlace, NamedLock, State
 from raftdjango.transaction import atomic_retry
+from raftdjango.transaction.yielding import resume_after_waiting, yield_before_waiting
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
@@ -341,12 +342,16 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
     @untraced()
     def _wait(self, held: HeldLock) -> None:
         deadline = math.inf if self.timeout is None else time.monotonic() + self.timeout
+        yielded: list[Any] = []
         with waiting(held.using):
             while not held.is_first():
                 remaining_s = deadline - time.monotonic()
                 if remaining_s <= 0:
                     raise self._not_acquired_error()
+                # The caller may be in a transaction on another database.
+                yielded = yielded or yield_before_waiting()
                 time.sleep(min(held._poll_interval_s(), remaining_s))
+        resume_after_waiting(yielded)
 
     def _not_acquired_error(self) -> LockNotAcquired:
         return LockNotAcquired(

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import threading
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Method = TypeVar("Method", bound="Callable[..., Any]")
 
-TEST_THREAD_TIMEOUT_S = 1.0
-"""Time after which a test's busy thread is assumed to be waiting for the event loop."""
+CALLING_THREAD_TIMEOUT_S = 1.0
+"""Time after which a busy calling thread is assumed to be waiting for the event loop."""
 
 _helpers = PerProcess(ThreadPoolExecutor)
 """The threads start on demand, and each event loop uses one thread at a time."""
@@ -62,6 +62,31 @@ def is_helper_thread() -> bool:
 def call_on_helper_thread(function: Callable[[], T]) -> T:
     """Call a function on a thread that has its own connections, and wait for the result."""
     return _helpers.get().submit(_call_and_clean_up, function).result()
+
+
+def call_on_transaction_thread(function: Callable[[], T]) -> T | None:
+    """Call a function on the thread that owns the caller's transactions, or else return None.
+
+    For a coroutine, that is the thread that is waiting in `async_to_sync()`, if there is one.
+    """
+    if not _in_event_loop():
+        return function()
+    try:
+        future = _start_on_calling_thread(functools.partial(copy_context().run, function))
+    except RuntimeError:
+        return None  # This task has outlived the `async_to_sync()` call that created it.
+    return None if future is None else future.result()
+
+
+def _start_on_calling_thread(function: Callable[[], T]) -> Future[T] | None:
+    """Start a function on the thread in `async_to_sync()`. Return None if it is absent or busy."""
+    loop_executor = AsyncToSync.loop_thread_executors.get(asyncio.get_running_loop())
+    executor = getattr(AsyncToSync.executors, "current", None) or loop_executor
+    if executor is None:
+        return None
+    future: Future[T] = executor.submit(function)
+    wait([future], CALLING_THREAD_TIMEOUT_S)
+    return None if future.cancel() else future
 
 
 def _in_event_loop() -> bool:
@@ -107,15 +132,9 @@ def _call_in_test_transaction(connection: BaseDatabaseWrapper, function: Callabl
     Prefer the test's own thread, because other coroutines may be running queries on it. If that
     thread is running the event loop or waiting for it, lend its connection to a helper thread.
     """
-    loop_executor = AsyncToSync.loop_thread_executors.get(asyncio.get_running_loop())
-    executor = getattr(AsyncToSync.executors, "current", None) or loop_executor
     on_connection = functools.partial(_call_on_connection, connection, function)
-    if executor is not None:
-        future = executor.submit(on_connection)
-        wait([future], TEST_THREAD_TIMEOUT_S)
-        if not future.cancel():
-            return future.result()
-    return call_on_helper_thread(on_connection)
+    future = _start_on_calling_thread(on_connection)
+    return call_on_helper_thread(on_connection) if future is None else future.result()
 
 
 def _call_on_connection(connection: BaseDatabaseWrapper, function: Callable[[], T]) -> T:

@@ -14,15 +14,19 @@ import secrets
 import sys
 import threading
 import time
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Self
 
+from django.db import Error
 from django.db.transaction import TransactionManagementError
 
 from raftdjango.cache import tables
+from raftdjango.cache.event_loop import call_on_transaction_thread
 from raftdjango.cache.failures import FailurePolicy
 from raftdjango.client.waits import waiting
 from raftdjango.exceptions import CommitUncertain
+from raftdjango.transaction.yielding import resume_after_waiting, yield_before_waiting
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -88,13 +92,32 @@ class CacheLock:
         own_token = _as_bytes(token or secrets.token_hex(16))
         if self._try_acquire(own_token):
             return True
+        if time.monotonic() + interval_s > deadline:
+            return False
+        # The caller may be in a transaction on another database.
+        yielded = call_on_transaction_thread(yield_before_waiting)
+        if not self._poll(own_token, interval_s, deadline):
+            return False
+        if yielded:
+            try:
+                call_on_transaction_thread(functools.partial(resume_after_waiting, yielded))
+            except BaseException:
+                # The caller will not release the lock, which may have no timeout.
+                with suppress(Error, LockError):
+                    self.release()
+                raise
+        return True
+
+    def _poll(self, token: bytes, interval_s: float, deadline: float) -> bool:
+        """Try to acquire the lock at intervals. Return False once the deadline is too near."""
         with waiting(self._database.alias):
-            while time.monotonic() + interval_s <= deadline:
+            while True:
                 time.sleep(interval_s)
                 # Poll the local database, so that waiting doesn't occupy the write lock.
-                if self._database.read(self.name) is None and self._try_acquire(own_token):
+                if self._database.read(self.name) is None and self._try_acquire(token):
                     return True
-        return False
+                if time.monotonic() + interval_s > deadline:
+                    return False
 
     def _deadline(self, *, blocking: bool | None, timeout_s: float | None) -> float:
         if blocking is None:

@@ -6,8 +6,8 @@ This happens in two ways:
 * The results are stored in the transaction's database, and the transaction's snapshot does not show
   anything that a worker writes later.
 
-Merely holding the write lock that the worker needs is not an error, because a waiting transaction
-is idle and eventually yields the lock.
+Merely holding the write lock that the worker needs is not an error, because the transaction yields
+the lock while it waits.
 
 The check runs in the `on_interval` callback, which a result backend calls only after it has looked
 for the result. Eager, ignored and finished tasks are therefore unaffected.
@@ -27,6 +27,7 @@ from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.broker import broker_alias
 from raftdjango.conf import replicated_aliases
+from raftdjango.transaction.yielding import yield_before_waiting
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -101,6 +102,10 @@ def reject_blocked_joins(join: Callable[..., Any]) -> Callable[..., Any]:
 def _add_check(result: Any, options: dict[str, Any]) -> None:
     """Add the check to the `on_interval` option of a wait, if the caller is in a transaction."""
     callback = options.get("on_interval")
+    statement_counts = {
+        transaction: transaction.state.history.count
+        for transaction in _open_transactions().values()
+    }
 
     def check(*args: Any) -> None:
         if callback is not None:
@@ -108,9 +113,21 @@ def _add_check(result: Any, options: dict[str, Any]) -> None:
         error = _find_error(result, has_timeout=options.get("timeout") is not None)
         if error is not None and not result.ready():
             raise error
+        # An asynchronous backend also calls this function after it has received the result.
+        if not result.on_ready.ready:
+            _yield_to_worker(result.backend, statement_counts)
 
-    if _open_transactions():
+    if statement_counts:
         options["on_interval"] = check
+
+
+def _yield_to_worker(backend: Any, statement_counts: dict[Transaction, int]) -> None:
+    """Release the write locks. Each count is a transaction's length at the start of the wait."""
+    if model := getattr(backend, "TaskModel", None):
+        # Otherwise, the arrival of the result would be a conflict with the earlier polls.
+        for transaction, count in statement_counts.items():
+            transaction.yields.forget_polling(model._meta.db_table, count)
+    yield_before_waiting()
 
 
 def _find_error(result: Any, *, has_timeout: bool) -> Exception | None:
@@ -138,7 +155,7 @@ def _find_error(result: Any, *, has_timeout: bool) -> Exception | None:
 def _hides_new_results(backend: Any, alias: str, transaction: Transaction) -> bool:
     model = getattr(backend, "TaskModel", None)  # Backends that are based on `django-db` have this.
     if model is not None:
-        # Even a replay cannot show the result, because the earlier query would cause a conflict.
+        # Only a transaction that has written would see the result, so don't rely on that.
         return router.db_for_read(model) == alias
     # The polling of `rpc://` is not replayed, so a writer sees new results once it has yielded.
     return (

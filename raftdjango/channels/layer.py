@@ -30,6 +30,7 @@ from raftdjango.channels.endpoint import Endpoint, Read
 from raftdjango.channels.table import Kind, MessageTable, Operation
 from raftdjango.shards.current import current_shard_or_none
 from raftdjango.transaction.positions import other_databases, used_databases
+from raftdjango.transaction.yielding import yield_before_waiting
 
 if TYPE_CHECKING:
     import re
@@ -134,6 +135,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             with endpoint.inboxes.waiting(channel) as has_message:
                 if is_normal:
                     await self._start_claiming(channel)
+                if not has_message.done():
+                    # The sender may need a write lock that the caller's transaction holds.
+                    await in_calling_thread(lambda: bool(yield_before_waiting()))
                 await has_message
         return decode(payload)
 

@@ -23,6 +23,7 @@ from raftdjango.events.sources import Change, ChangeSource
 from raftdjango.events.wakeups import on_table_change
 from raftdjango.exceptions import ChangesLost, ClusterUnavailable
 from raftdjango.system_tables.events import RETENTION_MS, WATCHERS, Position
+from raftdjango.transaction.yielding import yield_before_waiting
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -108,7 +109,7 @@ class Watch:
         deadline = time.monotonic() + self._timeout_s
         while not self._buffer:
             with self._listening() as changed:
-                changes, applied_index = self._read_changes(self._position)
+                changes, applied_index = self._poll(self._position, deadline)
                 self._add_to_buffer(changes, applied_index)
                 if self._buffer:
                     break
@@ -127,7 +128,7 @@ class Watch:
             with self._listening() as changed:
                 # Update the position here rather than in the `sync_to_async()` thread, which keeps
                 # running even if this task is cancelled.
-                changes, applied_index = await sync_to_async(self._read_changes)(self._position)
+                changes, applied_index = await sync_to_async(self._poll)(self._position, deadline)
                 self._add_to_buffer(changes, applied_index)
                 if self._buffer:
                     break
@@ -167,6 +168,13 @@ class Watch:
         self._buffer.extend(changes)
         if not changes:
             self._position = max(self._position, Position(applied_index + 1))
+
+    def _poll(self, start: Position, deadline: float) -> tuple[list[tuple[Change, Position]], int]:
+        """Read the next changes. If the caller must wait for them, release its write locks."""
+        changes, applied_index = self._read_changes(start)
+        if not changes and time.monotonic() < deadline:
+            yield_before_waiting()  # The caller may be in a transaction on another database.
+        return changes, applied_index
 
     def _read_changes(self, start: Position) -> tuple[list[tuple[Change, Position]], int]:
         """Return the next changes, and the applied index as it was just before they were read."""

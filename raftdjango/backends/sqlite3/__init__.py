@@ -28,7 +28,7 @@ write_lock.py         requests and releases the write lock and row locks
 lock_queue.py         lets one thread ask for the write lock, while the others sleep
 lock_hold.py          the phase and time limits of a granted write lock
 watchdog.py           the thread that makes an idle or slow lock holder yield
-voluntary_yields.py   releases the lock for `yield_lock()` and `authenticate()`
+voluntary_yields.py   releases the lock for `yield_lock()`, `authenticate()` and raftdjango's waits
 idle/                 finds and reports the line at which a lock holder waits
 row_locks.py          `select_for_update()`
 consistent_reads.py   delays reads until the local file is recent enough

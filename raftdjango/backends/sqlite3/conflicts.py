@@ -60,6 +60,11 @@ ADVICE_BY_YIELD = {
         "that it reads, read them with select_for_update() before that call, and continue within "
         f"{ROW_LOCK_TIMEOUT_S:g} s. Row locks are also lost if the local raftnode stops."
     ),
+    VoluntaryYield.WAITING: (
+        "This transaction released the write lock while it waited for another process, for example "
+        "in cache.lock(), lock() or AsyncResult.get(). Read the rows that the other process "
+        "changes only after the wait, or wait before the transaction begins."
+    ),
     VoluntaryYield.PASSWORD: (
         "This transaction released the write lock while authenticate() hashed a password. With "
         "ATOMIC_REQUESTS, decorate the login view with non_atomic_requests. Otherwise, call "
@@ -97,7 +102,7 @@ def lock_event(state: TransactionState) -> LockEvent.Event:
     """Return the lock event that reports a replay conflict to the raftnode."""
     if state.had_outage:
         return LockEvent.CONFLICT_OUTAGE
-    if state.voluntary_yield is VoluntaryYield.REQUESTED:
+    if state.voluntary_yield in (VoluntaryYield.REQUESTED, VoluntaryYield.WAITING):
         return LockEvent.CONFLICT_YIELDED
     if state.mode.is_firm and state.voluntary_yield is None:
         return LockEvent.CONFLICT_IMMEDIATE

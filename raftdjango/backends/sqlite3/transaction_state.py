@@ -73,6 +73,7 @@ class VoluntaryYield(Enum):
 
     REQUESTED = "The application called yield_lock()."
     PASSWORD = "authenticate() hashed a password."  # noqa: S105 - not a password
+    WAITING = "raftdjango waited for another process, which might have needed the lock."
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""Releases the write lock on behalf of `yield_lock()` and `authenticate()`.
+"""Releases the write lock on behalf of `yield_lock()`, `authenticate()` and raftdjango's waits.
 
 An application calls `yield_lock()` just before a side effect, such as a payment. A conflict is
 harmless before that side effect, but costly after it. Unlike a yield that the watchdog forces, this
@@ -6,6 +6,9 @@ yield therefore confirms that the transaction's rows are locked and its keys are
 has failed, it replays the transaction at once, so that any conflict precedes the side effect.
 
 `authenticate()` only yields in a transaction that has not written. See `patches/logins.py`.
+
+A wait, for example for `cache.lock()`, yields in the same way as `yield_lock()`. See
+`transaction/yielding.py`.
 """
 
 from __future__ import annotations
@@ -58,12 +61,15 @@ class VoluntaryYields:
         state.raise_if_aborted()
         if not self._can_yield() or state.voluntary_yield is VoluntaryYield.REQUESTED:
             return
-        if state.history.has_writes or self._lock.locked_rows:
-            self._protect_and_yield()
-        elif self._lock.hold is not None:
-            self._yield(VoluntaryYield.REQUESTED)
+        self._yield_safely(VoluntaryYield.REQUESTED)
 
-    def _protect_and_yield(self) -> None:
+    def _yield_safely(self, reason: VoluntaryYield) -> None:
+        if self.state.history.has_writes or self._lock.locked_rows:
+            self._protect_and_yield(reason)
+        elif self._lock.hold is not None:
+            self._yield(reason)
+
+    def _protect_and_yield(self, reason: VoluntaryYield) -> None:
         executor = self._executor
         state = self.state
         for attempt in range(1, ATTEMPTS_MAX + 1):
@@ -85,7 +91,7 @@ class VoluntaryYields:
                 state.record_missed_row_lock()
                 self._lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True, renew=True)
             elif is_current and state.keys.are_reserved:
-                state.record_voluntary_yield(VoluntaryYield.REQUESTED)
+                state.record_voluntary_yield(reason)
                 self._lock.record_requested_yield()
                 return
         executor.prepare(needs_lock=True)  # Blocking other writers is better than failing later.
@@ -100,6 +106,35 @@ class VoluntaryYields:
         self.state.start_preparing()
         self._executor.yield_lock(is_voluntary=True)
         self.state.record_voluntary_yield(reason)
+
+    # -- Waits ------------------------------------------------------------------------------------
+
+    @exclusive
+    def before_waiting(self) -> bool:
+        """Release the write lock if the transaction holds it, and return whether it did."""
+        if self._lock.hold is None or not self._can_yield():
+            return False
+        self._yield_safely(VoluntaryYield.WAITING)
+        return self._lock.hold is None
+
+    @exclusive
+    def after_waiting_for_lock(self) -> None:
+        """Acquire the write lock again, and move the transaction to the latest data.
+
+        The code that the other lock protects must see what the previous holder has written, and any
+        conflict must precede that code's side effects. A reader that has neither `KEEP_LOCK` nor
+        the IMMEDIATE mode stays on its snapshot, for the same reason as in `after_hashing()`.
+        """
+        state = self.state
+        if self._can_yield() and (state.mode.is_firm or state.history.has_writes):
+            state.resume_locking_for_queries()
+            self._lock_for_queries()
+
+    @exclusive
+    def forget_polling(self, table: str, start: int) -> None:
+        """Leave the queries of `table` after the first `start` statements out of any replay."""
+        if self._can_yield():
+            self.state.history.forget_queries(lambda step: f'FROM "{table}"' in step.sql, start)
 
     # -- authenticate() ---------------------------------------------------------------------------
 

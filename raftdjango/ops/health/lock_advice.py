@@ -65,8 +65,9 @@ ADVICE_BY_EVENT = {
         "writers wait, or atomic_retry to retry the transaction."
     ),
     "conflict_yielded": _(
-        "A transaction called yield_lock(), and data that it had read was then changed. Read "
-        "contended rows with select_for_update() before that call."
+        "A transaction called yield_lock() or waited, for example in cache.lock(), and data that "
+        "it had read was then changed. Read contended rows with select_for_update() before "
+        "yield_lock(), or only after the wait."
     ),
     "conflict_immediate": _(
         'A transaction had to yield the write lock despite KEEP_LOCK or its "IMMEDIATE" mode, and '

@@ -69,7 +69,7 @@ def test_a_loop_on_the_tests_own_thread_shares_the_tests_entries(cache):
 
 @in_test_case
 def test_a_call_finishes_while_the_tests_thread_waits_for_the_loop(cache, monkeypatch):
-    monkeypatch.setattr(event_loop, "TEST_THREAD_TIMEOUT_S", 0)
+    monkeypatch.setattr(event_loop, "CALLING_THREAD_TIMEOUT_S", 0)
     finished = threading.Event()
 
     async def increment():

@@ -17,6 +17,8 @@ from raftdjango.celery import send
 from raftdjango.celery.models import QueuedTask
 from raftdjango.transaction import transaction_mode
 from tests.raftdjango.celery.broker.messages import queued
+from tests.support.backend.block_support import create, has_lock, names
+from tests.support.backend.helpers import elsewhere
 
 pytestmark = [
     pytest.mark.extended,
@@ -122,6 +124,27 @@ def test_a_transaction_receives_an_external_result_after_yielding_to_the_worker(
         echo.delay()
         worker.submit(work)
         assert result.get(interval=0.001) == 7
+
+
+@pytest.mark.parametrize("backend", [DATABASE, EXTERNAL])
+@pytest.mark.parametrize("canvas", ["task", "group"])
+def test_a_wait_releases_the_write_lock_for_the_worker(app, backend, canvas):
+    echo = echo_task(app, backend)
+    result = CANVASES[canvas](echo).delay()
+
+    def work():
+        for task in getattr(result, "results", [result]):
+            app.backend.mark_as_done(task.id, 7)
+
+    def sleep(seconds):
+        assert not has_lock()
+        elsewhere(work)
+
+    with patch("celery.backends.base.time", wraps=time) as clock, transaction.atomic():
+        clock.sleep.side_effect = sleep
+        create("ada")
+        assert result.get(timeout=600) == (7 if canvas == "task" else [7, 7])
+    assert names() == ["ada"]
 
 
 def test_finished_ignored_and_eager_tasks_return_their_results(app):

@@ -39,7 +39,7 @@ class ReplicationError(OperationalError):
 class TransactionConflict(ReplicationError):
     """Another transaction modified data that this transaction had read.
 
-    Nothing was written, so it is safe to retry the transaction.
+    Nothing was written, so the transaction can be retried, unless its code has other side effects.
     """
 
     def __init__(

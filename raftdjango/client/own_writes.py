@@ -27,6 +27,8 @@ class WriteTracker(dict[str, int]):
         """Whether a transaction was applied."""
         self.undecided: set[bytes] = set()
         """The ids of the proposals that are in flight or whose outcome is unknown."""
+        self.may_have_side_effects = False
+        """Whether a transaction yielded or paused, as it does for a call to a payment service."""
 
     @property
     def may_have_written(self) -> bool:
@@ -97,6 +99,12 @@ def record_commit() -> None:
     """Record that a transaction was applied."""
     for record in _active_records():
         record.committed = True
+
+
+def record_possible_side_effect() -> None:
+    """Record that a transaction's code may have done something that a rollback cannot undo."""
+    for record in _active_records():
+        record.may_have_side_effects = True
 
 
 def record_write(alias: str, log_index: int) -> None:

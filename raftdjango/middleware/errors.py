@@ -36,7 +36,8 @@ class ClusterErrorMiddleware(Middleware):
     """Converts a view's replication errors into responses that indicate whether a retry is safe.
 
     Transient errors result in a 503 response, and `CommitUncertain` results in a 504 response. The
-    `Retry-After` header is only set if the request is known to have saved nothing.
+    `Retry-After` header is only set if the request is known to have saved nothing, and none of its
+    transactions has yielded or paused, as it would for a payment.
     """
 
     retry_after_s: ClassVar[int] = 5
@@ -82,6 +83,9 @@ class ClusterErrorMiddleware(Middleware):
                 "Only some of your changes were saved. Check what was saved before trying again."
             )
             return _error_response(request, 503, {"code": "partly_saved", "detail": detail})
+        if writes.may_have_side_effects:
+            detail = interrupted_detail()
+            return _error_response(request, 503, {"code": "interrupted", "detail": detail})
         detail = gettext("Nothing was saved. Please try again in a moment.")
         response = _error_response(request, 503, {"code": "unavailable", "detail": detail})
         response.headers["Retry-After"] = str(self.retry_after_s)
@@ -94,6 +98,14 @@ class ClusterErrorMiddleware(Middleware):
             "trying again."
         )
         return _error_response(request, 504, {"code": "uncertain", "detail": detail})
+
+
+def interrupted_detail() -> str:
+    """Return the message for a failed request that may have had a side effect."""
+    return gettext(
+        "Your request could not be completed, but part of it, such as a payment or an email, may "
+        "already have been carried out. Please check whether that has happened."
+    )
 
 
 def underlying_replication_error(error: BaseException | None) -> ReplicationError | None:

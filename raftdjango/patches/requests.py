@@ -31,7 +31,11 @@ from raftdjango.conf import replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ReplicationError
-from raftdjango.middleware.errors import WRITE_RECORD_ATTRIBUTE, underlying_replication_error
+from raftdjango.middleware.errors import (
+    WRITE_RECORD_ATTRIBUTE,
+    interrupted_detail,
+    underlying_replication_error,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -118,10 +122,18 @@ def _is_session_unchanged(middleware: SessionMiddleware, request: HttpRequest) -
 
 
 def _session_not_saved_response(request: HttpRequest) -> HttpResponse:
-    """Return a 503 response. Suggest a retry unless the view is known to have committed a write."""
+    """Return a 503 response. Suggest a retry only if the view seems to have had no effect."""
     write_record = getattr(request, WRITE_RECORD_ATTRIBUTE, None)
+    if write_record is None:
+        # Without `ClusterErrorMiddleware`, nothing is known about the view but its method.
+        may_have_side_effects = request.method not in SAFE_METHODS
+    else:
+        may_have_side_effects = write_record.may_have_side_effects
     if write_record is not None and write_record.committed:
         text = "Only some of your changes were saved. Check what was saved before trying again."
+        headers: dict[str, str] = {}
+    elif may_have_side_effects:
+        text = interrupted_detail()
         headers = {}
     else:
         text = "This site cannot save changes right now. Please try again in a few seconds."

@@ -21,6 +21,10 @@ if TYPE_CHECKING:
     from raftdjango.client import Outcome
 
 RETRY_ADVICE = "Nothing was written. Retry the transaction."
+SIDE_EFFECT_ADVICE = (
+    "Nothing was written, but the transaction had yielded or paused, so its code may already have "
+    "had a side effect such as a payment. Running that code again would repeat the side effect."
+)
 SCHEMA_CHANGED_MESSAGE = "The database schema changed while this transaction was running."
 GENERIC_CONFLICT_MESSAGE = f"A conflicting transaction committed first. {RETRY_ADVICE}"
 MIGRATION_LOCK_LOST = (

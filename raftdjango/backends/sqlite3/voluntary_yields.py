@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from raftdjango.backends.sqlite3 import conflicts
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.transaction_state import Phase, VoluntaryYield, exclusive
+from raftdjango.client import own_writes
 from raftdjango.entries import WaitPolicy
 from raftdjango.wire.lock_limits import LOCKED_ROWS_MAX
 
@@ -59,9 +60,12 @@ class VoluntaryYields:
         """Release the write lock, but keep the transaction's rows locked and its keys leased."""
         state = self.state
         state.raise_if_aborted()
-        if not self._can_yield() or state.voluntary_yield is VoluntaryYield.REQUESTED:
-            return
-        self._yield_safely(VoluntaryYield.REQUESTED)
+        if self._can_yield() and state.voluntary_yield is not VoluntaryYield.REQUESTED:
+            self._yield_safely(VoluntaryYield.REQUESTED)
+        # An error above precedes the side effect, so it remains safe to retry.
+        if state.phase is Phase.ACTIVE and not self._router.in_autocommit:
+            state.record_possible_side_effect()
+            own_writes.record_possible_side_effect()  # A `TestCase` never ends its transaction.
 
     def _yield_safely(self, reason: VoluntaryYield) -> None:
         if self.state.history.has_writes or self._lock.locked_rows:

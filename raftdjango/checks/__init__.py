@@ -18,6 +18,7 @@ topic, with the same ranges for errors and warnings:
 from __future__ import annotations
 
 from raftdjango.checks.archive import check_archive
+from raftdjango.checks.atomic_requests import check_atomic_requests
 from raftdjango.checks.backups import check_backups
 from raftdjango.checks.cache_libraries import check_cachalot, check_filling_apps, check_throttles
 from raftdjango.checks.caches import check_caches
@@ -51,6 +52,7 @@ from raftdjango.checks.web_server import check_health_url, check_static_files
 
 __all__ = [
     "check_archive",
+    "check_atomic_requests",
     "check_backups",
     "check_cachalot",
     "check_caches",

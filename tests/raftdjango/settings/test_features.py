@@ -57,6 +57,13 @@ def test_tuples_stay_tuples_and_apps_are_not_repeated():
     )
 
 
+def test_extra_databases_do_not_inherit_atomic_requests():
+    settings = project()
+    settings["DATABASES"]["default"]["ATOMIC_REQUESTS"] = True
+    databases = configured(settings, cache=True, uploads=True)["DATABASES"]
+    assert [alias for alias in databases if "ATOMIC_REQUESTS" in databases[alias]] == ["default"]
+
+
 def test_another_database_is_replaced_only_on_request():
     postgresql = {
         "ENGINE": "django.db.backends.postgresql",

@@ -27,6 +27,7 @@ SUBJECTS = {
         Benchmark("waiting", "pages.waiting", "What does waiting inside a transaction cost?"),
         Benchmark("web", "web.benchmark", "What do the proxy, slow visitors and threads cost?"),
         Benchmark("rush", "rush.benchmark", "What happens when too many visitors arrive?"),
+        Benchmark("outages", "pages.outages", "How fast are an API's reads during an outage?"),
     ],
     "Writes": [
         Benchmark("rows", "writes.rows", "How many rows can the ORM write per second?"),

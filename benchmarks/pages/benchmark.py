@@ -23,7 +23,7 @@ from benchmarks.common.conditions import hardware_and_versions
 from benchmarks.common.timing import add_seconds_option
 from benchmarks.pages.measuring import CONCURRENT_WORKLOADS, SINGLE_USER_PAGES, Customers
 from benchmarks.pages.network import Network
-from benchmarks.pages.report import RESULTS, tables
+from benchmarks.pages.report import COMPARED_PREFIX, RESULTS, tables
 from benchmarks.pages.results import Results, Run
 from benchmarks.pages.sites import (
     MACHINES,
@@ -59,6 +59,16 @@ def setting(text: str) -> tuple[str, Any]:
     return key, json.loads(value)
 
 
+def add_compare_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--compare",
+        nargs="+",
+        default=[],
+        metavar="CHECKOUT",
+        help="also measure the raftdjango of this directory, or a release such as 0.7",
+    )
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--delays", nargs="+", type=float, default=[1], help="round-trip times, in ms")
@@ -79,13 +89,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="KEY=JSON",
         help="additional keys of RAFTDJANGO, for the system raftdjango only",
     )
-    add(
-        "--compare",
-        nargs="+",
-        default=[],
-        metavar="CHECKOUT",
-        help="also measure the raftdjango of this directory",
-    )
+    add_compare_option(parser)
     add("--shards", type=int, default=0, help="also measure raftdjango with this many shards")
     add("--workers", type=int, default=WORKERS, help="the web processes on each machine")
     add("--rounds", type=int, default=3)
@@ -103,9 +107,13 @@ def make_sites(options: argparse.Namespace, setup: Setup) -> Iterator[Site]:
             yield SITES[name](name, setup)
     if options.shards:
         yield Sharded(setup, options.shards, **dict(options.settings))
+    yield from compared_sites(options, setup)
+
+
+def compared_sites(options: argparse.Namespace, setup: Setup) -> Iterator[RaftDjango]:
     for checkout in options.compare:
         root = source_directory(checkout, setup.directory)
-        yield RaftDjango(f"at {Path(checkout).resolve().name}", setup, root)
+        yield RaftDjango(f"{COMPARED_PREFIX}{Path(checkout).resolve().name}", setup, root)
 
 
 def measures(options: argparse.Namespace) -> Iterator[Measure]:
@@ -116,7 +124,8 @@ def measures(options: argparse.Namespace) -> Iterator[Measure]:
             )
         else:
             seconds = SHORT_ROUND_SHARE * options.seconds
-            for machine in MACHINES[:2]:  # The third machine is equivalent to the second.
+            # The second machine leads the cache's database, so the third is the worst case.
+            for machine in (MACHINES[0], MACHINES[2]):
                 yield partial(
                     Customers.run_single_user, page=name, machine=machine, seconds=seconds
                 )
@@ -216,7 +225,7 @@ def start_sites(cleanup: ExitStack, sites: Iterable[Site]) -> list[Site]:
 def main(options: argparse.Namespace) -> None:
     results = Results(options.command, versions(), load=os.getloadavg()[0])
     with ExitStack() as cleanup:
-        setup = make_setup(cleanup, options.workers)
+        setup = make_setup(cleanup, options.workers, counts_calls=True)
         sites = start_sites(cleanup, make_sites(options, setup))
         uvloop.run(measure(options, sites, setup.network, results))
     print(*tables(results).values(), sep="\n\n")

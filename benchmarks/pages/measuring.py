@@ -6,13 +6,22 @@ import asyncio
 import itertools
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from benchmarks.pages.results import Run
 from benchmarks.pages.sites import MACHINES, Site
 from benchmarks.pages.users import PAGES, Page, User, Visit
 
-SINGLE_USER_PAGES = ("product", "list", "create", "admin", "checkout")
+SINGLE_USER_PAGES = (
+    "product",
+    "list",
+    "api",
+    "api-cache",
+    "create",
+    "create-cache",
+    "admin",
+    "checkout",
+)
 """The pages that a single user requests on each machine."""
 CONCURRENT_WORKLOADS = {
     "checkouts": ["checkout"],
@@ -28,6 +37,10 @@ CATCH_UP_MAX_S = 30.0
 
 class WrongData(Exception):
     """A machine's data does not match the responses that the users received."""
+
+
+def _calls(visits: Iterable[Visit]) -> list[int]:
+    return [visit.calls for visit in visits if visit.calls is not None]
 
 
 class Customers:
@@ -122,4 +135,6 @@ class Customers:
                     pages += inside_s / took_s
                     times_ms.setdefault(user.machine, []).append(round(took_s * 1000, 2))
         errors = sum(not visit.ok for _, visits in users for visit in visits)
-        return Run(self.site.name, workload, len(users), pages / (to_s - from_s), times_ms, errors)
+        run = Run(self.site.name, workload, len(users), pages / (to_s - from_s), times_ms, errors)
+        run.calls = _calls(visit for _, visits in users for visit in visits)
+        return run

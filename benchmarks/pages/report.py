@@ -6,12 +6,14 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.common.tables import figure, markdown, ratio
-from benchmarks.pages.results import FIRST, OTHERS, Results, rate, time_ms
+from benchmarks.pages.results import FIRST, OTHERS, Results, Run, mean_calls, rate, time_ms
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "artifacts/pages.json"
 WAITING_RESULTS = ROOT / "artifacts/waiting.json"
 OURS = "raftdjango"
+COMPARED_PREFIX = "at "
+"""The start of the name of a system that runs another release or checkout."""
 
 
 def reference(results: Results) -> str:
@@ -35,6 +37,37 @@ def one_user(results: Results, machines: tuple[str, ...]) -> str:
     head = [f"Latency on {location} (ms)", "Round trip (ms)", *results.systems]
     head.append(f"Ratio to {reference(results)}")
     return markdown(head, rows) if rows else ""
+
+
+def differences(results: Results) -> str:
+    """Return the table of how much longer a single user waits than with another release."""
+    other = reference(results)
+    if not other.startswith(COMPARED_PREFIX) or OURS not in results.systems:
+        return ""
+    rows = []
+    for page, users in results.workloads:
+        for delay in results.round_trips_ms if users == 1 else []:
+            ours = results.select(OURS, page, users, delay)
+            theirs = results.select(other, page, users, delay)
+            cells = [_difference(ours, theirs, machines) for machines in (FIRST, OTHERS)]
+            calls = f"{figure(mean_calls(ours))} ({figure(mean_calls(theirs))})"
+            rows.append([f"`{page}`", f"{delay:g}", *cells, calls])
+    head = [
+        f"Latency in ms (more than {other})",
+        "Round trip (ms)",
+        "On the leader's machine",
+        "On another machine",
+        f"Calls to the raftnode ({other})",
+    ]
+    return markdown(head, rows) if rows else ""
+
+
+def _difference(ours: list[Run], theirs: list[Run], machines: tuple[str, ...]) -> str:
+    our_ms = time_ms(ours, machines)
+    their_ms = time_ms(theirs, machines)
+    if our_ms is None or their_ms is None:
+        return ""
+    return f"{figure(our_ms)} ({our_ms - their_ms:+.1f})"
 
 
 def many_users(results: Results) -> str:
@@ -116,6 +149,7 @@ def tables(results: Results) -> dict[str, str]:
     parts = {
         "other-machine": one_user(results, OTHERS),
         "first-machine": one_user(results, FIRST),
+        "differences": differences(results),
         "many-users": many_users(results),
         "shards": shards(results),
         "conditions": conditions(results),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from typing import Self
 
 FIRST = ("n1",)
@@ -29,6 +29,8 @@ class Run:
     """The share of the machine's processor time that was used."""
     bystander_ms: list[float] = field(default_factory=list)
     """The durations of the unrelated writes that the `waiting` benchmark makes."""
+    calls: list[int] = field(default_factory=list)
+    """The number of calls that each request made to the raftnode."""
 
 
 @dataclass
@@ -85,6 +87,12 @@ def bystander_ms(runs: list[Run]) -> float | None:
     """Return the median duration of the unrelated writes."""
     times_ms = [ms for run in runs for ms in run.bystander_ms]
     return median(times_ms) if times_ms else None
+
+
+def mean_calls(runs: list[Run]) -> float | None:
+    """Return the mean number of calls to the raftnode per request."""
+    calls = [count for run in runs for count in run.calls]
+    return mean(calls) if calls else None
 
 
 def time_ms(runs: list[Run], machines: tuple[str, ...]) -> float | None:

@@ -40,6 +40,8 @@ WORKERS = 4
 """The number of web processes that a deploy chooses for a machine with two cores and 2 GB."""
 THREADS = 6
 """The number of threads in each web process of the systems that raftdjango is compared with."""
+RESTART_DELAY_S = 1
+"""The time after which systemd restarts a raftnode that has died."""
 ACTIVITY_DELAY_S = 1.3
 """The time within which the members report their activity to each other."""
 
@@ -55,6 +57,8 @@ class Setup:
     urlconf: str = "shop.urls"
     payment_ms: float | None = None
     """The time that a payment takes in `shop.waiting`."""
+    counts_calls: bool = False
+    """Whether raftdjango's responses report their calls to the raftnode. This requires WSGI."""
 
 
 def source_directory(checkout: str, scratch: Path) -> Path:
@@ -118,6 +122,7 @@ class Site(ABC):
         settings = self.settings(name) | {
             "ROOT_URLCONF": self.setup.urlconf,
             "PAYMENT_MS": self.setup.payment_ms,
+            "COUNTS_CALLS": self.setup.counts_calls,
             "SERVER": self.server,
         }
         return {
@@ -284,9 +289,25 @@ class RaftDjango(Site):
 
     def cut_power(self, alias: str) -> None:
         """Silence the leader's machine. Killing it would close its connections and alert peers."""
-        leader = wait_until(lambda: self.cluster.status("n1", alias).get("leader"), "a leader")
+        leader = self._leader_of(alias)
         self.machines[self.cluster.names.index(leader)].freeze()
         self.cluster.signal(signal.SIGSTOP, leader)
+
+    def kill_leader(self, alias: str) -> None:
+        """Kill the leader's raftnode, and start it again as systemd would."""
+        leader = self._leader_of(alias)
+        self.cluster.kill(leader)
+        time.sleep(RESTART_DELAY_S)
+        self.cluster.start(leader)
+
+    def restart_raftnodes(self) -> None:
+        """Restart one raftnode after another, without diverting the visitors."""
+        for name in MACHINES:
+            self.cluster.restart_with(name, self.root)
+            self.cluster.await_ready(name)
+
+    def _leader_of(self, alias: str) -> str:
+        return wait_until(lambda: self.cluster.status("n1", alias).get("leader"), "a leader")
 
     def settle(self) -> None:
         for machine in self.machines:

@@ -22,6 +22,8 @@ pages:
 faults, which begin after a sixth of the rush:
   stall      a transaction keeps the default database's write lock for 6 seconds
   power-cut  all processes on the leader's machine freeze, and new visitors avoid it
+  kill       the leader's raftnode is killed, and is started again a second later
+  restart    the raftnodes restart one after another, while all machines keep getting visitors
 
 The default plan takes about 25 minutes, and --systems selects a part of it. Any option under
 "custom plan" replaces it with all combinations of those options.
@@ -60,6 +62,7 @@ CUSTOM_DEFAULTS = {
     "servers": ["wsgi"],
     "delays": [0],
     "pages": ["checkout"],
+    "readers": ["browser"],
     "faults": [None],
     "loads": [],
     "rates": [],
@@ -80,7 +83,7 @@ def system_name(text: str) -> str:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--systems", nargs="+", type=system_name, help="current, postgresql, 0.6 or a checkout")
+    add("--systems", nargs="+", type=system_name, help="current, postgresql, 0.7 or a checkout")
     add("--seconds", type=positive_seconds, default=60, help="the duration of a rush")
     add(
         "--calm-seconds",
@@ -102,6 +105,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--servers", nargs="+", choices=plan.SERVERS, help="default: wsgi")
     add("--delays", nargs="+", type=float, help="round-trip times in ms; default: 0")
     add("--pages", nargs="+", choices=plan.PAGES, help="default: checkout")
+    add("--readers", nargs="+", choices=plan.READERS, help="default: browser")
     add("--faults", nargs="+", choices=plan.FAULTS, help="default: no fault")
     add(
         "--loads",
@@ -125,11 +129,20 @@ def _combinations(options: argparse.Namespace) -> Iterator[Rush]:
     amounts = [{"load": load} for load in options.loads]
     amounts += [{"rate": rate} for rate in options.rates]
     systems = options.systems or [plan.CURRENT]
-    for system, server, delay, page, fault in itertools.product(
-        systems, options.servers, options.delays, options.pages, options.faults
+    for system, server, delay, page, reader, fault in itertools.product(
+        systems, options.servers, options.delays, options.pages, options.readers, options.faults
     ):
         for amount in amounts or [{"load": plan.FAULT_LOAD if fault else 2}]:
-            yield Rush(system, server, delay, options.seconds, page=page, fault=fault, **amount)
+            yield Rush(
+                system,
+                server,
+                delay,
+                options.seconds,
+                page=page,
+                reader=reader,
+                fault=fault,
+                **amount,
+            )
 
 
 def start_site(system: str, options: argparse.Namespace, cleanup: ExitStack) -> Site:

@@ -49,15 +49,16 @@ class Measurer:
         self._round_s = round_s
         self._given_capacity = capacity
         self._visitors = Visitors(site.machines, site.session)
-        self._calm: dict[tuple[str, float, str], Calm] = {}
+        self._calm: dict[tuple[str, float, str, str], Calm] = {}
         self._warm_pages: set[str] = set()
 
     def measure(self, rush: Rush) -> Result:
         site = self._site
+        read = partial(self._visitors.read, rush.reader)
         write = partial(self._visitors.write, rush.page)
-        calm = self._prepare(rush, write)
+        calm = self._prepare(rush, read, write)
         before = site.counters()
-        result, writes = asyncio.run(self._run(rush, calm, write))
+        result, writes = asyncio.run(self._run(rush, calm, read, write))
         if after := site.counters():
             after.subtract(before)
             result.elections = after["terms"]
@@ -84,40 +85,40 @@ class Measurer:
         self._site.serve(server)
         self._warm_pages.clear()
 
-    def _prepare(self, rush: Rush, write: Action) -> Calm:
+    def _prepare(self, rush: Rush, read: Action, write: Action) -> Calm:
         if self._site.server != rush.server:
             self._restart(rush.server)
         self._site.setup.network.set_round_trip(rush.round_trip_ms)
         if rush.page not in self._warm_pages:
-            asyncio.run(self._warm_up(write))
+            asyncio.run(self._warm_up(read, write))
             self._warm_pages.add(rush.page)
-        key = (rush.server, rush.round_trip_ms, rush.page)
+        key = (rush.server, rush.round_trip_ms, rush.page, rush.reader)
         if key not in self._calm:
-            self._calm[key] = asyncio.run(self._measure_calm(write))
+            self._calm[key] = asyncio.run(self._measure_calm(read, write))
         return self._calm[key]
 
-    async def _warm_up(self, write: Action) -> None:
+    async def _warm_up(self, read: Action, write: Action) -> None:
         workers = len(self._site.machines) * self._site.setup.workers
-        for action in [self._visitors.read, write] * 2:
+        for action in [read, write] * 2:
             summary = Summary.of(await asyncio.gather(*(action() for _ in range(2 * workers))))
             if SERVED not in summary.outcomes:
                 log = self._site.log()
                 raise RuntimeError(f"The warm-up failed with {summary.outcomes}.\n{log}")
 
-    async def _measure_calm(self, write: Action) -> Calm:
-        reads = await open_loop(self._visitors.read, READS_PER_S, self._round_s / 2)
+    async def _measure_calm(self, read: Action, write: Action) -> Calm:
+        reads = await open_loop(read, READS_PER_S, self._round_s / 2)
         writes = await closed_loop(write, 1, self._round_s / 2)
-        capacity, users = await self._find_capacity(write)
+        capacity, users = await self._find_capacity(read, write)
         return Calm(Summary.of(reads).median_ms, Summary.of(writes).median_ms, capacity, users)
 
-    async def _find_capacity(self, write: Action) -> tuple[float, int | None]:
+    async def _find_capacity(self, read: Action, write: Action) -> tuple[float, int | None]:
         if self._given_capacity:
             return self._given_capacity, None
         rounds = [(0.0, 0)]
         for users in USERS:
             start_s = time.monotonic()
             _, writes = await asyncio.gather(
-                open_loop(self._visitors.read, READS_PER_S, self._round_s),
+                open_loop(read, READS_PER_S, self._round_s),
                 closed_loop(write, users, self._round_s),
             )
             rounds.append((served_rate(writes, start_s, time.monotonic() - start_s), users))
@@ -125,13 +126,15 @@ class Measurer:
                 break
         return max(rounds)
 
-    async def _run(self, rush: Rush, calm: Calm, write: Action) -> tuple[Result, list[Visit]]:
+    async def _run(
+        self, rush: Rush, calm: Calm, read: Action, write: Action
+    ) -> tuple[Result, list[Visit]]:
         rate = rush.rate or rush.load * calm.capacity
         roles = self._site.processes()
         start_s = time.monotonic()
         writes, reads, health_checks, _, *usage = await asyncio.gather(
             open_loop(write, rate, rush.seconds),
-            open_loop(self._visitors.read, READS_PER_S, rush.seconds),
+            open_loop(read, READS_PER_S, rush.seconds),
             open_loop(self._visitors.check_health, HEALTH_CHECKS_PER_S, rush.seconds),
             self._cause_fault(rush),
             *(asyncio.to_thread(_watch, pids, rush.seconds) for pids in roles.values()),
@@ -157,6 +160,13 @@ class Measurer:
         await asyncio.sleep(rush.fault_at_s)
         if rush.fault == "power-cut":
             await asyncio.to_thread(self._site.cut_power, PAGES[rush.page])
+        elif rush.fault == "kill":
+            await asyncio.to_thread(self._site.kill_leader, PAGES[rush.page])
+        elif rush.fault == "restart":
+            end_s = time.monotonic() + rush.seconds - rush.fault_at_s
+            await asyncio.to_thread(self._site.restart_raftnodes)
+            if time.monotonic() > end_s:
+                print("The rush ended before the last restart did. Increase --seconds.")
         elif rush.fault == "stall":
             visit = await self._visitors.request(f"POST /stall/{STALL_S}")
             if visit.outcome != SERVED:

@@ -17,7 +17,8 @@ PAGES = {
     "upload": "files",
 }
 """The alias of the database to which each page writes."""
-FAULTS = ("stall", "power-cut")
+READERS = ("browser", "api")
+FAULTS = ("stall", "power-cut", "kill", "restart")
 FAULT_LOAD = 0.7
 STALL_S = 6
 
@@ -33,6 +34,7 @@ class Rush:
     rate: float | None = None
     page: str = "checkout"
     fault: str | None = None
+    reader: str = "browser"
 
     @property
     def is_supported(self) -> bool:
@@ -48,9 +50,10 @@ class Rush:
     def __str__(self) -> str:
         load = f"{self.load:g} x capacity" if self.load else f"{self.rate:g}/s"
         fault = f", {self.fault}" if self.fault else ""
+        readers = ", API readers" if self.reader == "api" else ""
         return (
             f"{self.system}, {self.server}, {self.round_trip_ms:g} ms, "
-            f"{self.page} at {load} for {self.seconds:g} s{fault}"
+            f"{self.page} at {load} for {self.seconds:g} s{readers}{fault}"
         )
 
 
@@ -62,7 +65,10 @@ def default_plan(seconds: float) -> list[Rush]:
         return [Rush(system, server, round_trip_ms, s, load) for load, s in durations.items()]
 
     def faults(system: str, duration_s: float) -> list[Rush]:
-        return [Rush(system, "wsgi", 20, duration_s, FAULT_LOAD, fault=fault) for fault in FAULTS]
+        return [
+            Rush(system, "wsgi", 20, duration_s, FAULT_LOAD, fault=fault)
+            for fault in ("stall", "power-cut")
+        ]
 
     return [
         *curve(CURRENT, "asgi", 0, 2),

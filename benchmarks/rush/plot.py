@@ -81,11 +81,11 @@ def draw(results: list[Result]) -> str:
 
 
 def _select(results: list[Result]) -> list[Result]:
-    """Return the checkouts without a fault. For each load, keep only the longest rush."""
+    """Return the longest rush of each load among the checkouts with browsers and no fault."""
     longest: dict[object, Result] = {}
     for result in results:
         rush = result.rush
-        if rush.page == "checkout" and not rush.fault:
+        if rush.page == "checkout" and rush.reader == "browser" and not rush.fault:
             key = (rush.system, rush.server, rush.round_trip_ms, rush.load, rush.rate)
             longest[key] = max(result, longest.get(key, result), key=attrgetter("rush.seconds"))
     return list(longest.values())

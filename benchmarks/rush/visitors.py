@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing
 from typing import NamedTuple
 
+from benchmarks.common.headers import FORWARDED, api_headers, browser_headers, header_lines
 from benchmarks.pages.machines import Machine
-from benchmarks.pages.users import request_headers
 
 GIVE_UP_S = 30
 HEALTH_TIMEOUT_S = 5
@@ -47,16 +47,22 @@ Action = Callable[[], Awaitable[Visit]]
 
 
 class Visitors:
-    """Sends each request to a random machine that has power, as a load balancer would."""
+    """Sends each request to a random machine that has power, as a load balancer would.
+
+    Each request comes from another visitor, so it has no cookie from an earlier write.
+    """
 
     def __init__(self, machines: list[Machine], session: str) -> None:
         self._machines = machines
         self._random = random.Random(1)
         self._numbers = itertools.count(FIRST_NUMBER)
         self._health_checks = itertools.cycle(machines)
-        self._headers = request_headers(session)
+        self._browser = header_lines(browser_headers(session))
+        self._api_client = header_lines(api_headers(session))
 
-    async def read(self) -> Visit:
+    async def read(self, reader: str) -> Visit:
+        if reader == "api":
+            return await self.request("GET /api/products/1", headers=self._api_client)
         return await self.request("GET /products/1")
 
     async def write(self, page: str) -> Visit:
@@ -67,14 +73,18 @@ class Visitors:
 
     async def check_health(self) -> Visit:
         machine = next(machine for machine in self._health_checks if machine.has_power)
-        return await self._visit(machine, "GET /raft/health", b"", HEALTH_TIMEOUT_S)
+        return await self._visit(
+            machine, "GET /raft/health", header_lines(FORWARDED), b"", HEALTH_TIMEOUT_S
+        )
 
-    async def request(self, line: str, body: bytes = b"") -> Visit:
+    async def request(self, line: str, body: bytes = b"", headers: str = "") -> Visit:
         machine = self._random.choice([machine for machine in self._machines if machine.has_power])
-        return await self._visit(machine, line, body, GIVE_UP_S)
+        return await self._visit(machine, line, headers or self._browser, body, GIVE_UP_S)
 
-    async def _visit(self, machine: Machine, line: str, body: bytes, timeout_s: float) -> Visit:
-        head = f"{line} HTTP/1.1\r\n{self._headers}Content-Length: {len(body)}\r\n"
+    async def _visit(
+        self, machine: Machine, line: str, headers: str, body: bytes, timeout_s: float
+    ) -> Visit:
+        head = f"{line} HTTP/1.1\r\n{headers}Connection: close\r\nContent-Length: {len(body)}\r\n"
         if body:
             head += "Content-Type: multipart/form-data; boundary=part\r\n"
         began_s = time.monotonic()

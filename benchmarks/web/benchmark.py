@@ -24,6 +24,7 @@ from statistics import mean, median
 import django
 from django.test import override_settings
 
+from benchmarks.common.headers import NAVIGATION, header_lines
 from benchmarks.common.tables import figure, markdown
 from benchmarks.common.timing import add_seconds_option
 from raftdjango.web.command import server_command
@@ -45,10 +46,11 @@ SERVERS = {
 MAIN_SERVERS = ["Sync workers", "WSGI", "ASGI"]
 SLOW_VISITORS = 200
 SLOW_BYTES_PER_S = 40_000
+SLOW_HEADERS = header_lines({"Host": "x"} | NAVIGATION).encode()
 SLOW_REQUESTS = {
-    "uploads": b"POST /upload HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
-    b"Content-Length: 2000000\r\n\r\n",
-    "downloads": b"GET /download HTTP/1.1\r\nHost: x\r\n\r\n",
+    "uploads": b"POST /upload HTTP/1.1\r\n%sContent-Type: application/json\r\n"
+    b"Content-Length: 2000000\r\n\r\n" % SLOW_HEADERS,
+    "downloads": b"GET /download HTTP/1.1\r\n%s\r\n" % SLOW_HEADERS,
 }
 SETTLE_S = 5
 """Time for the downloads to fill the sockets' buffers, which they do at full speed."""
@@ -91,8 +93,12 @@ class Machine:
         self._discard_queued_requests()
         self.web.start([*command, *options])
         with ThreadPoolExecutor(2 * workers) as pool:
-            list(pool.map(self.web.fetch, ["/page", "/write"] * 10 * workers))
+            list(pool.map(self.fetch_directly, ["/page", "/write"] * 10 * workers))
         self._caddy.start()
+
+    def fetch_directly(self, path: str, body: bytes | None = None) -> bytes:
+        """Send a browser's request to the web server, without the proxy."""
+        return self.web.fetch(path, body, NAVIGATION)
 
     def _discard_queued_requests(self) -> None:
         self.web.listener.setblocking(False)
@@ -105,7 +111,7 @@ class Machine:
         """Yield a function that sends requests to the proxy on one connection."""
 
         def fetch(path: str, method: str = "GET") -> bytes:
-            connection.request(method, path)
+            connection.request(method, path, headers=NAVIGATION)
             response = connection.getresponse()
             assert response.status == 200, self.web.log.read_text()
             return response.read()
@@ -178,7 +184,7 @@ def measure_proxy(machine: Machine, seconds: float) -> str:
     for server in MAIN_SERVERS:
         machine.serve(server, workers=4)
         with machine.visitor() as fetch:
-            requests = [partial(machine.web.fetch, "/page"), partial(fetch, "/page")]
+            requests = [partial(machine.fetch_directly, "/page"), partial(fetch, "/page")]
             direct, proxied = map(median, time_alternately(seconds, *requests))
         rows.append([server, *(f"{ms:.2f}" for ms in (direct, proxied, proxied - direct))])
     return markdown(["Server", "Direct (ms)", "Through the proxy (ms)", "Added (ms)"], rows)
@@ -215,7 +221,7 @@ def measure_writer(machine: Machine, seconds: float) -> list[str]:
     """Return the mean durations of the inserts under the lock, and of the whole request."""
     held_ms: list[float] = []
     (request_ms,) = time_alternately(
-        seconds, lambda: held_ms.append(float(machine.web.fetch("/write", b"")))
+        seconds, lambda: held_ms.append(float(machine.fetch_directly("/write", b"")))
     )
     return [figure(mean(held_ms)), figure(mean(request_ms))]
 
@@ -225,7 +231,7 @@ def measure_threads(machine: Machine, seconds: float) -> str:
     for server in SERVERS:
         machine.serve(server, workers=1)
         alone, _ = measure_writer(machine, seconds)
-        with repeating(partial(machine.web.fetch, "/heavy"), HEAVY_READERS):
+        with repeating(partial(machine.fetch_directly, "/heavy"), HEAVY_READERS):
             rows.append([server, alone, *measure_writer(machine, seconds)])
     head = [
         "Server",
@@ -253,6 +259,6 @@ def main(options: argparse.Namespace) -> None:
         cleanup.enter_context(cluster).start_and_migrate()
         machine = Machine(cluster, cleanup)
         machine.serve("WSGI", workers=1)
-        machine.web.fetch("/prepare", b"")
+        machine.fetch_directly("/prepare", b"")
         for name in options.tables:
             print(TABLES[name](machine, options.seconds), end="\n\n", flush=True)

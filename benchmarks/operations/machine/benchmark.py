@@ -23,6 +23,7 @@ from contextlib import closing
 from pathlib import Path
 from statistics import mean
 
+from benchmarks.common.headers import NAVIGATION
 from benchmarks.common.tables import comparison, figure
 from benchmarks.operations.machine.usage import Figures, measure_idle
 from tests import LOGS
@@ -74,7 +75,7 @@ def deploy(lab: Lab, checkout: Checkout, *options: str) -> list[float]:
     for host in lab.hosts:
         for _ in range(WARM_UP_REQUESTS):
             with new_session(host.address) as session:
-                session.get(URL, timeout=TIMEOUT_S).raise_for_status()
+                session.get(URL, headers=NAVIGATION, timeout=TIMEOUT_S).raise_for_status()
     return [host.memory.take_peak_mb() for host in lab.hosts]
 
 

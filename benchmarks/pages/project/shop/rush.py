@@ -16,7 +16,7 @@ from raftdjango.transaction import yield_lock
 from shop.celery import send_receipt
 from shop.fill import PRODUCTS
 from shop.models import Line, Note, Order, Product
-from shop.urls import health, product
+from shop.urls import api_product, health, product
 
 PAYMENT_S = 0.2
 
@@ -94,6 +94,7 @@ def written(request: HttpRequest, page: str, first: int, last: int) -> HttpRespo
 
 urlpatterns = [
     path("products/<int:pk>", product),
+    path("api/products/<int:pk>", api_product),
     path("checkout/<int:number>", checkout),
     path("pay/<int:number>", pay),
     path("create/<int:number>", create),

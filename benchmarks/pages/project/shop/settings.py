@@ -83,5 +83,7 @@ if "CLUSTER_NODE" in os.environ:
         balancer="127.0.0.0/8",
         **_given["PRODUCTION"],
     )
+    if _given["COUNTS_CALLS"]:
+        MIDDLEWARE.insert(0, "shop.calls.count_calls")
 else:
     SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")

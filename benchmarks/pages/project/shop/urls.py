@@ -1,4 +1,4 @@
-"""The pages. Each reads its session and its user first, outside of any transaction."""
+"""The pages. Each reads its session or its token first, outside of any transaction."""
 
 from collections import Counter
 
@@ -7,6 +7,7 @@ from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.decorators import login_required
 from django.contrib.sessions.models import Session
+from django.core.cache import cache
 from django.db import connections, router, transaction
 from django.db.models import Sum
 from django.http import HttpRequest, HttpResponse, JsonResponse
@@ -31,6 +32,25 @@ def ordered(request: HttpRequest) -> HttpResponse:
 def note(request: HttpRequest) -> HttpResponse:
     note = Note.objects.create(user=request.user, text=request.POST["text"])
     return redirect(f"/notes/{note.pk}")
+
+
+@login_required
+def cached_note(request: HttpRequest) -> HttpResponse:
+    cache.get("is_closed")
+    return note(request)
+
+
+def api_product(request: HttpRequest, pk: int) -> HttpResponse:
+    """Look up the client's token, which is a session's key, and then the product."""
+    token = request.headers.get("Authorization", "").removeprefix("Bearer ")
+    if not Session.objects.filter(pk=token).exists():
+        return HttpResponse(status=401)
+    return JsonResponse(Product.objects.values().get(pk=pk))
+
+
+def cached_api_product(request: HttpRequest, pk: int) -> HttpResponse:
+    cache.get("is_closed")
+    return api_product(request, pk)
 
 
 @login_required
@@ -77,6 +97,9 @@ urlpatterns = [
     path("products/<int:pk>", product),
     path("ordered", ordered),
     path("notes", note),
+    path("notes/cached", cached_note),
+    path("api/products/<int:pk>", api_product),
+    path("api/products/<int:pk>/cached", cached_api_product),
     path("checkout/<int:pk>", checkout),
     path("totals", totals),
     path("raft/health", health),

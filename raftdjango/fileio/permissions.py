@@ -34,7 +34,14 @@ def first_inaccessible(path: Path, *, for_creation: bool = False) -> Path | None
     Return None if the whole path is accessible. A path that does not exist counts as accessible,
     unless `for_creation` is true and its nearest existing ancestor is not writable.
     """
-    path = path.absolute()
+    # Under ASGI, each request that calls the raftnode gets here. One system call settles the usual
+    # case, because it succeeds only if every directory above the file can be searched.
+    if _has_access(path, os.R_OK | os.W_OK) and not path.is_dir():
+        return None
+    return _search_from_root(path.absolute(), for_creation=for_creation)
+
+
+def _search_from_root(path: Path, *, for_creation: bool) -> Path | None:
     last_existing = path
     for component in (*reversed(path.parents), path):
         if not component.exists():

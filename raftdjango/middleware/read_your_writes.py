@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import suppress
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from asgiref.sync import sync_to_async
@@ -20,6 +21,7 @@ from django.conf import settings
 from django.core import signing
 from django.db import connections
 from django.http import HttpResponse
+from django.http.request import HttpHeaders
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.client import request_reads
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
 
 SALT = "raftdjango.middleware.ReadYourWritesMiddleware"
 TOKEN_LENGTH_MAX = 4096
+VERIFIED_TOKENS_MAX = 512
 SHARD_ID_BYTES = 3
 """Number of bytes of a shard's cluster id that are included in a token.
 
@@ -120,7 +123,8 @@ class ReadYourWritesMiddleware(Middleware):
 
     def _requested_positions(self, request: HttpRequest) -> Positions:
         """Merge the tokens in the header and the cookie, keeping the highest index for each log."""
-        tokens = [request.headers.get(self.header, "")]
+        # `request.headers` would first convert all of the request's headers.
+        tokens = [request.META.get(HttpHeaders.to_wsgi_name(self.header), "")]
         if self.cookie_name is not None:
             tokens.append(request.COOKIES.get(self.cookie_name, ""))
         requested: Positions = {}
@@ -133,11 +137,7 @@ class ReadYourWritesMiddleware(Middleware):
         if not token or len(token) > TOKEN_LENGTH_MAX:
             return {}
         try:
-            items = signing.loads(token, salt=SALT)
-            return {
-                (str(cluster_id), str(group)): at_least_level(index).index
-                for cluster_id, group, index in items
-            }
+            return dict(_verify(token, settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS))
         except (signing.BadSignature, ValueError, TypeError):
             return {}
 
@@ -215,6 +215,21 @@ class ReadYourWritesMiddleware(Middleware):
                 read_index = applied_index if self.always else 0
                 positions[log_id] = max(positions.get(log_id, 0), writes.get(alias, 0), read_index)
         return positions
+
+
+@lru_cache(maxsize=VERIFIED_TOKENS_MAX)
+def _verify(token: str, key: str, *fallback_keys: str) -> Positions:
+    """Return the positions in a token, or raise an exception if the token is invalid.
+
+    A browser sends the same token with every request for several minutes, and verifying it takes
+    about 3% of a simple page's CPU time. The keys are arguments so that a cached token stops being
+    valid when its key is withdrawn.
+    """
+    items = signing.loads(token, key=key, salt=SALT, fallback_keys=list(fallback_keys))
+    return {
+        (str(cluster_id), str(group)): at_least_level(index).index
+        for cluster_id, group, index in items
+    }
 
 
 def _local_position(alias: str) -> tuple[tuple[str, str], int]:

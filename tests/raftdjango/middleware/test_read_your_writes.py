@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from typing import Any
 from unittest import mock
@@ -134,6 +135,30 @@ def test_token_is_valid_despite_clock_skew(node: Node, hours: int) -> None:
     with mock.patch("time.time", lambda: here() + hours * 3600):
         token = token_of(applied_index() + 1)
     assert answer(reads, token=token).content == b"7"
+
+
+@committed
+def test_token_is_verified_once_and_is_valid_only_while_its_key_is(node: Node) -> None:
+    def is_accepted() -> bool:
+        return positions(answer(reads, Always, token=token))["default"] == index
+
+    class Always(ReadYourWritesMiddleware):
+        always = True
+
+        def _wait_for_index(self, request: HttpRequest, alias: str, index: int) -> None:
+            pass
+
+    index = applied_index() + 100
+    old_key = secrets.token_hex()
+    with override_settings(SECRET_KEY=old_key):
+        token = token_of(index)
+        assert is_accepted()
+        with mock.patch.object(signing, "loads", side_effect=AssertionError):
+            answer(reads, Always, token=token)
+    with override_settings(SECRET_KEY="new", SECRET_KEY_FALLBACKS=[old_key]):
+        assert is_accepted()
+    with override_settings(SECRET_KEY="new"):
+        assert not is_accepted()
 
 
 @committed

@@ -15,7 +15,7 @@ from unittest import mock
 
 import pytest
 
-from benchmarks.pages import manual, measuring
+from benchmarks.pages import manual, measuring, report
 from benchmarks.pages.results import Results, Run
 from benchmarks.pages.sites import MACHINES, PlainSQLite, Setup
 from benchmarks.pages.users import PAGES
@@ -27,7 +27,7 @@ from tests.support.needs import CURRENT_CADDY
 @pytest.mark.needs("caddy", CURRENT_CADDY)
 def test_short_benchmark_run_has_no_failed_pages(tmp_path: Path) -> None:
     options = (
-        "--systems postgresql-local raftdjango --workloads admin create mix:3 "
+        "--systems postgresql-local raftdjango --workloads admin api-cache mix:3 "
         "--delays 1 --workers 1 --rounds 1 --seconds 0.2 --settings COMMIT_TIMEOUT_S=60"
     )
     command = ["-m", "benchmarks", "pages", *options.split(), f"--output={tmp_path}/results"]
@@ -36,6 +36,17 @@ def test_short_benchmark_run_has_no_failed_pages(tmp_path: Path) -> None:
     runs = Results.read(tmp_path / "results").runs
     assert sum(run.system == "raftdjango" for run in runs) == 2 + 2 + 1
     assert all(run.pages_per_s > 0 for run in runs)
+    assert all(
+        any(run.calls) for run in runs if run.system == "raftdjango" and run.workload == "admin"
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.needs("caddy", CURRENT_CADDY)
+def test_short_run_of_outages_has_no_failed_reads() -> None:
+    command = [sys.executable, "-m", "benchmarks", "outages", "--seconds=0.2"]
+    printed = subprocess.check_output(command, cwd=ROOT, text=True)
+    assert printed.count("| 0 of ") == 3
 
 
 @pytest.mark.slow
@@ -101,6 +112,16 @@ def test_the_manual_gets_every_table() -> None:
     assert files["docs/ref/benchmarks.md"].count("| `list` | 20 | 5.0 | 5.0 | 5.0 | 1.00 |") == 2
     assert "| `mix` | 6 | 20 | 7.0 (5.0) | 100 (5.0) |" in files["docs/ref/benchmarks.md"]
     assert "`the command`" in files["docs/ref/benchmarks.md"]
+
+
+def test_a_comparison_shows_the_differences_and_the_calls() -> None:
+    results = Results("the command", "the versions", 0, pings_ms=[(1, 1)])
+    results.runs = [
+        Run("raftdjango", "api", 1, 0, {"n1": [4.0], "n3": [7.5]}, 0, 1, calls=[1, 2]),
+        Run("at 0.7", "api", 1, 0, {"n1": [4.5], "n3": [5.0]}, 0, 1, calls=[0, 0]),
+    ]
+    table = report.tables(results)["differences"]
+    assert table.endswith("| `api` | 1 | 4.0 (-0.5) | 7.5 (+2.5) | 1.5 (0.0) |")
 
 
 def test_the_headline_shows_both_kinds_of_machine_and_the_worst_throughput_at_1_ms() -> None:

@@ -131,6 +131,8 @@ class Measurer:
     ) -> tuple[Result, list[Visit]]:
         rate = rush.rate or rush.load * calm.capacity
         roles = self._site.processes()
+        if rush.fault in ("kill", "restart"):
+            del roles["raftnodes"]  # These processes will be replaced.
         start_s = time.monotonic()
         writes, reads, health_checks, _, *usage = await asyncio.gather(
             open_loop(write, rate, rush.seconds),

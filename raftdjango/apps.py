@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from django.apps import AppConfig, apps
+from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 from django.db.models.signals import post_save
 
 from raftdjango.conf import PAUSE_SIGNAL_VARIABLE, database_path, get_settings, replicated_aliases
 from raftdjango.fileio import temporary
 from raftdjango.management.isolation import isolation
+from raftdjango.settings.aliases import FORMER_DATABASES, redirect
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,8 +36,9 @@ class RaftDjangoConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        """Guard the model imports of apps that precede raftdjango in `INSTALLED_APPS`."""
+        """Set up the read-only aliases, and guard the model imports of the preceding apps."""
         super().__init__(*args, **kwargs)
+        _redirect_aliases()
         if isolation.begin():
             # At this point, the registry contains only the apps listed before raftdjango.
             for config in getattr(apps, "app_configs", {}).values():
@@ -82,6 +87,22 @@ class RaftDjangoConfig(AppConfig):
                 from raftdjango.cache.cachalot import postpone_invalidations
 
                 postpone_invalidations()
+
+
+@functools.cache
+def _redirect_aliases() -> None:
+    """Make the other aliases of each replicated database follow it, before any model is imported.
+
+    This runs only once, because a test runner later gives its mirrors the same `NAME`.
+    """
+    former = getattr(settings, FORMER_DATABASES, None)
+    redirected = redirect(settings.DATABASES, former)
+    if redirected:
+        connections.configure_settings(settings.DATABASES)
+        for connection in connections.all(initialized_only=True):
+            if connection.alias in redirected:  # Importing an earlier app has created it.
+                connection.close()
+                del connections[connection.alias]
 
 
 def _set_up_worker() -> None:

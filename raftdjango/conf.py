@@ -25,6 +25,7 @@ from raftdjango.fileio.permissions import SAME_USER_ADVICE, first_inaccessible, 
 from raftdjango.wire import advice
 
 ENGINE = "raftdjango.backends.sqlite3"
+READ_ONLY_ENGINE = "raftdjango.backends.readonly_sqlite3"
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"
 SERVICE_VARIABLE = advice.SERVICE_VARIABLE
 UP_TO_DATE_FILE_VARIABLE = "RAFTDJANGO_UP_TO_DATE_FILE"
@@ -43,6 +44,8 @@ CONFIGURED_NAME = "CONFIGURED_NAME"
 """The key that keeps the `NAME` of a `DATABASES` entry while tests use a scratch database."""
 REPLACES = "REPLACES"
 """The key of a `DATABASES` entry that names the engine that `configure()` has replaced."""
+FOLLOWS = "FOLLOWS"
+"""The key of a `DATABASES` entry that makes it a read-only alias. See `settings/aliases.py`."""
 DEFAULT_URL = "http://127.0.0.1:7001"
 
 
@@ -173,6 +176,12 @@ def replicated_aliases() -> list[str]:
     ]
 
 
+def followed_alias(alias: str) -> str:
+    """Return the replicated database that a read-only alias follows, or else `alias` itself."""
+    config = django_settings.DATABASES.get(alias, {})
+    return str(config[FOLLOWS]) if config.get("ENGINE") == READ_ONLY_ENGINE else alias
+
+
 def main_alias() -> str:
     """Return the default database if it is replicated, or else the first replicated database."""
     aliases = replicated_aliases()
@@ -215,6 +224,7 @@ def is_shard(alias: str) -> bool:
 
 def group_of(alias: str) -> str:
     """Return a database's Raft group name, which defaults to its alias."""
+    alias = followed_alias(alias)
     options: dict[str, Any] = django_settings.DATABASES[alias].get("OPTIONS") or {}  # type: ignore[assignment]
     return str((options.get("raft") or {}).get("group", alias))
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import followed_alias, replicated_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,7 +26,7 @@ def allow_reuse(close_database: Callable[..., None]) -> Callable[..., None]:
         aliases = replicated_aliases()
         with ExitStack() as stack:
             for connection in connections.all(initialized_only=True):
-                if connection.alias in aliases:
+                if followed_alias(connection.alias) in aliases:
                     stack.enter_context(connection.between_requests())  # type: ignore[attr-defined]
             close_database(*args, **kwargs)
 

@@ -17,6 +17,7 @@ topic, with the same ranges for errors and warnings:
 
 from __future__ import annotations
 
+from raftdjango.checks.aliases import check_aliases
 from raftdjango.checks.archive import check_archive
 from raftdjango.checks.atomic_requests import check_atomic_requests
 from raftdjango.checks.backups import check_backups
@@ -51,6 +52,7 @@ from raftdjango.checks.task_queues import check_task_queues
 from raftdjango.checks.web_server import check_health_url, check_static_files
 
 __all__ = [
+    "check_aliases",
     "check_archive",
     "check_atomic_requests",
     "check_backups",

@@ -23,7 +23,7 @@ from raftdjango.client.consistency_levels import (
     linearizable_level,
 )
 from raftdjango.client.own_writes import last_write_index
-from raftdjango.conf import ENGINE, model_aliases, replicated_aliases
+from raftdjango.conf import ENGINE, followed_alias, model_aliases, replicated_aliases
 
 if TYPE_CHECKING:
     from typing import Self
@@ -78,14 +78,15 @@ class Consistency:
     def _resolve_alias(self) -> str | None:
         """Return the database to which the level applies, or None for all databases."""
         aliases = replicated_aliases()
-        if self.using is not None and self.using not in aliases:
+        using = self.using and followed_alias(self.using)
+        if using is not None and using not in aliases:
             raise ImproperlyConfigured(
                 f"{self.using!r} is not a replicated database. A replicated database must have its "
                 f"ENGINE set to {ENGINE!r} in DATABASES. The replicated databases are: "
                 f"{', '.join(aliases) or 'none'}."
             )
-        if self.using is not None or not self.level.index:
-            return self.using
+        if using is not None or not self.level.index:
+            return using
         aliases = model_aliases()
         if len(aliases) > 1:
             raise ImproperlyConfigured(
@@ -155,7 +156,7 @@ def last_write(using: str | None = None) -> int:
     Writes made by awaited code are included, but writes made by other tasks, such as those created
     by `asyncio.gather()`, are not. Call this function in the task that made the write.
     """
-    alias = using
+    alias = using and followed_alias(using)
     if alias is None:
         aliases = model_aliases()
         if len(aliases) != 1:

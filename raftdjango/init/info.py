@@ -46,6 +46,11 @@ class SettingsInfo:
     """The features that are in effect, including through manual settings."""
     public_uploads: tuple[str, ...]
     databases: dict[str, Store]
+    """The databases by alias, without the read-only aliases."""
+    followed: dict[str, str]
+    """The replicated database that each read-only alias follows."""
+    doubts: dict[str, str]
+    """An explanation and advice for each alias that might have to follow a database."""
     missing_aliases: tuple[str, ...]
     """The aliases that the cache or the storage needs, but that are not in `DATABASES`."""
     apps: tuple[str, ...]

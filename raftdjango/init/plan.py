@@ -191,10 +191,24 @@ def _notes_about_other_data(plan: Plan) -> list[str]:
             f"'git rm --cached {name}' before you commit. Pulling that commit deletes the file, so "
             "first make a copy in every other checkout."
         )
+    return notes + _notes_about_aliases(plan)
+
+
+def _notes_about_aliases(plan: Plan) -> list[str]:
+    development = plan.settings.development
+    notes: list[str] = []
     if not plan.survey.is_set_up:
         notes.extend(
             f"The database {alias!r} is not replicated, because init switches only 'default'."
-            for alias, store in plan.settings.development.databases.items()
-            if not store.is_replicated
+            for alias, store in development.databases.items()
+            if not store.is_replicated and alias not in development.doubts
         )
-    return notes
+    for settings in filter(None, [development, plan.settings.production]):
+        if settings is not development or not plan.survey.is_set_up:
+            notes.extend(
+                f"The alias {alias!r} is the same database as {followed!r}, so it will read from "
+                f"the replicated database too. It will be read-only, so write through {followed!r}."
+                for alias, followed in settings.followed.items()
+            )
+        notes.extend(f"In {settings.module}, {doubt}" for doubt in settings.doubts.values())
+    return list(dict.fromkeys(notes))

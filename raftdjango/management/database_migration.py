@@ -100,7 +100,7 @@ class DatabaseMigration:
         if replication is None:
             return self._handle(*self._args, **self._options)
         _check_database_file(self.alias)
-        if _is_read_only(self._options):
+        if only_reports(self._options):
             return self._handle(*self._args, **self._options)
         try:
             return self._migrate_with_lock(replication)
@@ -226,7 +226,8 @@ class DatabaseMigration:
         )
 
 
-def _is_read_only(options: dict[str, Any]) -> bool:
+def only_reports(options: dict[str, Any]) -> bool:
+    """Return whether `migrate` changes nothing with these options."""
     if options.get("prune"):  # Django handles `--prune` before `--plan` and `--check`.
         return False
     return bool(options.get("plan") or options.get("check_unapplied"))

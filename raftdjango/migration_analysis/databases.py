@@ -27,12 +27,17 @@ def migrated_aliases(listed: Iterable[str]) -> list[str]:
     """Return the databases that a deploy migrates for the given `MIGRATE` setting, in order."""
     aliases = []
     for alias in listed:
-        # Release 0.5 has no `conf.RESERVED_FOR`.
-        if alias in settings.DATABASES and "RESERVED_FOR" not in settings.DATABASES[alias]:
+        if alias in settings.DATABASES and _holds_own_models(settings.DATABASES[alias]):
             aliases.append(alias)
         if alias == DEFAULT_DB_ALIAS and all_shards():
             aliases += [KEYS_ALIAS, *all_shards()]
     return list(dict.fromkeys(aliases))
+
+
+def _holds_own_models(database: dict[str, Any]) -> bool:
+    # Earlier releases run this code too, and their `conf` does not define these names.
+    is_read_only = database.get("ENGINE") == "raftdjango.backends.readonly_sqlite3"
+    return "RESERVED_FOR" not in database and not is_read_only
 
 
 def catch_up(alias: str, served_groups: Collection[str] | None) -> None:

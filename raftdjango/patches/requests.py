@@ -27,7 +27,7 @@ from django.http import HttpResponse
 from django.utils.cache import patch_vary_headers
 
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import followed_alias, replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ReplicationError
@@ -205,6 +205,6 @@ def close_after_asgi(sender: Any, **kwargs: Any) -> None:
     if isinstance(sender, type) and issubclass(sender, ASGIHandler):
         aliases = replicated_aliases()
         for connection in connections.all(initialized_only=True):
-            if connection.alias in aliases:
+            if followed_alias(connection.alias) in aliases:
                 with connection.between_requests():  # type: ignore[attr-defined]
                     connection.close()

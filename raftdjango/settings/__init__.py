@@ -8,6 +8,7 @@ once. They run before Django is set up, so they must not read `django.conf.setti
     proxy.py        the domains or the load balancer that the proxy serves
     site_defaults.py  the recommended deploy settings of each version
     backups.py      the locations of the archive and the daily backups
+    aliases.py      finds the other aliases of a replicated database
     data_paths.py   moves data files out of the checkout
     queue_workers.py  the workers of task queues other than Celery
     error_log.py    sends the exceptions of views to the journal

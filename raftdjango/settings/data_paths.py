@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import ENGINE
+from raftdjango.settings.aliases import Aliases, record_address
 from raftdjango.settings.namespace import editable
 
 if TYPE_CHECKING:
@@ -54,6 +55,14 @@ def move_data(settings: Namespace, destination: Path) -> None:
     """Replace each data path that is in the checkout with a path in `destination`."""
     # Without `MEDIA_ROOT`, Django saves uploads in the working directory.
     settings["MEDIA_ROOT"] = settings.get("MEDIA_ROOT") or str(destination / "media")
+    unmoved_databases = settings["DATABASES"]
+    _move_paths(settings, destination)
+    for alias, database in unmoved_databases.items():
+        if database.get("ENGINE") == ENGINE:
+            record_address(settings, alias, database)
+
+
+def _move_paths(settings: Namespace, destination: Path) -> None:
     original_paths: dict[Path, Path] = {}
     for config, key in _path_settings(settings):
         if not is_file_name(config.get(key)):
@@ -101,8 +110,10 @@ def _path_settings(settings: Namespace) -> Iterator[tuple[dict[str, Any], str]]:
     for name in ("MEDIA_ROOT", "EMAIL_FILE_PATH", "FILE_UPLOAD_TEMP_DIR", "SESSION_FILE_PATH"):
         yield settings, name
     yield editable(settings, "RAFTDJANGO"), "DATA_DIR"
-    for database in editable(settings, "DATABASES").values():
-        if database.get("ENGINE") in SQLITE_ENGINES:
+    # An alias that follows another database keeps its address, by which it is recognized later.
+    followers = Aliases.of(settings).followed
+    for alias, database in editable(settings, "DATABASES").items():
+        if database.get("ENGINE") in SQLITE_ENGINES and alias not in followers:
             yield database, "NAME"
     for cache in editable(settings, "CACHES").values():
         if cache.get("BACKEND") == FILE_CACHE:

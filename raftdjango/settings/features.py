@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import ENGINE, REPLACES, RESERVED_FOR
+from raftdjango.settings.aliases import record_address
 from raftdjango.settings.arguments import reject, settings_helper, string_list
 from raftdjango.settings.data_paths import FILE_STORAGE, SQLITE_ENGINES, is_file_name
 from raftdjango.settings.namespace import (
@@ -93,6 +94,7 @@ def _subset(config: dict[str, Any], *keys: str) -> dict[str, Any]:
 def _use_database(settings: Namespace, path: object) -> None:
     databases = editable(settings, "DATABASES")
     config = databases.get("default") or {}
+    previous = dict(config)
     is_sqlite = config.get("ENGINE") in SQLITE_ENGINES
     if path is not None:
         if not is_file_name(path):
@@ -114,6 +116,7 @@ def _use_database(settings: Namespace, path: object) -> None:
             'set it, or pass the path, as in database=BASE_DIR / "db.sqlite3".'
         )
     databases["default"] = config | {"ENGINE": ENGINE}
+    record_address(settings, "default", previous)
 
 
 def _add_database(settings: Namespace, alias: str) -> None:

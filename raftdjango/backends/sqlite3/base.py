@@ -68,6 +68,7 @@ class _EnsureConnection:
 class ReplicatedDatabaseWrapperMixin:
     """Adds replication to Django's SQLite `DatabaseWrapper` or to a subclass of it."""
 
+    replication_class = Replication
     replication: Replication
     connection: Any
     database_file: DatabaseFile
@@ -83,7 +84,7 @@ class ReplicatedDatabaseWrapperMixin:
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._iterator_pool = IteratorConnectionPool()
-        self.replication = Replication(self)  # type: ignore[arg-type]
+        self.replication = self.replication_class(self)  # type: ignore[arg-type]
         super().__init__(*args, **kwargs)
         forking.register(self)
 
@@ -113,7 +114,7 @@ class ReplicatedDatabaseWrapperMixin:
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         """Return a new or reused connection to the local file, set up for replication."""
-        catch_up(self.alias)  # type: ignore[attr-defined]
+        catch_up(self.replication.django.alias)
         while True:
             self.database_file = DatabaseFile(os.fspath(conn_params["database"]))
             try:
@@ -132,7 +133,7 @@ class ReplicatedDatabaseWrapperMixin:
         connection = self._connect_or_explain(conn_params)
         try:
             self.database_file.pin(connection)
-            local = replicate(connection, self.alias)  # type: ignore[attr-defined]
+            local = replicate(connection, self.replication.django.alias)
             self.replication.attach(local)
             for pragma in self._init_pragmas():
                 local.run(partial(connection.execute, pragma))
@@ -142,7 +143,7 @@ class ReplicatedDatabaseWrapperMixin:
         # Only reuse the connection if all init commands are PRAGMAs. Other statements may have side
         # effects that the application expects on every new connection.
         commands = [command for command in self.init_commands if command.strip()]
-        if may_keep_file_open(self.alias) and commands == self._init_pragmas():  # type: ignore[attr-defined]
+        if may_keep_file_open(self.replication.django.alias) and commands == self._init_pragmas():
             self._reusable = ReusableConnection(local, self.database_file, options)
             return self._reusable.lend()
         return connection

@@ -190,7 +190,7 @@ class ConsistencyTracker:
     def _raise_file_replaced(self, *, nothing_written: bool = False) -> Never:
         """Raise an error, because an open transaction or cursor cannot switch to the new file."""
         self._django.wrapper.close_at = 0.0  # Make Django close the connection after the request.
-        alias = self._django.alias
+        alias = self._django.wrapper.alias
         sentences = [
             (
                 f"The database file of {alias!r} was removed or replaced while this connection had "

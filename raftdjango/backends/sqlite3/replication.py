@@ -64,13 +64,18 @@ test_case_write_counts: Counter[str] = Counter()
 class Replication:
     """Owns the components of one connection. Most of them are created by `attach()`."""
 
+    state_class = DjangoState
+    proposer_class = Proposer
+    waiter_class = RequestWaiter
+    transaction_class = Transaction
+
     capture: Capture
     consistency: ConsistencyTracker
     transaction: Transaction
 
     def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
-        self.django = DjangoState(wrapper)
-        self.proposer = Proposer(self.django, partial(_new_client, self.django))
+        self.django = self.state_class(wrapper)
+        self.proposer = self.proposer_class(self.django, partial(_new_client, self.django))
         self._is_attached = False
 
     def attach(self, local: LocalTransaction) -> None:
@@ -90,8 +95,8 @@ class Replication:
         committer = components.committer(django, executor, self.consistency)
         router = components.router(django, executor, committer)
         has_raftnode = django.alias not in component_overrides
-        waiter = RequestWaiter(django, self.consistency, executor, has_raftnode=has_raftnode)
-        self.transaction = Transaction(router, self.consistency, waiter)
+        waiter = self.waiter_class(django, self.consistency, executor, has_raftnode=has_raftnode)
+        self.transaction = self.transaction_class(router, self.consistency, waiter)
         self._is_attached = True
 
     def detach(self, *, in_child: bool = False) -> None:

@@ -14,6 +14,7 @@ from django.conf import global_settings
 from raftdjango.init.child.loading import load
 from raftdjango.init.errors import InitError
 from raftdjango.init.info import SettingsInfo, Store
+from raftdjango.settings.aliases import Aliases
 from raftdjango.settings.namespace import has_app
 from raftdjango.settings.queue_workers import missing_workers
 
@@ -35,7 +36,8 @@ def describe(*, use_placeholders: bool) -> SettingsInfo:
     values = vars(global_settings) | vars(module)
     if not values["DATABASES"].get("default", {}).get("ENGINE"):
         raise InitError(f'{name} does not define DATABASES["default"] at the module level.')
-    databases = {alias: _database(entry) for alias, entry in values["DATABASES"].items()}
+    aliases = Aliases.of(values)
+    databases = _databases(values, aliases)
     raft = values.get("RAFTDJANGO", {})
     base_dir = values.get("BASE_DIR")
     return SettingsInfo(
@@ -51,6 +53,8 @@ def describe(*, use_placeholders: bool) -> SettingsInfo:
         features=_features(values),
         public_uploads=tuple(_storage_options(values).get("public_prefixes", ())),
         databases=databases,
+        followed=aliases.followed,
+        doubts={doubt.alias: f"{doubt.message} {doubt.hint}" for doubt in aliases.doubts()},
         missing_aliases=tuple(_required_aliases(values) - databases.keys()),
         apps=tuple(values["INSTALLED_APPS"]),
         base_dir=base_dir.resolve() if isinstance(base_dir, Path) else None,
@@ -91,6 +95,11 @@ def _backend(values: Values, setting: str) -> str:
 
 def _storage_options(values: Values) -> Values:
     return dict(values["STORAGES"].get("default", {}).get("OPTIONS", {}))
+
+
+def _databases(values: Values, aliases: Aliases) -> dict[str, Store]:
+    entries = values["DATABASES"].items()
+    return {alias: _database(entry) for alias, entry in entries if alias not in aliases.followed}
 
 
 def _database(entry: Values) -> Store:

@@ -20,9 +20,9 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
-from raftdjango.conf import extra_aliases, is_shard, replicated_aliases
+from raftdjango.conf import extra_aliases, followed_alias, is_shard, replicated_aliases
 from raftdjango.exceptions import ReplicationError
-from raftdjango.management.database_migration import DatabaseMigration
+from raftdjango.management.database_migration import DatabaseMigration, only_reports
 from raftdjango.management.missing_tables import explain_missing_cache_table
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards
@@ -37,6 +37,9 @@ SKIPPED_MESSAGE = (
     "they have been restarted."
 )
 RESERVED_MESSAGE = "The database {alias!r} holds no models, so there is nothing to migrate."
+READ_ONLY_MESSAGE = (
+    "The database {alias!r} is a read-only alias of {followed!r}, so there is nothing to migrate."
+)
 OWN_APPS = ("raftdjango", "raftdjango_celery")
 """The apps of the channel layer and the broker, which may share a reserved database."""
 STATUS_TIMEOUT_S = 10.0
@@ -148,6 +151,10 @@ def _migrate(
         # Succeed, because scripts often migrate every alias in `DATABASES`.
         if options["verbosity"] >= 1:
             command.stdout.write(RESERVED_MESSAGE.format(alias=alias))
+        return None
+    if (followed := followed_alias(alias)) != alias and not only_reports(options):
+        if options["verbosity"] >= 1:
+            command.stdout.write(READ_ONLY_MESSAGE.format(alias=alias, followed=followed))
         return None
     previous = command.database_migration
     command.database_migration = DatabaseMigration(command, handle, args, options)

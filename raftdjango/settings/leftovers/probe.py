@@ -190,7 +190,8 @@ def _load(module: str, forced: dict[str, Any]) -> dict[str, object]:
     modules = [module for module in sys.modules.values() if type(module) is ModuleType]
     files.update(vars(module).get("__file__") for module in modules)
     descriptions: dict[str, str] = {}
-    for name in filter(str.isupper, settings):
+    # `FORMER_DATABASES` is a record of replaced values, which production never uses.
+    for name in filter(str.isupper, settings.keys() - {"FORMER_DATABASES"}):
         descriptions.update(_describe_setting(name, settings[name]))
     deploy = settings.get("RAFTDJANGO", {}).get("DEPLOY", {})
     return {

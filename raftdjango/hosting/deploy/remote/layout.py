@@ -1,7 +1,7 @@
 """A script that prints where a project's settings store data.
 
 The script runs in the Python of a release, in the directory of manage.py. That release may have any
-version of raftdjango, so the script relies only on Django. It does not set Django up, because that
+version of raftdjango, so the script requires only Django. It does not set Django up, because that
 would open log files whose directories may not exist yet.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import runpy
 import sys
+from importlib import import_module
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -41,7 +42,7 @@ def describe(settings: Any) -> Layout:
         "nodes": [url.rstrip("/") for url in raft_settings.get("NODES", {}).values()],
         "groups": _groups(settings),
         "databases": {
-            alias: _database_location(database) for alias, database in settings.DATABASES.items()
+            alias: _database_location(database) for alias, database in _databases(settings).items()
         },
         "storages": {
             alias: _storage_location(definition, settings)
@@ -62,9 +63,19 @@ def _absolute(path: str | Path | None) -> str:
     return "" if absolute_path == Path.cwd() else str(absolute_path)
 
 
+def _databases(settings: Any) -> dict[str, Any]:
+    """Return `DATABASES` without the read-only aliases, which have no data of their own."""
+    try:
+        module = import_module("raftdjango.settings.aliases")
+    except ImportError:  # Releases before 0.8 have no read-only aliases.
+        return dict(settings.DATABASES)
+    followed = module.Aliases.of_settings(settings).followed
+    return {alias: entry for alias, entry in settings.DATABASES.items() if alias not in followed}
+
+
 def _groups(settings: Any) -> dict[str, str]:
     groups = {}
-    for alias, database in settings.DATABASES.items():
+    for alias, database in _databases(settings).items():
         if database.get("ENGINE") == REPLICATED_ENGINE:
             options = database.get("OPTIONS") or {}
             groups[alias] = str((options.get("raft") or {}).get("group", alias))

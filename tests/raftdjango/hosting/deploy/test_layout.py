@@ -29,6 +29,8 @@ ENGINE = "raftdjango.backends.sqlite3"
 DATABASES = {
     "local": {"ENGINE": "django.db.backends.sqlite3", "NAME": "file:/local/db?mode=ro"},
     "default": {"ENGINE": ENGINE, "NAME": "/missing/data/db"},
+    "copy": {"ENGINE": ENGINE, "NAME": "/missing/data/db"},
+    "reader": {"ENGINE": "django.db.backends.sqlite3", "NAME": "file:/big/db?mode=ro"},
     "files": {"ENGINE": ENGINE, "NAME": "/big/db", "OPTIONS": {"raft": {"group": "uploads"}}},
 }
 STORAGES = {

@@ -1,0 +1,64 @@
+"""System checks for aliases that should perhaps follow a replicated database, but do not."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from django.apps import apps
+from django.conf import settings
+from django.core.checks import Tags, register
+from django.db import router
+
+from raftdjango.checks.backend_classes import entries
+from raftdjango.checks.messages import warning
+from raftdjango.conf import FOLLOWS, replicated_aliases
+from raftdjango.settings.aliases import Aliases, Doubt
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from django.core.checks import CheckMessage
+
+
+@register(Tags.models)
+def check_aliases(**kwargs: Any) -> list[CheckMessage]:
+    """Warn about aliases that may serve the data of a replaced database (W038, W039)."""
+    aliases = Aliases.of_settings(settings)
+    doubts = {doubt.alias: doubt for doubt in [*_find_routed_reads(aliases), *aliases.doubts()]}
+    return [
+        *(warning("W038", doubt.message, doubt.hint) for doubt in doubts.values()),
+        *_check_references(aliases),
+    ]
+
+
+def _find_routed_reads(aliases: Aliases) -> Iterator[Doubt]:
+    """Yield the aliases from which a router reads a model that it writes to the cluster."""
+    if not any(map(aliases.is_undecided, settings.DATABASES)):
+        return
+    replicated = replicated_aliases()
+    for model in apps.get_models():
+        with suppress(Exception):  # A router may require a current request, tenant or shard.
+            reader = router.db_for_read(model)
+            writer = router.db_for_write(model)
+            if writer in replicated and reader != writer and aliases.is_undecided(reader):
+                evidence = f"A router reads models from it that are written to {writer!r}."
+                yield Doubt(reader, writer, evidence)
+
+
+def _check_references(aliases: Aliases) -> Iterator[CheckMessage]:
+    databases = entries("DATABASES")
+    for alias, config in databases.items():
+        followed = config.get(FOLLOWS)
+        if followed is None or alias in aliases.followed:
+            continue
+        # Other settings modules may replicate a database that these settings do not.
+        other = databases.get(str(followed))
+        if other is None or other.get(FOLLOWS) or alias == "default":
+            yield warning(
+                "W039",
+                f"DATABASES[{alias!r}] cannot follow {followed!r}, so its key {FOLLOWS!r} has no "
+                "effect.",
+                f"Set {FOLLOWS!r} to the alias of a replicated database, or remove the key. The "
+                "alias 'default' cannot follow another database.",
+            )

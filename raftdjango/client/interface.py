@@ -120,7 +120,7 @@ class NodeClient(Protocol):
         """
 
     def keep_alive(self, token: bytes, *, waits_for_rows: bool = False) -> LockState:
-        """Send a keep-alive for the write lock, and return the state of the lock.
+        """Send a keep-alive for a transaction's write lock and row locks, and return their state.
 
         Any client may call this method, not just the client that requested the lock.
         `waits_for_rows` tells waiters that the holder is waiting for rows in another database.

@@ -122,7 +122,7 @@ class GetStatus(_message.Message):
     def __init__(self, activity: bool = ..., of_member: bool = ..., readiness: bool = ...) -> None: ...
 
 class LockRequest(_message.Message):
-    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock", "yields_promptly", "holds_yielded_rows", "queued_ms", "sleeper_count", "holds_other_locks")
+    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock", "yields_promptly", "holds_yielded_rows", "queued_ms", "sleeper_count", "holds_other_locks", "holds_later_rows")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -139,6 +139,7 @@ class LockRequest(_message.Message):
     QUEUED_MS_FIELD_NUMBER: _ClassVar[int]
     SLEEPER_COUNT_FIELD_NUMBER: _ClassVar[int]
     HOLDS_OTHER_LOCKS_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_LATER_ROWS_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     hold_limit_ms: int
     rows: bytes
@@ -155,7 +156,8 @@ class LockRequest(_message.Message):
     queued_ms: int
     sleeper_count: int
     holds_other_locks: bool
-    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., holds_yielded_rows: bool = ..., queued_ms: _Optional[int] = ..., sleeper_count: _Optional[int] = ..., holds_other_locks: bool = ...) -> None: ...
+    holds_later_rows: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., holds_yielded_rows: bool = ..., queued_ms: _Optional[int] = ..., sleeper_count: _Optional[int] = ..., holds_other_locks: bool = ..., holds_later_rows: bool = ...) -> None: ...
 
 class Unlock(_message.Message):
     __slots__ = ("proposal_id", "keep_rows")
@@ -254,7 +256,7 @@ class Status(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class LockState(_message.Message):
-    __slots__ = ("granted", "index", "unavailable_positions", "waiting", "should_yield", "reason", "stopping", "locked_tables", "waiter_holds_other_write_lock", "waiter_holds_yielded_rows", "applied_index", "expected_wait_s", "holder_waits_for_rows")
+    __slots__ = ("granted", "index", "unavailable_positions", "waiting", "should_yield", "reason", "stopping", "locked_tables", "waiter_holds_other_write_lock", "waiter_holds_yielded_rows", "applied_index", "expected_wait_s", "holder_waits_for_rows", "row_grant_count", "denied")
     GRANTED_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     UNAVAILABLE_POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -268,6 +270,8 @@ class LockState(_message.Message):
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_WAIT_S_FIELD_NUMBER: _ClassVar[int]
     HOLDER_WAITS_FOR_ROWS_FIELD_NUMBER: _ClassVar[int]
+    ROW_GRANT_COUNT_FIELD_NUMBER: _ClassVar[int]
+    DENIED_FIELD_NUMBER: _ClassVar[int]
     granted: bool
     index: int
     unavailable_positions: _containers.RepeatedScalarFieldContainer[int]
@@ -281,7 +285,9 @@ class LockState(_message.Message):
     applied_index: int
     expected_wait_s: float
     holder_waits_for_rows: bool
-    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., waiting: bool = ..., should_yield: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_other_write_lock: bool = ..., waiter_holds_yielded_rows: bool = ..., applied_index: _Optional[int] = ..., expected_wait_s: _Optional[float] = ..., holder_waits_for_rows: bool = ...) -> None: ...
+    row_grant_count: int
+    denied: bool
+    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., waiting: bool = ..., should_yield: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_other_write_lock: bool = ..., waiter_holds_yielded_rows: bool = ..., applied_index: _Optional[int] = ..., expected_wait_s: _Optional[float] = ..., holder_waits_for_rows: bool = ..., row_grant_count: _Optional[int] = ..., denied: bool = ...) -> None: ...
 
 class ErrorResponse(_message.Message):
     __slots__ = ("reason", "message")

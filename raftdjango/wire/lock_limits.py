@@ -3,12 +3,12 @@
 DEFAULT_HOLD_LIMIT_S = 2.0
 """Default time limit for holding the write lock while other transactions are waiting."""
 ROW_LOCK_TIMEOUT_S = 8.0
-"""Lifetime of a transaction's row locks, measured from when it last acquired a row lock."""
+"""Time after which a transaction's row locks expire, unless its process has renewed them."""
 LOCK_DRAIN_TIMEOUT_S = 15.0
 """How long a clean stop or the removal of a member waits for transactions that hold locks.
 
-This covers the lifetime of row locks and the waits for the write lock around it. Together with the
-other steps of a stop, it must fit into the 30 seconds that installed systemd units allow.
+This covers a payment and the waits for the write lock around it. Together with the other steps of a
+stop, it must fit into the 30 seconds that installed systemd units allow.
 """
 LOCKING_TRANSACTIONS_MAX = 8192
 """Maximum number of transactions that hold or wait for locks, on the leader and on each node."""

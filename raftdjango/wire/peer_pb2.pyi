@@ -244,7 +244,7 @@ class ForwardResponse(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ..., result: _Optional[_Union[ForwardResponse.Result, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class LockMessage(_message.Message):
-    __slots__ = ("token", "kind", "index", "hold_limit_ms", "rows", "request_number", "wait_policy", "unavailable_positions", "released_up_to", "holder", "held_ms", "may_lock_rows_locally", "locked_tables", "holds_other_write_lock", "yields_promptly", "release_after", "holds_yielded_rows", "holder_waits_for_rows")
+    __slots__ = ("token", "kind", "index", "hold_limit_ms", "rows", "request_number", "wait_policy", "unavailable_positions", "released_up_to", "holder", "held_ms", "may_lock_rows_locally", "locked_tables", "holds_other_write_lock", "yields_promptly", "release_after", "holds_yielded_rows", "holder_waits_for_rows", "is_renewal", "keeps_rows", "holds_later_rows")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNSPECIFIED: _ClassVar[LockMessage.Kind]
@@ -262,6 +262,7 @@ class LockMessage(_message.Message):
         WELCOME: _ClassVar[LockMessage.Kind]
         DRAIN: _ClassVar[LockMessage.Kind]
         DRAINING: _ClassVar[LockMessage.Kind]
+        ROWS_TAKEN: _ClassVar[LockMessage.Kind]
     UNSPECIFIED: LockMessage.Kind
     ACQUIRE: LockMessage.Kind
     GRANTED: LockMessage.Kind
@@ -277,6 +278,7 @@ class LockMessage(_message.Message):
     WELCOME: LockMessage.Kind
     DRAIN: LockMessage.Kind
     DRAINING: LockMessage.Kind
+    ROWS_TAKEN: LockMessage.Kind
     class WaitPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         WAIT: _ClassVar[LockMessage.WaitPolicy]
@@ -303,6 +305,9 @@ class LockMessage(_message.Message):
     RELEASE_AFTER_FIELD_NUMBER: _ClassVar[int]
     HOLDS_YIELDED_ROWS_FIELD_NUMBER: _ClassVar[int]
     HOLDER_WAITS_FOR_ROWS_FIELD_NUMBER: _ClassVar[int]
+    IS_RENEWAL_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_ROWS_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_LATER_ROWS_FIELD_NUMBER: _ClassVar[int]
     token: bytes
     kind: LockMessage.Kind
     index: int
@@ -321,7 +326,10 @@ class LockMessage(_message.Message):
     release_after: _containers.RepeatedScalarFieldContainer[bytes]
     holds_yielded_rows: bool
     holder_waits_for_rows: bool
-    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request_number: _Optional[int] = ..., wait_policy: _Optional[_Union[LockMessage.WaitPolicy, str]] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., released_up_to: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., may_lock_rows_locally: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., release_after: _Optional[_Iterable[bytes]] = ..., holds_yielded_rows: bool = ..., holder_waits_for_rows: bool = ...) -> None: ...
+    is_renewal: bool
+    keeps_rows: bool
+    holds_later_rows: bool
+    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request_number: _Optional[int] = ..., wait_policy: _Optional[_Union[LockMessage.WaitPolicy, str]] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., released_up_to: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., may_lock_rows_locally: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., release_after: _Optional[_Iterable[bytes]] = ..., holds_yielded_rows: bool = ..., holder_waits_for_rows: bool = ..., is_renewal: bool = ..., keeps_rows: bool = ..., holds_later_rows: bool = ...) -> None: ...
 
 class CallEnvelope(_message.Message):
     __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "error", "until_ms", "compared", "resync", "reject", "history", "finding")
@@ -388,7 +396,7 @@ class StuckEntry(_message.Message):
     def __init__(self, index: _Optional[int] = ..., progress: _Optional[_Union[StuckEntry.Progress, str]] = ..., is_first_attempt: bool = ..., promised_until_ms: _Optional[int] = ..., lost: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ..., is_response: bool = ..., has_restarted: bool = ..., restarted: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MemberInfo(_message.Message):
-    __slots__ = ("term", "last_index", "members", "format_version", "held", "url", "timer_delay_s", "is_late")
+    __slots__ = ("term", "last_index", "members", "format_version", "held", "url", "timer_delay_s", "is_late", "long_row_lock")
     TERM_FIELD_NUMBER: _ClassVar[int]
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -397,6 +405,7 @@ class MemberInfo(_message.Message):
     URL_FIELD_NUMBER: _ClassVar[int]
     TIMER_DELAY_S_FIELD_NUMBER: _ClassVar[int]
     IS_LATE_FIELD_NUMBER: _ClassVar[int]
+    LONG_ROW_LOCK_FIELD_NUMBER: _ClassVar[int]
     term: int
     last_index: int
     members: _containers.RepeatedCompositeFieldContainer[MemberProgress]
@@ -405,7 +414,8 @@ class MemberInfo(_message.Message):
     url: str
     timer_delay_s: float
     is_late: bool
-    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ..., format_version: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ..., timer_delay_s: _Optional[float] = ..., is_late: bool = ...) -> None: ...
+    long_row_lock: str
+    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ..., format_version: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ..., timer_delay_s: _Optional[float] = ..., is_late: bool = ..., long_row_lock: _Optional[str] = ...) -> None: ...
 
 class MemberProgress(_message.Message):
     __slots__ = ("id", "match_index", "last_contact_ms", "snapshot_index_min")

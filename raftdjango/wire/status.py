@@ -272,6 +272,7 @@ class Status(TypedDict, total=False):
     log_first_index: int
     log_compacted: bool
     log_held_up_by: list[str]
+    long_row_lock: str
     log_syncs: int
     # Past and ongoing maintenance operations.
     healed: str

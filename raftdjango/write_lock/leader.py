@@ -14,6 +14,10 @@ A write whose sender does not hold the lock is held back until the current holde
 If the write is still waiting after `HOLD_BACK_TIMEOUT_S`, the leader rejects it, and the
 application process queues for the lock instead.
 
+Row locks last for as long as their transaction's process renews them, so they expire only if that
+process is paused. A write without `select_for_update()` must not fail because of a long job, so its
+wait for a locked row is limited, and it then proceeds.
+
 Locks exist only in the leader's memory. The leader releases the locks of a node that stops
 confirming them. After an election, each node reports the locks that its application processes
 hold, and the new leader defers lock requests until it has those reports.
@@ -21,6 +25,7 @@ hold, and the new leader defers lock requests until it has those reports.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Protocol
@@ -59,6 +64,8 @@ HOLD_BACK_TIMEOUT_S = 0.5
 
 This must be less than one second, because the originating node resends the write after a second.
 """
+LONG_ROW_LOCK_S = 60.0
+"""The status names a transaction that has held row locks for this long."""
 
 
 class LockManagerHost(Protocol):
@@ -94,13 +101,17 @@ class _Requester:
     """The number of the transaction's latest request for the write lock."""
     process_name: str = ""
     """A description of the process that requested the write lock."""
+    is_write_lock_revoked: bool = False
+    """Whether the leader has revoked the write lock, and the node has not confirmed that yet."""
     hold_limit_s: float = DEFAULT_HOLD_LIMIT_S
     holds_other_write_lock: bool = False
     """Whether the transaction's thread holds the write lock of another database."""
     holds_yielded_rows: bool = False
     """Whether the thread has kept row locks in another database through `yield_lock()`."""
     waits_for_rows: bool = False
-    """Whether the transaction holds the write lock, and waits for rows in another database."""
+    """Whether the transaction's thread waits for rows in another database."""
+    may_deadlock_from: float = math.inf
+    """The time from which an out-of-order wait for rows may be rejected as a deadlock."""
     needs_prompt_notice: bool = False
     """Whether to send WANTED as soon as the write lock is contended, instead of in a sweep."""
     release_after: frozenset[bytes] = frozenset()
@@ -109,8 +120,18 @@ class _Requester:
     """The ids of the key leases appended since the latest request for the write lock."""
     has_conflicted_with_rows: bool = False
     """Whether the proposal has already conflicted once with another transaction's row locks."""
-    rows_granted_at: float = 0.0
-    """The time at which the transaction was last granted row locks."""
+    proposal_waits_until: float = math.inf
+    """The time at which a proposal that is waiting for locked rows stops waiting."""
+    rows_renewed_at: float = 0.0
+    """The time at which the transaction last acquired or renewed row locks."""
+    rows_held_since: float = math.inf
+    row_holder_name: str = "a process"
+    """A description of the process that requested row locks, and of its view, task or command."""
+
+    def renew_rows(self, now: float, *, held_s: float = 0.0) -> None:
+        """Restart the time limit of the row locks. `held_s` includes any earlier leaders' terms."""
+        self.rows_renewed_at = now
+        self.rows_held_since = min(self.rows_held_since, now - held_s)
 
 
 class LockManager:
@@ -175,7 +196,7 @@ class LockManager:
     def status(self) -> LocksStatus:
         """Return the state of the locks for `raftctl status --json`."""
         grant_times = [
-            requester.rows_granted_at
+            requester.rows_held_since
             for token, requester in self._requester_by_token.items()
             if self.rows.holds_rows(token)
         ]
@@ -192,6 +213,22 @@ class LockManager:
             "rows": len(self.rows),
             "longest_s": round(self._host.now() - min(grant_times), 3) if grant_times else 0.0,
         }
+
+    def describe_long_row_lock(self) -> str:
+        """Describe the oldest holder of row locks, or return "" if no holder is old enough."""
+        requesters = self._requester_by_token
+        tokens = filter(self.rows.holds_rows, requesters)
+        token = min(tokens, key=lambda token: requesters[token].rows_held_since, default=None)
+        if token is None:
+            return ""
+        holder = requesters[token]
+        held_s = self._host.now() - holder.rows_held_since
+        if held_s < LONG_ROW_LOCK_S:
+            return ""
+        return (
+            f"A transaction of {holder.row_holder_name} on {member_name(holder.node_id)} has held "
+            f"row locks in the table {self.rows.first_table(token)} for {held_s:.0f} s."
+        )
 
     # -- Messages from nodes ---------------------------------------------------------------------
 
@@ -247,6 +284,9 @@ class LockManager:
         requester.waits_for_rows = message.holder_waits_for_rows
         if message.released_up_to and message.released_up_to >= requester.write_lock_request_number:
             self._unlock(message.token)
+            requester.is_write_lock_revoked = False
+        if requester.is_write_lock_revoked:
+            self._send_write_lock_lost(message.token, requester)
         if message.release_after and message.token == self.holder:
             requester.release_after = frozenset(message.release_after)
             self._release_if_leased(requester)
@@ -317,6 +357,10 @@ class LockManager:
             else WaitPolicy.WAIT
         )
         if message.rows:
+            requester.row_holder_name = message.holder or requester.row_holder_name
+            requester.proposal_waits_until = math.inf
+            delay_s = ROW_LOCK_TIMEOUT_S if message.holds_later_rows else math.inf
+            requester.may_deadlock_from = self._host.now() + delay_s
             self._request_rows(token, rows, wait_policy)
         else:
             self._record_write_lock_request(requester, message)
@@ -359,22 +403,31 @@ class LockManager:
 
     def _on_reclaim(self, sender: str, message: LockMessage) -> None:
         """Register the locks that a node reports, unless another transaction now holds them."""
+        if message.is_renewal and message.token not in self._requester_by_token:
+            return  # The transaction has committed, or its next HOLD will be answered with LOST.
         now = self._host.now()
         requester = self._find_or_add(message.token, sender)
         if message.rows:
-            self._reclaim_rows(message)
-            requester.rows_granted_at = now
+            requester.row_holder_name = message.holder or requester.row_holder_name
+            requester.renew_rows(now, held_s=message.held_ms / 1000)
+            self._reclaim_rows(sender, message)
         else:
             self._reclaim_write_lock(message, requester, now)
 
-    def _reclaim_rows(self, message: LockMessage) -> None:
+    def _reclaim_rows(self, sender: str, message: LockMessage) -> None:
+        token = message.token
         unavailable_positions = set(message.unavailable_positions)
-        rows = decode_locked_rows(message.rows)
+        rows = [
+            row
+            for position, row in enumerate(decode_locked_rows(message.rows))
+            if position not in unavailable_positions
+        ]
         if self._can_lock(len(rows)):
-            held_rows = [
-                row for position, row in enumerate(rows) if position not in unavailable_positions
-            ]
-            self.rows.reclaim(message.token, held_rows)
+            self.rows.reclaim(token, rows)
+        # The first report to a new leader can collide with that of a transaction that has just
+        # committed. Only a renewal therefore proves that the rows are lost.
+        if message.is_renewal and self.rows.others_hold_any(token, rows):
+            self._send(sender, LockMessage(token=token, kind=LockMessage.ROWS_TAKEN))
 
     def _reclaim_write_lock(self, message: LockMessage, requester: _Requester, now: float) -> None:
         # Two nodes can both claim the write lock, because the first node may not know yet that
@@ -393,7 +446,28 @@ class LockManager:
         if losing_token is not None:
             # Notify the transaction that lost the lock. Otherwise, its open SQLite transaction
             # would keep blocking the applier on its machine.
-            self._revoke(losing_token)
+            if losing_token == token:
+                requester.write_lock_request_number = message.request_number
+            self._revoke_write_lock(losing_token)
+
+    def _revoke_write_lock(self, token: bytes) -> None:
+        """Take the write lock from a transaction, but leave it any row locks."""
+        if not self.rows.holds_rows(token):
+            self._revoke(token)
+            return
+        requester = self._requester_by_token[token]
+        self._unlock(token)
+        requester.is_write_lock_revoked = True
+        self._send_write_lock_lost(token, requester)
+
+    def _send_write_lock_lost(self, token: bytes, requester: _Requester) -> None:
+        notice = LockMessage(
+            token=token,
+            kind=LockMessage.LOST,
+            request_number=requester.write_lock_request_number,
+            keeps_rows=True,
+        )
+        self._send(requester.node_id, notice)
 
     def _revoke(self, token: bytes) -> None:
         """Release a transaction's locks, and notify its node."""
@@ -403,6 +477,8 @@ class LockManager:
 
     def _record_write_lock_request(self, requester: _Requester, message: LockMessage) -> None:
         requester.write_lock_request_number = message.request_number
+        requester.is_write_lock_revoked = False
+        requester.may_deadlock_from = math.inf
         requester.process_name = message.holder
         requester.hold_limit_s = message.hold_limit_ms / 1000 or DEFAULT_HOLD_LIMIT_S
         requester.holds_other_write_lock = message.holds_other_write_lock
@@ -478,6 +554,7 @@ class LockManager:
             rows = self.rows.blocking_rows(token, command)
             if rows:
                 requester.has_conflicted_with_rows = True
+                requester.proposal_waits_until = self._host.now() + ROW_LOCK_TIMEOUT_S
                 # If waiting would deadlock, the row request is rejected and the write proceeds.
                 self.rows.request(token, rows)
         return NotAppended.LOCKED if self.rows.is_waiting(token) else None
@@ -570,13 +647,13 @@ class LockManager:
         for token in self.rows.grant_next():
             if token in self._queue or token == self.holder:
                 # `admit` requested these rows, so no application process expects a response.
-                self._requester_by_token[token].rows_granted_at = self._host.now()
+                self._requester_by_token[token].renew_rows(self._host.now())
             elif token in self._requester_by_token:
                 self._grant_rows(token, ())
 
     def _grant_rows(self, token: bytes, unavailable_positions: tuple[int, ...]) -> None:
         requester = self._requester_by_token[token]
-        requester.rows_granted_at = self._host.now()
+        requester.renew_rows(self._host.now())
         if requester.response is None:
             self._respond(
                 token,
@@ -636,11 +713,32 @@ class LockManager:
         if now >= self._reports_due_at:
             self._unreported_nodes.clear()
         for token, requester in list(self._requester_by_token.items()):
+            if self.rows.is_waiting(token):
+                self._limit_wait_for_rows(token, requester, now)
             self._sweep_requester(token, requester, now)
         if self.holder is not None:
             self._sweep_holder(self.holder, now)
         self._advance()
         self._reject_overdue_proposals(now)
+
+    def _limit_wait_for_rows(self, token: bytes, requester: _Requester, now: float) -> None:
+        """Let an overdue proposal proceed, or end a probable deadlock between databases.
+
+        No leader sees such a deadlock in full. However, one of its transactions must have locked
+        rows out of `DATABASES` order, and a holder of rows here must be waiting elsewhere.
+        """
+        if now >= requester.proposal_waits_until:
+            self.rows.withdraw_request(token)
+        elif (
+            now >= requester.may_deadlock_from
+            and requester.response is None
+            and any(
+                self._requester_by_token[blocker].waits_for_rows
+                for blocker in self.rows.blockers(token)
+            )
+        ):
+            self.rows.withdraw_request(token)
+            self._respond(token, LockMessage.DENIED)
 
     def _sweep_requester(self, token: bytes, requester: _Requester, now: float) -> None:
         """Release a transaction's expired locks, or acknowledge its waiting request."""
@@ -649,23 +747,22 @@ class LockManager:
             if holds_rows or token == self.holder:
                 self.timed_out_count += 1
             self._end(token)
-        elif (
-            holds_rows
-            and now - requester.rows_granted_at >= ROW_LOCK_TIMEOUT_S
-            and not self._is_exempt_from_row_timeout(token)
-        ):
+        elif holds_rows and self._have_rows_expired(token, requester, now):
             self.timed_out_count += 1
-            self.rows.end(token)
+            self._revoke(token)
         elif not requester.is_acknowledged and requester.response is None:
             self._repeat_response(token, requester)
 
-    def _is_exempt_from_row_timeout(self, token: bytes) -> bool:
-        """Return whether a transaction is waiting for a lock or holds the write lock.
+    def _have_rows_expired(self, token: bytes, requester: _Requester, now: float) -> bool:
+        """Return whether a transaction's process has stopped renewing its row locks.
 
-        Both states have their own time limits. If row locks expired in them, a transaction that
-        finished its payment in time could still conflict, only because other writers were slow.
+        Processes before 0.8 never renew them. So that such a transaction does not conflict only
+        because other writers were slow, its locks don't expire while it waits for a lock or holds
+        the write lock. Both states have their own time limits.
         """
-        return self.rows.is_waiting(token) or token in self._queue or token == self.holder
+        if self.rows.is_waiting(token) or token in self._queue or token == self.holder:
+            return False
+        return now - requester.rows_renewed_at >= ROW_LOCK_TIMEOUT_S and not self._has_stalled
 
     def _sweep_holder(self, token: bytes, now: float) -> None:
         """Under contention, revoke an expired write lock, or ask its holder to yield."""
@@ -675,7 +772,7 @@ class LockManager:
             is_contended or self._deferred_by_token
         ) and now - self._granted_at >= requester.hold_limit_s:
             self.timed_out_count += 1
-            self._revoke(token)
+            self._revoke_write_lock(token)
         elif is_contended:
             self._send_wanted(token, requester)
 

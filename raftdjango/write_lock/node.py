@@ -4,6 +4,9 @@ The node repeats each request until the leader responds, and periodically confir
 are held. As a result, a lost message, a crashed process or a change of leader can only delay a
 lock or release it early. A grant includes a log index, and the node passes the grant on to the
 application process once this machine has applied the log up to that index.
+
+Row locks also depend on heartbeats from their application process, so that a paused process loses
+them. The node renews them by reporting them again, which leaders of every release understand.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ if TYPE_CHECKING:
 
 RESEND_INTERVAL_S = 0.25
 """Interval for resending messages to the leader, and for responding to a waiting client."""
+RENEWAL_INTERVAL_S = 1.0
+"""Minimum time between two renewals of a transaction's row locks at the leader."""
 LAG_MAX = 256
 """A node does not request the write lock while it has more than this many unapplied entries.
 
@@ -48,6 +53,7 @@ _LEADER_MESSAGE_KINDS = (
     LockMessage.DENIED,
     LockMessage.LOST,
     LockMessage.WANTED,
+    LockMessage.ROWS_TAKEN,
 )
 
 ReplyCallback = Callable[[LockState], None]
@@ -140,7 +146,11 @@ class _Transaction:
     """The RECLAIM message to send to a new leader, or None if the write lock is not held."""
     row_lock_reports: list[LockMessage] = field(default_factory=list)
     """The RECLAIM messages that report the row locks to a new leader."""
-    rows_granted_at: float = 0.0
+    rows_held_since: float = 0.0
+    rows_renewed_at: float = 0.0
+    """The time at which the leader's time limit for the row locks was last restarted."""
+    has_lost_rows: bool = False
+    """Whether another transaction may have taken some of the rows since the latest grant."""
     others_requested_rows: bool = False
     """Whether other transactions have requested row locks.
 
@@ -157,7 +167,7 @@ class _Transaction:
     waiter_holds_other_write_lock: bool = False
     waiter_holds_yielded_rows: bool = False
     waits_for_rows: bool = False
-    """Whether the transaction holds the write lock, and waits for rows in another database."""
+    """Whether the transaction's thread waits for rows in another database."""
     confirmed_at: float = float("-inf")
     asleep_until: float = float("-inf")
     """Sweeps skip the transaction until this time, because it is queued for row locks."""
@@ -167,10 +177,18 @@ class _Transaction:
         return self.write_lock_report is not None or bool(self.row_lock_reports)
 
     def holds_unexpired_locks(self, now: float) -> bool:
-        """Return whether any lock is still valid. The leader expires row locks without notice."""
+        """Return whether any lock is still valid. Before 0.8, row locks expire without notice."""
         if self.write_lock_report is not None or self.request is not None:
             return self.holds_locks
-        return self.holds_locks and now - self.rows_granted_at < ROW_LOCK_TIMEOUT_S
+        return self.holds_locks and now - self.rows_renewed_at < ROW_LOCK_TIMEOUT_S
+
+    def add_row_locks(self, report: LockMessage, now: float) -> None:
+        """Record that a request for rows has been granted."""
+        if not self.row_lock_reports:
+            self.rows_held_since = now
+        self.row_lock_reports.append(report)
+        self.rows_renewed_at = now
+        self.has_lost_rows = False
 
     @property
     def can_lock_rows_locally(self) -> bool:
@@ -246,9 +264,10 @@ class Locks:
             self._last_request_number = 0
         transaction = self._transaction_by_token.setdefault(token, _Transaction())
         if params.rows and transaction.can_lock_rows_locally:
-            report = LockMessage(token=token, kind=LockMessage.RECLAIM, rows=params.rows)
-            transaction.row_lock_reports.append(report)
-            transaction.rows_granted_at = now
+            report = LockMessage(
+                token=token, kind=LockMessage.RECLAIM, rows=params.rows, holder=params.holder
+            )
+            transaction.add_row_locks(report, now)
             self._send_to_leader(report)
             reply(LockState(granted=True))
             return
@@ -295,22 +314,48 @@ class Locks:
         transaction.released_up_to = self._last_request_number
 
     def keep_alive(self, token: bytes, *, waits_for_rows: bool = False) -> LockState:
-        """Record a keep-alive from the lock holder, and return the state of the write lock."""
+        """Record a keep-alive from a transaction, and return the state of its locks."""
         transaction = self._transaction_by_token.get(token)
-        if transaction is None or transaction.write_lock_report is None:
-            return LockState()
+        if transaction is None:
+            return LockState(row_grant_count=0)
+        if transaction.row_lock_reports:
+            self._renew_rows(transaction)
+        if transaction.holds_locks and waits_for_rows != transaction.waits_for_rows:
+            transaction.waits_for_rows = waits_for_rows
+            self._send_hold(token, transaction, waiting_request_number=0)
+        row_grant_count = 0 if transaction.has_lost_rows else len(transaction.row_lock_reports)
+        if transaction.write_lock_report is None:
+            return LockState(row_grant_count=row_grant_count)
         transaction.keep_alive_at = self._host.now()
         if self._host.applied_index >= self._host.commit_index:
             transaction.caught_up_at = transaction.keep_alive_at
-        if waits_for_rows != transaction.waits_for_rows:
-            transaction.waits_for_rows = waits_for_rows
-            self._send_hold(token, transaction, waiting_request_number=0)
         return LockState(
             granted=True,
             should_yield=self._should_yield(transaction),
             waiter_holds_other_write_lock=transaction.waiter_holds_other_write_lock,
             waiter_holds_yielded_rows=transaction.waiter_holds_yielded_rows,
+            row_grant_count=row_grant_count,
         )
+
+    def _renew_rows(self, transaction: _Transaction) -> None:
+        """Restart the leader's time limit for a transaction's row locks, if that is due."""
+        now = self._host.now()
+        if not transaction.holds_unexpired_locks(now):
+            transaction.row_lock_reports = []
+            return
+        if self._host.leader is None and now - self._leader_since >= ROW_LOCK_TIMEOUT_S:
+            transaction.has_lost_rows = True  # The other nodes may be working without this one.
+        if now - transaction.rows_renewed_at < RENEWAL_INTERVAL_S:
+            return
+        transaction.rows_renewed_at = now
+        # One report renews all rows. Taking the reports in turn also repairs any that were lost.
+        reports = transaction.row_lock_reports
+        reports.append(reports.pop(0))
+        renewal = LockMessage(
+            is_renewal=True, held_ms=int(1000 * (now - transaction.rows_held_since)) % 2**32
+        )
+        renewal.MergeFrom(reports[-1])
+        self._send_to_leader(renewal)
 
     def release_after(self, token: bytes, lease_ids: Iterable[bytes]) -> None:
         """Ask the leader to release the write lock once it has appended the given key leases.
@@ -397,7 +442,7 @@ class Locks:
         if request.params.rows:
             return False
         if transaction.row_lock_reports or request.number:
-            # A starved machine's pauses are so long that row locks could expire during them.
+            # A starved machine's pauses are long, and other transactions may need these rows.
             return self.fairness.is_backing_off(now)
         return not self.fairness.may_request(now)
 
@@ -503,6 +548,8 @@ class Locks:
             return f"The local database's write lock is held by {process}."
         if request.grant is not None or not request.number:
             return self._describe_lag()
+        if request.params.rows:
+            return _describe_wait_for_rows(request)
         waiting = request.waiting_message
         if (
             waiting is None
@@ -540,8 +587,7 @@ class Locks:
         report.unavailable_positions.extend(grant.unavailable_positions)
         now = self._host.now()
         if request.params.rows:
-            transaction.row_lock_reports.append(report)
-            transaction.rows_granted_at = now
+            transaction.add_row_locks(report, now)
         else:
             transaction.write_lock_report = report
             # Notices about an earlier grant could suggest a deadlock that no longer exists.
@@ -699,14 +745,31 @@ class Locks:
             transaction.waiter_holds_other_write_lock = message.holds_other_write_lock
             transaction.waiter_holds_yielded_rows = message.holds_yielded_rows
         elif message.kind == LockMessage.LOST:
-            transaction.write_lock_report = None
-            transaction.row_lock_reports = []
-            if request is None:
-                self.end(token)
-            else:
-                request.reset()
+            self._on_lost(transaction, message)
+        elif message.kind == LockMessage.ROWS_TAKEN:
+            transaction.has_lost_rows = True
         elif request is not None:
             self._on_response(transaction, request, message)
+
+    def _on_lost(self, transaction: _Transaction, message: LockMessage) -> None:
+        if message.keeps_rows:
+            self._on_write_lock_revoked(transaction, message.request_number)
+            return
+        transaction.write_lock_report = None
+        transaction.row_lock_reports = []
+        if transaction.request is None:
+            self.end(message.token)
+        else:
+            transaction.request.reset()
+
+    def _on_write_lock_revoked(self, transaction: _Transaction, request_number: int) -> None:
+        report = transaction.write_lock_report
+        if report is not None and report.request_number <= request_number:
+            transaction.write_lock_report = None
+            transaction.waits_for_rows = False
+        if transaction.request is not None and transaction.request.number == request_number:
+            transaction.request.reset()
+        transaction.released_up_to = max(transaction.released_up_to, request_number)
 
     def _on_response(
         self, transaction: _Transaction, request: _PendingRequest, message: LockMessage
@@ -728,6 +791,7 @@ class Locks:
             state = LockState(
                 unavailable_positions=message.unavailable_positions,
                 reason="The leader rejected the lock request.",
+                denied=True,
             )
             self._finish(token, transaction, state)
         elif request.grant is None:
@@ -783,6 +847,7 @@ class Locks:
             holds_other_write_lock=params.holds_other_write_lock,
             holds_yielded_rows=params.holds_yielded_rows,
             yields_promptly=params.yields_promptly,
+            holds_later_rows=params.holds_later_rows,
         )
 
     def _send_ready(self) -> None:
@@ -798,3 +863,9 @@ class Locks:
             self.on_lock_message(to, message)
         else:
             self._host.send_lock_message(to, message)
+
+
+def _describe_wait_for_rows(request: _PendingRequest) -> str:
+    if request.waiting_message is None:
+        return "The leader has not responded to the request for row locks."
+    return "Another transaction has kept the rows locked."

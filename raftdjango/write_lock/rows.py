@@ -2,7 +2,7 @@
 
 A request waits for all transactions that hold, or are already waiting for, any of the same rows.
 A request that would cause a deadlock is rejected, so at least one transaction can always proceed.
-`leader.py` releases the locks that exceed the time limit in `wire/lock_limits.py`.
+`leader.py` releases the locks that their holders have stopped renewing.
 
 Each contended row has its own queue, so joining a queue, leaving it and granting the row take the
 same time however many transactions wait. Only the search for a deadlock visits other waiters. That
@@ -57,6 +57,26 @@ class RowLocks:
     def holds_rows(self, token: bytes) -> bool:
         """Return whether the transaction holds a row lock."""
         return token in self._rows_by_token
+
+    def first_table(self, token: bytes) -> str:
+        """Return the table of the first row that a holder of row locks has locked."""
+        return self._rows_by_token[token][0][0]
+
+    def blockers(self, token: bytes) -> set[bytes]:
+        """Return the holders of the rows for which a transaction directly or indirectly waits."""
+        blockers: set[bytes] = set()
+        unvisited = [token]
+        while unvisited:
+            for row in self._request_by_token.get(unvisited.pop(), ()):
+                holder = self._holder_by_row.get(row)
+                if holder is not None and holder not in blockers:
+                    blockers.add(holder)
+                    unvisited.append(holder)
+        return blockers
+
+    def others_hold_any(self, token: bytes, rows: Sequence[PackedRowId]) -> bool:
+        """Return whether another transaction holds any of the given rows."""
+        return any(self._holder_by_row.get(row, token) != token for row in rows)
 
     def others_hold_rows(self, token: bytes) -> bool:
         """Return whether any other transaction holds a row lock."""

@@ -31,6 +31,8 @@ watchdog.py           the thread that makes an idle or slow lock holder yield
 voluntary_yields.py   releases the lock for `yield_lock()`, `authenticate()` and raftdjango's waits
 idle/                 finds and reports the line at which a lock holder waits
 row_locks.py          `select_for_update()`
+row_requests.py       splits large requests for row locks, and explains why a request failed
+row_lease.py          the thread that renews row locks, and reports their loss
 consistent_reads.py   delays reads until the local file is recent enough
 request_waits.py      delays an HTTP request's first read until it sees all earlier writes
 

@@ -89,7 +89,9 @@ class Committer:
                 conflict = self._try_commit()
             except LockedOut:
                 executor.reserve_keys()
-                # The leader grants the write lock once the conflicting row locks are released.
+                self.lock.avoid_second_wait_for_rows()
+                # The leader grants the write lock once the conflicting row locks are released, or
+                # the commit has waited long enough for them.
                 executor.wait_for_lock(optional=False)
                 continue
             if conflict is None:

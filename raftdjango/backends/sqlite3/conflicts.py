@@ -10,7 +10,6 @@ from raftdjango.backends.sqlite3.transaction_state import VoluntaryYield
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.sql.row_names import row_name
 from raftdjango.wire.application_pb2 import LockEvent
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
 if TYPE_CHECKING:
     import sqlite3
@@ -45,10 +44,10 @@ KEEP_LOCK_ADVICE = (
     "unless this transaction is idle for longer than OPTIONS['timeout']."
 )
 KEPT_LOCK_ADVICE = (
-    "This transaction ran without the write lock despite KEEP_LOCK, because it was idle for longer "
-    "than OPTIONS['timeout'], was busy for longer than 30 s, or had to wait for row locks or for "
-    "another database. Read contended rows with select_for_update() before any other query reads "
-    "them."
+    "This transaction ran without the write lock despite KEEP_LOCK, because it was idle or ran a "
+    "query for longer than OPTIONS['timeout'], was busy for longer than 30 s, or had to wait for "
+    "row locks or for another database. Read contended rows with select_for_update() before any "
+    "other query reads them."
 )
 MISSED_ROW_LOCK_ADVICE = (
     "yield_lock() found that another transaction had locked this transaction's rows. If many "
@@ -57,8 +56,9 @@ MISSED_ROW_LOCK_ADVICE = (
 ADVICE_BY_YIELD = {
     VoluntaryYield.REQUESTED: (
         "This transaction called yield_lock(). To keep other transactions from changing the rows "
-        "that it reads, read them with select_for_update() before that call, and continue within "
-        f"{ROW_LOCK_TIMEOUT_S:g} s. Row locks are also lost if the local raftnode stops."
+        "that it reads, read them with select_for_update() before that call. A plain write waits "
+        "for a locked row only for COMMIT_TIMEOUT_S, so use select_for_update() in the other "
+        "transactions too. Row locks are lost if the process is paused or the local raftnode stops."
     ),
     VoluntaryYield.WAITING: (
         "This transaction released the write lock while it waited for another process, for example "

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
@@ -36,7 +37,7 @@ from raftdjango.sql.row_names import row_name
 from raftdjango.wire.application_pb2 import LockEvent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
@@ -60,6 +61,7 @@ class Executor:
         self.planner = Planner(local, proposer)
         self.packer = Packer(local.capture, lambda: proposer.client)
         self.state = TransactionState(local)
+        lock.state = self.state
 
     # -- Statements -------------------------------------------------------------------------------
 
@@ -130,7 +132,7 @@ class Executor:
     def _try_execute_locally(self, statement: UserStatement) -> bool:
         """Run a statement. Return False if it was interrupted to yield the write lock."""
         try:
-            self.execute_locally(statement)
+            self._execute_and_time(statement)
         except Interrupted:
             self._yield_after_interrupt()
             return False
@@ -140,13 +142,39 @@ class Executor:
             raise
         return True
 
+    def _execute_and_time(self, statement: UserStatement) -> None:
+        """Run a new statement. If it is a long query, the watchdog may release the write lock."""
+        hold = self.lock.hold
+        if hold is None or not self._may_yield_during(statement):
+            self.execute_locally(statement)
+            return
+        try:
+            hold.start_query(limit_s=self.lock.timeout_s)
+            self.execute_locally(statement)
+        finally:
+            hold.finish_query()
+        if hold.has_yielded_in_query:
+            self.yield_lock()
+
+    def _may_yield_during(self, statement: UserStatement) -> bool:
+        """Return whether a statement only reads, in a transaction that can do without the lock."""
+        state = self.state
+        if statement.kind in WRITE_KINDS or self.local.state is not LocalState.READING:
+            return False
+        # A later write would fail if the transaction could not be replayed.
+        return (
+            state.mode.yields_in_long_queries
+            and state.history.is_complete
+            and not self.local.is_migrating
+        )
+
     def _lock_changed_rows(self, journal_start: int, tables: frozenset[str]) -> bool:
         """Lock the changed rows. Return False if the statement must be executed again."""
         if not tables:
             return True
         changed = changed_rows(self.local.capture, journal_start)
         rows = [row for row in changed if row.table in tables]
-        return self.lock_rows(rows, WaitPolicy.WAIT) is not None
+        return self._lock_rows(rows, WaitPolicy.WAIT, is_required=False) is not None
 
     def execute_locally(self, statement: UserStatement) -> None:
         """Run a statement in the local transaction, either for the first time or in a replay."""
@@ -274,10 +302,32 @@ class Executor:
         self.yield_lock()
 
     def lock_rows(self, rows: list[LockedRow], wait_policy: WaitPolicy) -> list[LockedRow] | None:
-        """Lock rows, and return the rows that other transactions have already locked.
+        """Lock the rows of a `select_for_update()`, and return those that others have locked.
 
         Return None if the rows may have changed since they were read.
         """
+        with self._aborting_on_failure():
+            return self._lock_rows(rows, wait_policy, is_required=True)
+
+    def confirm_rows(self, rows: list[LockedRow]) -> tuple[int, list[LockedRow]]:
+        """Request rows without waiting, even if they were requested before. See `acquire_rows`."""
+        with self._aborting_on_failure():
+            return self.lock.acquire_rows(
+                rows, WaitPolicy.NOWAIT, at_once=True, renew=True, is_required=True
+            )
+
+    @contextmanager
+    def _aborting_on_failure(self) -> Iterator[None]:
+        """Abort the transaction if it cannot lock rows, so that others get its rows at once."""
+        try:
+            yield
+        except ReplicationError as error:
+            self.abort(error)
+            raise
+
+    def _lock_rows(
+        self, rows: list[LockedRow], wait_policy: WaitPolicy, *, is_required: bool
+    ) -> list[LockedRow] | None:
         lock = self.lock
         is_writing = self.local.state is LocalState.WRITING
         # Never wait for rows while holding the write lock, because the transaction that has locked
@@ -285,13 +335,15 @@ class Executor:
         initial_policy = wait_policy
         if lock.hold is not None and wait_policy is WaitPolicy.WAIT:
             initial_policy = WaitPolicy.NOWAIT
-        log_index, unavailable_rows = lock.acquire_rows(rows, initial_policy, at_once=is_writing)
+        log_index, unavailable_rows = lock.acquire_rows(
+            rows, initial_policy, at_once=is_writing, is_required=is_required
+        )
         if unavailable_rows:
             if wait_policy is WaitPolicy.NOWAIT:
                 raise _row_locked_error(unavailable_rows[0])
             if wait_policy is WaitPolicy.WAIT:
                 self.yield_lock()
-                lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True)
+                lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True, is_required=is_required)
                 return None
         if log_index and not is_writing and log_index > self.local.snapshot().index:
             self.close_local()

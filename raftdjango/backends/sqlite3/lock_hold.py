@@ -10,14 +10,16 @@ The transaction's thread and the watchdog thread share each `LockHold`, under th
   by the thread that calls them.
 * `must_yield` is never cleared, so either thread may set it without a mutex. A transaction that
   acquires the lock again gets a new `LockHold`, which a late request to yield cannot affect.
-* The watchdog may release a READER's lock even while a statement is running. The hold's mutex keeps
-  that release from overlapping with the transaction's first write or its next lock request.
+* The watchdog may release the lock while a statement is running, if the holder is a READER or the
+  statement is a long query. The hold's mutex keeps that release from overlapping with the
+  transaction's first write or its next lock request.
 * Every other yield requires `TransactionState.mutex`. A thread that needs both mutexes acquires the
   transaction's mutex first.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from dataclasses import dataclass, field
@@ -27,6 +29,7 @@ from typing import TYPE_CHECKING
 from raftdjango.backends.sqlite3.idle.sampler import IdleSampler
 from raftdjango.backends.sqlite3.modes import READER_HOLD_LIMIT_S
 from raftdjango.wire.application_pb2 import LockEvent, LockState
+from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.write_lock import WriteLock
@@ -85,12 +88,17 @@ class LockHold:
     """Whether the thread is waiting for a lock in a database listed earlier in `DATABASES`."""
     waits_for_rows: bool = False
     """Whether the thread is waiting for row locks in another database."""
+    row_wait_started_at: float = 0.0
+    query_deadline: float = math.inf
+    """The time from which the running query must not keep other transactions waiting."""
 
     # Only the watchdog changes these attributes.
     is_lost: bool = False
     """Whether the leader has already revoked the lock."""
     has_waiters: bool = False
     """Whether other transactions were waiting at the watchdog's last check."""
+    has_yielded_in_query: bool = False
+    """Whether the watchdog has released the lock because a query ran past its deadline."""
     last_check_s: float = 0.0
     """The time of the watchdog's last check, in seconds since `granted_at`."""
 
@@ -108,12 +116,22 @@ class LockHold:
 
     def begin_writing(self) -> bool:
         """Turn a READER's hold into a FIRM hold. Return False if the reader must yield instead."""
+        self.finish_query()  # A signal handler can write in the middle of a query.
         if self.phase is not HoldPhase.READER:
-            return True
+            return not self.has_yielded_in_query
         with self._mutex:
             if not self.must_yield:
                 self.phase = HoldPhase.FIRM
             return not self.must_yield
+
+    def start_query(self, *, limit_s: float) -> None:
+        """Allow the watchdog to release the lock once the next query has run for `limit_s`."""
+        self.query_deadline = time.monotonic() + limit_s
+
+    def finish_query(self) -> None:
+        """Withdraw that permission, and wait for the watchdog if it is releasing the lock."""
+        with self._mutex:
+            self.query_deadline = math.inf
 
     def record_progress(self) -> None:
         """Record that a statement has finished, other than in a replay."""
@@ -128,6 +146,7 @@ class LockHold:
 
     def start_waiting_for_rows(self, *, is_out_of_order: bool) -> None:
         """Allow the watchdog to yield this lock to a transaction that may block those rows."""
+        self.row_wait_started_at = time.monotonic()
         self.waits_for_rows = True
         self.waits_out_of_order = is_out_of_order
 
@@ -139,7 +158,10 @@ class LockHold:
 
     def may_deadlock(self, state: LockState) -> bool:
         """Return whether a waiter for this lock may hold the lock that this thread waits for."""
-        if self.waits_for_rows and state.waiter_holds_yielded_rows:
+        # Any waiter might hold the rows, and would never release them. Without `yield_lock()`,
+        # the leader cannot tell, so a long wait counts as a deadlock.
+        is_long_wait = time.monotonic() - self.row_wait_started_at >= ROW_LOCK_TIMEOUT_S
+        if self.waits_for_rows and (state.waiter_holds_yielded_rows or is_long_wait):
             return True
         return self.waits_out_of_order and state.waiter_holds_other_write_lock
 
@@ -164,6 +186,19 @@ class LockHold:
                 self.must_yield = True
                 client.unlock(self.token, keep_rows=True)
             return self.must_yield
+
+    def release_in_long_query(self, client: NodeClient) -> bool:
+        """Release the lock if the running query is past its deadline, and return whether it was.
+
+        The query continues on its snapshot, for which it does not need the lock.
+        """
+        with self._mutex:
+            if time.monotonic() < self.query_deadline:
+                return False
+            self.must_yield = True
+            self.has_yielded_in_query = True
+            client.unlock(self.token, keep_rows=True)
+            return True
 
     # -- Either thread ----------------------------------------------------------------------------
 
@@ -202,7 +237,8 @@ class LockHold:
         if was_idle:
             return LockEvent.LOST_IDLE
         now = time.monotonic()
-        if now - self.granted_at >= self.limits.total_s or self.reader_time_expired(now):
+        is_overdue = now - self.granted_at >= self.limits.total_s or self.reader_time_expired(now)
+        if is_overdue or self.has_yielded_in_query:
             return LockEvent.LOST_BUSY
         return LockEvent.LOST_WAITING
 

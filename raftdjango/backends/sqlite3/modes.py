@@ -44,6 +44,11 @@ class Mode(NamedTuple):
         return self.name == IMMEDIATE or self.keeps_lock
 
     @property
+    def yields_in_long_queries(self) -> bool:
+        """Whether a long query before the first write releases the lock if others are waiting."""
+        return self.name is None or self.has_reader_limits
+
+    @property
     def has_reader_limits(self) -> bool:
         """Whether shorter time limits apply until the transaction's first write."""
         return self in _DEFAULT_MODES and "LOCK_YIELD_MS" not in raw_settings()

@@ -20,7 +20,6 @@ from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.transaction_state import Phase, VoluntaryYield, exclusive
 from raftdjango.client import own_writes
 from raftdjango.entries import WaitPolicy
-from raftdjango.wire.lock_limits import LOCKED_ROWS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -82,9 +81,7 @@ class VoluntaryYields:
             state.start_preparing()
             rows = self._rows_to_lock()
             # An earlier request may have timed out or expired, so request all the rows again.
-            last_write_index, unavailable_rows = self._lock.acquire_rows(
-                rows, WaitPolicy.NOWAIT, at_once=True, renew=True
-            )
+            last_write_index, unavailable_rows = executor.confirm_rows(rows)
             if unavailable_rows and attempt == ATTEMPTS_MAX:
                 executor.abort(conflicts.row_unavailable(unavailable_rows[0]))
                 state.raise_if_aborted()
@@ -104,7 +101,7 @@ class VoluntaryYields:
         rows = set(self._lock.locked_rows)
         if self.state.history.has_writes:
             rows.update(changed_rows(self._executor.local.capture))
-        return list(rows) if len(rows) <= LOCKED_ROWS_MAX else []
+        return list(rows)
 
     def _yield(self, reason: VoluntaryYield) -> None:
         self.state.start_preparing()

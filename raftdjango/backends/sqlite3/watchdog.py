@@ -143,6 +143,9 @@ def _check(hold: LockHold, holder: WriteLock) -> None:
         hold.idle_sampler.sample(hold, client, idle_s)
         state = client.keep_alive(hold.token, waits_for_rows=hold.waits_for_rows)
         hold.record_heartbeat(is_granted=state.granted)
+        if state.should_yield and hold.release_in_long_query(client):
+            unwatch(hold)
+            return
         if state.should_yield and hold.release_overdue_reader(client, idle_s):
             unwatch(hold)
             holder.ask_to_yield(hold, None if hold.reader_time_expired(time.monotonic()) else 0)

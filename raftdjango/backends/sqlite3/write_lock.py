@@ -1,6 +1,7 @@
 """Acquires and releases the cluster's write lock and row locks through the local raftnode.
 
 Each grant of the write lock creates a `LockHold`. See `lock_hold.py` for its phases and limits.
+The first grant of row locks creates a `RowLease`, which `row_lease.py` keeps renewing.
 """
 
 from __future__ import annotations
@@ -11,11 +12,12 @@ import time
 import weakref
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
+from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from django.conf import settings as django_settings
 
-from raftdjango.backends.sqlite3 import lock_queue, watchdog
+from raftdjango.backends.sqlite3 import lock_queue, row_lease, row_requests, watchdog
 from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase, LockHold
 from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, READER_HOLD_LIMIT_S
 from raftdjango.client import callers, proposal_ids, waits
@@ -24,17 +26,22 @@ from raftdjango.entries import WaitPolicy
 from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
+from raftdjango.wire.lock_limits import LOCKED_ROWS_MAX
 from raftdjango.wire.wording import sentence
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from raftdjango.backends.sqlite3.modes import Mode
+    from raftdjango.backends.sqlite3.transaction_state import TransactionState
     from raftdjango.client import NodeClient
     from raftdjango.entries import LockedRow
 
 ACQUIRE_TIMEOUT_S = HOLD_LIMIT_S + 5
-"""Timeout for acquiring the write lock. `OPTIONS["timeout"]` is used instead if it is longer."""
+"""Timeout for acquiring the write lock, or the rows of a `select_for_update()`.
+
+`OPTIONS["timeout"]` is used instead if it is longer.
+"""
 REVOCATION_GRACE_PERIOD_S = 1.0
 """Grace period before the cluster revokes a lock that its holder should have yielded."""
 QUEUE_TIMEOUT_S_MIN = 0.75
@@ -74,6 +81,8 @@ class WriteLock:
     """Callback that yields the lock after the given idle time, or unconditionally if given None."""
     idle_s: Callable[[], float]
     """Returns the time since the transaction last executed a statement."""
+    state: TransactionState
+    """The state of the transaction. `Executor` sets this attribute."""
 
     def __init__(
         self,
@@ -93,6 +102,10 @@ class WriteLock:
         self.hold: LockHold | None = None
         self.locked_rows: set[LockedRow] = set()
         """The rows that the transaction has tried to lock. It may not hold all of those locks."""
+        self._lease: row_lease.RowLease | None = None
+        self._has_stopped_waiting_for_rows = False
+        """Whether a write has already waited for a locked row for as long as it may."""
+        self._has_warned_of_unlocked_rows = False
         self._waited_s = 0.0
         """Time spent on unsuccessful requests for the write lock since it was last granted."""
         self._gives_up_soon = False
@@ -284,11 +297,11 @@ class WriteLock:
 
     def _holds_on_later_databases(self, holds: list[LockHold]) -> list[LockHold]:
         """Return the holds on databases that are listed after this database in `DATABASES`."""
-        if not holds:
-            return []
+        return [hold for hold in holds if hold.alias in self._later_aliases()]
+
+    def _later_aliases(self) -> list[str]:
         aliases = list(django_settings.DATABASES)
-        later_aliases = aliases[aliases.index(self._alias) + 1 :]
-        return [hold for hold in holds if hold.alias in later_aliases]
+        return aliases[aliases.index(self._alias) + 1 :]
 
     def _poll(
         self,
@@ -365,6 +378,7 @@ class WriteLock:
         *,
         at_once: bool,
         renew: bool = False,
+        is_required: bool = False,
     ) -> tuple[int, list[LockedRow]]:
         """Lock rows, and return a log index and the rows that other transactions have locked.
 
@@ -372,29 +386,129 @@ class WriteLock:
         wait until this machine has applied that index. With `renew`, also request the rows that
         the transaction has requested before.
 
-        If there is a deadlock or no leader, the transaction proceeds as if it had locked the rows.
-        This is safe because a replay would detect any change to them.
+        With `is_required`, the application relies on the locks, so a deadlock, a timeout or an
+        outage raises an error. Otherwise, the transaction proceeds as if it had locked the rows.
+        Its data stays correct, because a replay would detect any change to them.
         """
-        new_rows = [row for row in dict.fromkeys(rows) if renew or row not in self.locked_rows]
-        if not new_rows:
-            return 0, []
+        last_index = 0
+        unavailable_rows: list[LockedRow] = []
+        new_rows = self._rows_to_request(rows, renew=renew, is_required=is_required)
+        for batch, encoded in row_requests.batches(new_rows):
+            request = self._build_row_request(encoded, wait_policy, at_once=at_once)
+            state = self._acquire_batch(batch, request, is_required=is_required)
+            last_index = max(last_index, state.index)
+            unavailable_rows += [batch[position] for position in state.unavailable_positions]
+            if not state.granted:
+                break
+        return last_index, unavailable_rows
+
+    def _rows_to_request(
+        self, rows: Iterable[LockedRow], *, renew: bool, is_required: bool
+    ) -> list[LockedRow]:
+        if self._lease is not None and self._lease.is_lost:
+            # Request any rows again, and keep renewing those that may still be locked.
+            self._start_lease(self._lease.caller)
+        held_rows = self._lease.rows if self._lease is not None else set()
+        unique_rows = list(dict.fromkeys(rows))
+        if not (renew or is_required):
+            new_rows = [row for row in unique_rows if row not in self.locked_rows]
+            # The commit of a larger write waits for any locked rows instead.
+            return new_rows if len(new_rows) <= LOCKED_ROWS_MAX else []
+        new_rows = self._limit_rows(
+            list(filterfalse(held_rows.__contains__, unique_rows)), len(held_rows)
+        )
+        return [*filter(held_rows.__contains__, unique_rows), *new_rows] if renew else new_rows
+
+    def _limit_rows(self, new_rows: list[LockedRow], held_count: int) -> list[LockedRow]:
+        count_max = max(row_requests.ROWS_PER_TRANSACTION_MAX - held_count, 0)
+        if len(new_rows) > count_max:
+            self._warn_of_unlocked_rows(new_rows[count_max])
+        return new_rows[:count_max]
+
+    def _warn_of_unlocked_rows(self, row: LockedRow) -> None:
+        if not self._has_warned_of_unlocked_rows:
+            self._has_warned_of_unlocked_rows = True
+            row_requests.warn_of_unlocked_rows(row)
+
+    def _build_row_request(
+        self, encoded_rows: bytes, wait_policy: WaitPolicy, *, at_once: bool
+    ) -> LockRequest:
         self.token = self.token or proposal_ids.next()
-        _thread_id_by_row_requester[self.token] = threading.get_ident()
-        request = LockRequest(
+        caller = callers.current()
+        return LockRequest(
             proposal_id=self.token,
-            rows=encode_locked_rows(new_rows),
+            rows=encoded_rows,
             wait_policy=wait_policy.value,
             skip_apply_wait=at_once,
             holds_other_locks=self._holds_other_locks(),
-            caller=callers.current(),
+            holder=f"process {os.getpid()} ({caller})",
+            caller=caller,
         )
-        state = self._request_rows(request)
-        unavailable_rows = [new_rows[position] for position in state.unavailable_positions]
-        if state.granted or not unavailable_rows:
-            self.locked_rows.update(set(new_rows).difference(unavailable_rows))
-        return state.index, unavailable_rows
 
-    def _request_rows(self, request: LockRequest) -> LockState:
+    def _acquire_batch(
+        self, rows: list[LockedRow], request: LockRequest, *, is_required: bool
+    ) -> LockState:
+        wait_policy = WaitPolicy(request.wait_policy)
+        may_wait = wait_policy is WaitPolicy.WAIT
+        timeout_s = get_settings().commit_timeout_s
+        if may_wait and is_required:
+            timeout_s = max(ACQUIRE_TIMEOUT_S, self.timeout_s)
+        _thread_id_by_row_requester[self.token] = threading.get_ident()
+        state = self._request_rows(request, timeout_s)
+        if state.granted:
+            unavailable_rows = {rows[position] for position in state.unavailable_positions}
+            self._record_row_grant(set(rows) - unavailable_rows, request.caller)
+        elif not state.unavailable_positions:
+            if is_required:
+                self._raise_unless_too_many(rows, wait_policy, state, timeout_s)
+            self._has_stopped_waiting_for_rows |= may_wait
+            self.locked_rows.update(rows)
+        return state
+
+    def _raise_unless_too_many(
+        self, rows: list[LockedRow], wait_policy: WaitPolicy, state: LockState, waited_s: float
+    ) -> None:
+        # If the leader's table is full, the write lock still protects the rows, as on stock SQLite.
+        if state.denied and self.hold is not None and wait_policy is not WaitPolicy.WAIT:
+            self._warn_of_unlocked_rows(rows[0])
+        else:
+            raise row_requests.failure(rows, wait_policy, state, waited_s)
+
+    def _record_row_grant(self, rows: set[LockedRow], caller: str) -> None:
+        self.locked_rows.update(rows)
+        if rows:
+            lease = self._lease or self._start_lease(caller)
+            lease.rows.update(rows)
+            lease.grant_count += 1
+
+    def _start_lease(self, caller: str) -> row_lease.RowLease:
+        self._drop_lease()
+        self._lease = row_lease.RowLease(
+            token=self.token,
+            alias=self._alias,
+            holder=weakref.proxy(self),
+            thread_id=threading.get_ident(),
+            caller=caller,
+        )
+        row_lease.start_renewing(self._lease)
+        return self._lease
+
+    def request_no_rows(self, *, timeout_s: float) -> None:
+        """Request an empty list of rows.
+
+        On leaders of every release, this renews the row locks and ends any wait for rows.
+        """
+        request = LockRequest(
+            proposal_id=self.token, rows=encode_locked_rows([]), skip_apply_wait=True
+        )
+        self._client().lock(request, timeout_s=timeout_s)
+
+    def avoid_second_wait_for_rows(self) -> None:
+        """End a commit's wait for locked rows if a statement has already waited in vain."""
+        if self._has_stopped_waiting_for_rows:
+            self.request_no_rows(timeout_s=get_settings().commit_timeout_s)
+
+    def _request_rows(self, request: LockRequest, timeout_s: float) -> LockState:
         """Send a request for row locks, taking care to avoid deadlocks between databases.
 
         The transaction that holds the rows may need one of this thread's write locks to finish.
@@ -405,15 +519,25 @@ class WriteLock:
         """
         may_wait = request.wait_policy == WaitPolicy.WAIT.value
         own_holds = watchdog.holds_for_thread(threading.get_ident()) if may_wait else []
+        other_leases = self._leases_in_other_databases() if may_wait else []
         later_holds = self._holds_on_later_databases(own_holds)
         try:
             for hold in own_holds:
                 hold.start_waiting_for_rows(is_out_of_order=hold in later_holds)
+            for lease in other_leases:
+                lease.waits_for_rows = True
+                request.holds_later_rows |= lease.alias in self._later_aliases()
             with waits.waiting(self._alias) if self.hold is None else nullcontext():
-                return self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
+                return self._client().lock(request, timeout_s=timeout_s)
         finally:
             for hold in own_holds:
                 hold.stop_waiting_for_rows()
+            for lease in other_leases:
+                lease.waits_for_rows = False
+
+    def _leases_in_other_databases(self) -> list[row_lease.RowLease]:
+        leases = row_lease.leases_for_thread(threading.get_ident())
+        return [lease for lease in leases if lease is not self._lease]
 
     def record_requested_yield(self) -> None:
         """Give the transaction priority in any deadlock that involves its row locks."""
@@ -439,6 +563,7 @@ class WriteLock:
     def release_all(self) -> None:
         """Release the write lock and all row locks."""
         self._drop_hold()
+        self._drop_lease()
         if self.token:
             self._client().unlock(self.token)
         self.forget()
@@ -447,11 +572,18 @@ class WriteLock:
     def forget(self) -> None:
         """Clear the local lock state after a proposal or a disconnection has released the locks."""
         self._drop_hold()
+        self._drop_lease()
+        self._has_stopped_waiting_for_rows = False
+        self._has_warned_of_unlocked_rows = False
         _thread_id_by_row_requester.pop(self.token, None)
         _thread_id_by_row_holder.pop(self.token, None)
         self.token = b""
         self._waited_s = 0.0
         self.locked_rows.clear()
+
+    def _drop_lease(self) -> None:
+        row_lease.stop_renewing(self._lease)
+        self._lease = None
 
     def _drop_hold(self) -> None:
         hold = self.hold

@@ -69,6 +69,7 @@ class InfoExchange(Component):
             info = build_member_info(status)
             info.held = self._raft.compaction.update_unneeded_index(status, state.role_age_ms)
             info.timer_delay_s = self._fairness.timer_delay_s
+            info.long_row_lock = self._raft.locks.manager.describe_long_row_lock()
             self._fairness.leader_timer_delay_s = math.inf
             # Members that needed a snapshot may have installed it by now.
             self._raft.loop.resume_after_snapshots()

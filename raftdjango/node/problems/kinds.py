@@ -307,6 +307,11 @@ class ProblemKind(Enum):
     RELEASES = Row(Severity.NOTE, text=_DETAIL_ONLY)
     LOG = Row(Severity.NOTE, text=_DETAIL_ONLY)
     LONG_ENTRY = Row(Severity.NOTE, text=_DETAIL_ONLY)
+    LONG_ROW_LOCK = Row(
+        Severity.NOTE,
+        text=_DETAIL_ONLY,
+        next_step="If the transaction is stuck, stop its process to release the rows.",
+    )
     HEALED = Row(Severity.NOTE, text=_DETAIL_ONLY)
     OVERLOADED = Row(Severity.NOTE, text=_DETAIL_ONLY)
 

@@ -95,6 +95,12 @@ class Relay:
             for session in self.row_holders
         )
 
+    def on_rows_renewed(self, token: bytes) -> None:
+        """Record that a heartbeat, which arrives on any session, has renewed row locks."""
+        for session in self.row_holders:
+            if session.rows_token == token:
+                session.lock_response_at = self.state.now()
+
     def set_holder(self, token: bytes, now: float) -> None:
         """Record that a transaction has acquired or renewed the write lock."""
         self.holder_token = token
@@ -210,10 +216,10 @@ class RelaySession:
         """Whether this session's request for the write lock is queued upstream."""
         self._expired_token = b""
         """The token of the most recent transaction whose lock grant expired unused."""
-        self._rows_token = b""
+        self.rows_token = b""
         """The token of the most recent transaction that was granted row locks."""
         self.lock_response_at = 0.0
-        """The time of the latest response to a lock request."""
+        """The time of the latest response to a lock request, or to a renewal of the row locks."""
         self.pending: dict[int, _PendingRequest] = {}
         """The pending requests, keyed by sequence number."""
 
@@ -292,7 +298,7 @@ class RelaySession:
         """Return the response that rejects a request, or None if the request can be relayed."""
         state = self._state
         if kind in {"keep_lock", "unlock"}:
-            return None if state.link else Response(lock_state=LockState())
+            return None if state.link else Response(lock_state=LockState(row_grant_count=0))
         if self._is_rejected_by_drain(request):
             return self._stopping_response()
         if state.link is None:
@@ -304,7 +310,7 @@ class RelaySession:
 
     def _is_from_lock_holder(self, request: Request) -> bool:
         token = request.propose.proposal_id or request.lock.proposal_id
-        if self in self._relay.row_holders and token == self._rows_token:
+        if self in self._relay.row_holders and token == self.rows_token:
             return True
         return bool(token) and token == self._relay.holder_token
 
@@ -325,8 +331,8 @@ class RelaySession:
         deadline = time.monotonic() + min(request.timeout_ms / 1000, REQUEST_TIMEOUT_S_MAX)
         pending = _PendingRequest(request, deadline)
         self.pending[request.sequence] = pending
-        if kind == "lock" and not request.lock.rows:
-            if self._postpone_lock_request(pending):
+        if kind == "lock":
+            if not request.lock.rows and self._postpone_lock_request(pending):
                 return
             if not self._is_downstream:
                 request.lock.holder += f" of replica {self._state.machine}"
@@ -498,9 +504,11 @@ class RelaySession:
         if request.HasField("lock"):
             self.lock_response_at = self._state.now()
             if request.lock.rows and response.lock_state.granted:
-                self._rows_token = request.lock.proposal_id
+                self.rows_token = request.lock.proposal_id
                 self._relay.row_holders.add(self)
-        elif _ends_transaction(request, response, self._rows_token):
+        elif response.lock_state.row_grant_count:
+            self._relay.on_rows_renewed(request.keep_lock.proposal_id)
+        elif _ends_transaction(request, response, self.rows_token):
             self._relay.row_holders.discard(self)
 
     def _send(self, request: Request, response: Response) -> None:

@@ -79,7 +79,13 @@ class RaftStatus(Component):
                 "apply_bytes": self.database.runner.pending_bytes,
             },
             "turns": raft.locks.manager.status(),
+            "long_row_lock": self._describe_long_row_lock(report),
         }
+
+    def _describe_long_row_lock(self, report: MemberInfo | None) -> str:
+        if self.state.leader == self.state.node_id:
+            return self.raft.locks.manager.describe_long_row_lock()
+        return report.long_row_lock if report is not None else ""
 
     def _expected_members(self) -> dict[str, str]:
         """Return the name and address of each machine that is expected to join."""

@@ -175,6 +175,7 @@ def collect_notes(status: Status, alias: str) -> list[Problem]:
         ProblemKind.REPLICA: replica_problem(status),
         ProblemKind.RELEASES: mixed_releases_warning(status.get("members") or ()),
         ProblemKind.OVERLOADED: _describe_overload(status.get("load")),
+        ProblemKind.LONG_ROW_LOCK: status.get("long_row_lock"),
     }
     if lagging_members := status.get("log_held_up_by"):
         text = gettext(

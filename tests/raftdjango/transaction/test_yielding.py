@@ -10,7 +10,7 @@ import pytest
 from django.db import connection, connections, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3 import history, voluntary_yields, watchdog
+from raftdjango.backends.sqlite3 import history, row_requests, watchdog
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction import transaction_mode, yield_lock
 from raftdjango.wire.application_pb2 import LockEvent
@@ -180,7 +180,7 @@ def test_row_whose_lock_request_timed_out_is_not_treated_as_locked(settings):
     with kept_open(lambda: lock_account(nowait=True)):
         settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 0.05}
         with pytest.raises(TransactionConflict, match="could not lock"), transaction.atomic():
-            lock_account()
+            deposit()
             yield_lock()
             pytest.fail("The side effect was reached.")
 
@@ -190,11 +190,11 @@ def test_longer_commit_timeout_lets_a_buyer_wait_for_the_row(settings):
 
     @transaction.atomic
     def buy():
-        lock_account()
+        deposit()
+        balance()
         settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 60}
         has_read.set()
         yield_lock()
-        deposit()
 
     def buy_behind_another_buyer(is_ready):
         holder = kept_open(lambda: lock_account(nowait=True), lambda account: deposit())
@@ -261,13 +261,14 @@ def test_lock_is_kept_if_the_transaction_cannot_be_replayed(monkeypatch):
     assert balance() == 2
 
 
-def test_too_many_rows_are_not_locked(monkeypatch):
-    monkeypatch.setattr(voluntary_yields, "LOCKED_ROWS_MAX", 0)
+def test_too_many_rows_are_not_locked(monkeypatch, caplog):
+    monkeypatch.setattr(row_requests, "ROWS_PER_TRANSACTION_MAX", 0)
     with transaction.atomic():
         deposit()
         yield_lock()
-        assert unlocked_names() == ["ada"]
+        assert len(keeper().rows) == 0
     assert balance() == 1
+    assert "too many rows are locked" in caplog.text
 
 
 def test_second_call_does_not_acquire_the_lock_again():

@@ -91,7 +91,7 @@ def test_transaction_that_times_out_keeps_its_locked_rows(cluster, n2, n3):
     assert (n2.take(b"three", 1), n2.take(b"four", 2)) == (True, False)
 
 
-def test_row_locks_expire_counting_from_the_latest_lock(cluster, n2, n3):
+def test_row_locks_without_heartbeats_expire_counting_from_the_latest_lock(cluster, n2, n3):
     n2.take(b"one", 1)
     cluster.pass_time(2)
     n2.take(b"one", 2)

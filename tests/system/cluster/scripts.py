@@ -24,6 +24,7 @@ from tests.system.cluster.connecting import *  # noqa: F403
 from tests.system.cluster.contention import *  # noqa: F403
 from tests.system.cluster.first_day import *  # noqa: F403
 from tests.system.cluster.going_back import *  # noqa: F403
+from tests.system.cluster.job_queue import *  # noqa: F403
 from tests.system.cluster.keys import *  # noqa: F403
 from tests.system.cluster.reading import *  # noqa: F403
 from tests.system.cluster.reusing import *  # noqa: F403

@@ -163,8 +163,7 @@ def test_busy_reader_yields_to_a_writer_and_keeps_its_snapshot(is_one_query):
     assert names() == ["ada", "bob"]
 
 
-def test_a_reader_that_was_released_keeps_its_rows(monkeypatch):
-    monkeypatch.setattr("raftdjango.write_lock.leader.ROW_LOCK_TIMEOUT_S", 600)
+def test_a_reader_that_was_released_keeps_its_rows():
     with options(timeout=600), transaction.atomic():
         Account.objects.select_for_update().get(name="ada")
         elsewhere(lambda: create("bob"))

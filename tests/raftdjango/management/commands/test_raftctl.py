@@ -101,6 +101,14 @@ def test_a_member_that_holds_up_the_log_is_named() -> None:
     assert text.partition("raftdjango help ")[2].splitlines()[0].endswith(" log")
 
 
+def test_a_long_holder_of_row_locks_is_named() -> None:
+    holder = "A transaction of process 7 (task report) on n2 has held row locks for 61 s."
+    with raftnode_says(LEADER_STATUS | {"long_row_lock": holder}):
+        text = " ".join(raftctl("status").split())
+    assert holder in text
+    assert "stop its process" in text
+
+
 def test_each_problem_in_the_json_names_its_entry_of_the_manual() -> None:
     with raftnode_says(LEADER_STATUS):
         down, behind = json.loads(raftctl("status", "--json"))["health"]["problems"]

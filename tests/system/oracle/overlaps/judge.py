@@ -7,8 +7,6 @@ import sqlite3
 from collections import Counter
 from contextlib import closing
 
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
-
 ALIASES = ["default", "other"]
 KEYS = [1, 2, 3]
 LOCKS = {"lock": {}, "skip_locked": {"skip_locked": True}, "nowait": {"nowait": True}}
@@ -65,7 +63,7 @@ class Judge:
         (failed,) = [step for step in program["steps"] if step.get("failed")]
         alias = failed["alias"]
         error = program["error"]
-        if "nowait=True" in error:
+        if "nowait=True" in error or "would cause a deadlock" in error:
             return "would not wait" if self._was_locked(program, failed, failed["ended"]) else ""
         if self._was_outage(error):
             return "outage"
@@ -77,11 +75,7 @@ class Judge:
         if read_at > failed["ended"]:
             return ""  # None of the values that the program read had changed.
         own = steps_of(program, alias)
-        has_expired = any(
-            step["action"] in LOCKS and failed["ended"] - step["began"] > ROW_LOCK_TIMEOUT_S
-            for step in own
-        )
-        is_for_update = failed["action"] in LOCKS or has_expired
+        is_for_update = failed["action"] in LOCKS
         as_write = {"action": "write", "key": KEYS[0], "value": ""} if is_for_update else {}
         announced = [step | as_write if step is failed else step for step in own]
         reasons = {

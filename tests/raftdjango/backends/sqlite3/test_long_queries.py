@@ -1,0 +1,125 @@
+"""A long query releases the write lock, unless its transaction depends on keeping the lock."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+from django.db import connection, transaction
+from django.db.models import Func, IntegerField
+
+from raftdjango.backends.sqlite3 import history
+from raftdjango.exceptions import TransactionConflict
+from raftdjango.transaction import transaction_mode
+from tests.support.backend.block_support import create, has_lock, keeper, names
+from tests.support.backend.helpers import elsewhere
+from tests.support.backend.models import Account, Tag
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+class SlowQuery:
+    """A query during which another thread writes. It runs until the watchdog has decided."""
+
+    def __init__(self, threads: ThreadPoolExecutor) -> None:
+        self._threads = threads
+        self._lock = connection.replication.transaction.lock
+        self.rows = Account.objects.annotate(
+            slow=Func("id", function="slow", output_field=IntegerField())
+        )
+        self.let_writer_pass: list[bool] = []
+        """For each execution, whether the other thread could write in the meantime."""
+        connection.connection.create_function("slow", 1, self._wait)
+
+    def _wait(self, key: int) -> int:
+        hold = self._lock.hold
+        slug = str(len(self.let_writer_pass))
+        writer = self._threads.submit(elsewhere, lambda: Tag.objects.create(slug=slug))
+        wait_until(lambda: writer.done() or hold.has_waiters, "the watchdog")
+        checked_s = hold.last_check_s
+        wait_until(lambda: writer.done() or hold.last_check_s > checked_s, "its next check")
+        self.let_writer_pass.append(writer.done())
+        return key
+
+    def run(self, fetch=list, timeout_s: float = 0) -> list[Account]:
+        with mock.patch.object(self._lock, "timeout_s", timeout_s):
+            return fetch(self.rows.all())
+
+
+@pytest.fixture
+def query(settings):
+    settings.RAFTDJANGO = {"KEEP_LOCK": True}
+    create("ada")
+    lock = connection.replication.transaction.lock
+    limits_for = lock._limits_for
+
+    def never_idle(*arguments, **options):
+        return replace(limits_for(*arguments, **options), idle_s=600)
+
+    with ThreadPoolExecutor() as threads, mock.patch.object(lock, "_limits_for", never_idle):
+        yield SlowQuery(threads)
+    connection.close()
+
+
+FETCHES = {
+    "list": list,
+    "iterator": lambda rows: list(rows.iterator(chunk_size=1)),
+    "select_for_update": lambda rows: list(rows.select_for_update()),
+}
+
+
+@pytest.mark.parametrize("name", FETCHES)
+def test_long_query_lets_a_writer_pass(query, name):
+    with transaction.atomic():
+        assert [account.name for account in query.run(FETCHES[name])] == ["ada"]
+        assert query.let_writer_pass[0]
+        assert not has_lock()
+        if name == "select_for_update":
+            assert len(keeper().rows) == 1
+        else:
+            assert (Tag.objects.count(), len(query.let_writer_pass)) == (0, 1)
+
+
+def test_later_write_replays_the_query_which_then_keeps_the_lock(query):
+    with transaction.atomic():
+        query.run()
+        query.run(lambda rows: create("bob"))
+    assert (query.let_writer_pass, names()) == ([True, False], ["ada", "bob"])
+
+
+def test_later_write_conflicts_if_a_result_has_changed(query):
+    with pytest.raises(TransactionConflict, match="ran a query for longer"), transaction.atomic():
+        Tag.objects.count()
+        query.run()
+        create("bob")
+
+
+def test_query_within_the_timeout_keeps_the_lock(query):
+    with transaction.atomic():
+        query.run(timeout_s=600)
+    assert query.let_writer_pass == [False]
+
+
+def test_query_after_a_write_keeps_the_lock(query):
+    with transaction.atomic():
+        Account.objects.update(balance=1)
+        query.run()
+    assert query.let_writer_pass == [False]
+
+
+BLOCKS = {
+    "IMMEDIATE": lambda: transaction_mode("IMMEDIATE"),
+    "migration": lambda: connection.replication.transaction.local.migrating(),
+    "too large to replay": lambda: mock.patch.object(history, "STEPS_MAX", 0),
+}
+
+
+@pytest.mark.parametrize("name", BLOCKS)
+def test_long_query_keeps_the_lock(query, name):
+    with BLOCKS[name](), transaction.atomic():
+        names()
+        query.run()
+    assert query.let_writer_pass == [False]

@@ -34,7 +34,9 @@ class Config:
     """
 
     inflight_max: int = 64
-    """Maximum number of unacknowledged AppendEntries messages per follower."""
+    """Maximum number of unacknowledged AppendEntries messages per follower. The same limit
+    applies to a node's unconfirmed `ReadIndex` requests or rounds of heartbeats for reads.
+    """
 
     inflight_bytes_max: int = 8 * MIB
     """Maximum number of unacknowledged bytes per follower. One message is always allowed,
@@ -119,8 +121,9 @@ class Config:
     gather_ms: int = 0
     """How long a leader may delay messages that no commit depends on: updates of the commit index,
     and entries for followers outside the fastest majority. Those followers then write and apply
-    entries in batches, up to this much later. `RaftCore.hurry` exempts a member. A value of 0
-    disables the delay.
+    entries in batches, up to this much later. `RaftCore.hurry` exempts a member, and a member's
+    read gets the entries that it needs at once. The heartbeats that confirm the leader's reads are
+    likewise delayed for followers outside the fastest majority. A value of 0 disables the delay.
     """
 
     def __post_init__(self) -> None:

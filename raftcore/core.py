@@ -251,6 +251,7 @@ class RaftCore:
         """Return when `handle_timer` is next due, or None. Any input may change that time."""
         node = self._node
         leader_state = node.leader_state
+        due: tuple[int | None, ...]
         if leader_state is None:
             due = node.election_due_ms, node.resend_due_ms, reads.next_timer(node)
         else:
@@ -258,6 +259,7 @@ class RaftCore:
                 leader_state.heartbeat_due_ms if leader_state.progress else None,
                 leader_state.transfer.deadline_ms if leader_state.transfer else None,
                 leader_state.gathered_due_ms,
+                leader_state.broadcast_due_ms,
             )
         first_ms = None
         for at_ms in due:
@@ -277,6 +279,7 @@ class RaftCore:
             leader_state.gathered_due_ms = None
             transfer.on_timer(self._node, leader_state)
             priority.on_timer(self._node, leader_state)
+            heartbeats.on_broadcast_timer(self._node, leader_state)
             heartbeats.on_timer(self._node, leader_state)
 
     def propose(self, data: bytes, now_ms: int) -> tuple[int, int]:

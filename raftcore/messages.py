@@ -174,7 +174,11 @@ class ReadIndex:
     follower: NodeId
     request: int
     """A number that the follower uses only to match the response to this request. The leader
-    chooses the round of heartbeats that confirms the read.
+    chooses the round of heartbeats that confirms the read, if one is needed.
+    """
+    accepts_uncommitted: bool = False
+    """Whether the leader may respond with an index that it has not yet committed. The follower then
+    promises to stop waiting for that index when the term ends.
     """
 
 
@@ -188,8 +192,8 @@ class ReadIndexResponse:
     is not the leader.
     """
     index: int
-    """The read index: a committed index that is at least as high as every member's commit index at
-    the time the request arrived.
+    """The read index: an index that is at least as high as every member's commit index at the time
+    the request was first sent. It is committed, unless the request had `accepts_uncommitted`.
     """
 
 

@@ -193,14 +193,16 @@ class TimeoutNow(_message.Message):
     def __init__(self, term: _Optional[int] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class ReadIndex(_message.Message):
-    __slots__ = ("term", "follower", "request")
+    __slots__ = ("term", "follower", "request", "accepts_uncommitted")
     TERM_FIELD_NUMBER: _ClassVar[int]
     FOLLOWER_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_UNCOMMITTED_FIELD_NUMBER: _ClassVar[int]
     term: int
     follower: str
     request: int
-    def __init__(self, term: _Optional[int] = ..., follower: _Optional[str] = ..., request: _Optional[int] = ...) -> None: ...
+    accepts_uncommitted: bool
+    def __init__(self, term: _Optional[int] = ..., follower: _Optional[str] = ..., request: _Optional[int] = ..., accepts_uncommitted: bool = ...) -> None: ...
 
 class ReadIndexResponse(_message.Message):
     __slots__ = ("term", "leader", "request", "granted", "index")

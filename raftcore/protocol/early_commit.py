@@ -60,25 +60,22 @@ def commit(node: Node) -> None:
 
 
 def is_wanted(node: Node, progress: Progress) -> bool:
-    """Return whether this follower can commit early, and has waiting clients."""
-    return (
-        progress.commits_early
-        and node.now_ms < progress.hurry_until_ms
-        and progress.state is ProgressState.REPLICATE
-    )
+    """Return whether this follower can commit early, and has clients that wait for their writes."""
+    return _can_count(progress) and node.now_ms < progress.hurry_until_ms
 
 
 def is_due(node: Node, progress: Progress) -> bool:
     """Return whether an empty AppendEntries would let this follower commit more entries."""
-    index = min(node.log.stable_index, progress.next_index - 1)
-    return is_wanted(node, progress) and index > max(progress.stable_sent, progress.commit_sent)
+    index = min(_index_to_report(node, progress), progress.next_index - 1)
+    return index > max(progress.stable_sent, progress.commit_sent)
 
 
 def announce(node: Node, leader_state: LeaderState, progress: Progress, covered: int) -> int:
     """Return `leader_stable` for a message whose last index is `covered`, and record it as sent."""
-    if not is_wanted(node, progress):
+    index = _index_to_report(node, progress)
+    if not index:
         return 0
-    progress.stable_sent = min(node.log.stable_index, covered)
+    progress.stable_sent = min(index, covered)
     leader_state.stable_sent = max(leader_state.stable_sent, progress.stable_sent)
     return progress.stable_sent
 
@@ -86,3 +83,18 @@ def announce(node: Node, leader_state: LeaderState, progress: Progress, covered:
 def highest_commit_index(node: Node, leader_state: LeaderState) -> int:
     """Return the highest commit index that any member can have in this leader's term."""
     return max(node.log.commit_index, leader_state.stable_sent)
+
+
+def _can_count(progress: Progress) -> bool:
+    return progress.commits_early and progress.state is ProgressState.REPLICATE
+
+
+def _index_to_report(node: Node, progress: Progress) -> int:
+    """Return the durable index that this follower has a use for, or 0."""
+    if is_wanted(node, progress):
+        return node.log.stable_index
+    if _can_count(progress) and progress.read_index > node.log.commit_index:
+        # Report no more than the read needs, because later reads must wait for all that is
+        # reported.
+        return min(progress.read_index, node.log.stable_index)
+    return 0

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from raftcore import quorum
 from raftcore.messages import Heartbeat
-from raftcore.protocol import early_commit, priority, reads
+from raftcore.protocol import batching, early_commit, priority, reads
 from raftcore.state import LeaderState, Node
 from raftcore.state.progress import Progress, ProgressState
 from raftcore.types import NodeId
@@ -18,17 +18,44 @@ _NEVER_MS = -(1 << 62)
 
 
 def send_heartbeats(node: Node, leader_state: LeaderState) -> None:
-    """Send a heartbeat to every other member, with the commit index capped at its match index."""
+    """Send a heartbeat to every other member."""
+    leader_state.broadcast_due_ms = None
+    _send(node, leader_state, dict.fromkeys(leader_state.progress, node.log.commit_index))
+
+
+def _send_for_reads(node: Node, leader_state: LeaderState) -> None:
+    """Send a heartbeat to the quorum that answered first last time.
+
+    If that quorum has not answered by the end of the batching interval, `on_broadcast_timer` sends
+    a heartbeat to all members, and the fastest of them take over.
+    """
+    confirmers = leader_state.confirmers
+    if not node.config.gather_ms or not quorum.is_quorum(node.membership, confirmers):
+        send_heartbeats(node, leader_state)
+        return
+    if leader_state.broadcast_due_ms is None:
+        leader_state.broadcast_due_ms = batching.interval_end_ms(node)
+    # A newer commit index would make the followers apply their entries in smaller batches.
+    commit_indexes = {
+        member: progress.commit_sent
+        for member, progress in leader_state.progress.items()
+        if member in confirmers
+    }
+    _send(node, leader_state, commit_indexes)
+
+
+def _send(node: Node, leader_state: LeaderState, commit_indexes: dict[NodeId, int]) -> None:
+    """Send each of these members a heartbeat with its commit index, capped at its match index."""
     leader_state.sequence += 1
     time_ms = node.clock.read(node.now_ms)
     ahead = priority.ahead(node, leader_state)
-    for member, progress in leader_state.progress.items():
+    for member, commit_index in commit_indexes.items():
         node.outbox.send(
             member,
             Heartbeat(
                 term=node.current_term,
                 leader=node.node_id,
-                leader_commit=min(node.log.commit_index, progress.match_index),
+                leader_commit=min(commit_index, leader_state.progress[member].match_index),
                 sequence=leader_state.sequence,
                 time_ms=time_ms,
                 ahead=ahead.get(member, 0),
@@ -109,7 +136,7 @@ def lease_until_ms(node: Node, leader_state: LeaderState) -> int | None:
 
 
 def serve_reads(node: Node) -> None:
-    """Advance the waiting reads, which a leader confirms by its lease or by heartbeats."""
+    """Advance the waiting reads, which a leader confirms by request, lease or heartbeats."""
     if not node.reads.active:
         return
     reads.dispatch(node)
@@ -117,14 +144,24 @@ def serve_reads(node: Node) -> None:
     if leader_state is None:
         return
     reads.confirm(node, leader_state)  # A round may have been waiting for a commit.
+    reads.grant_self_confirming(node, leader_state)
     if not reads.may_serve(node):
         return
     until_ms = lease_until_ms(node, leader_state)
     is_behind = node.log.commit_index < early_commit.highest_commit_index(node, leader_state)
     if until_ms is not None and node.now_ms < until_ms and not is_behind:
         reads.grant_waiting(node)
-    elif not node.reads.rounds:
-        # Run one round at a time, so that a thousand reads do not cause a thousand heartbeats.
+    elif len(node.reads.rounds) < node.config.inflight_max:
+        _send_for_reads(node, leader_state)
+
+
+def on_broadcast_timer(node: Node, leader_state: LeaderState) -> None:
+    """Send heartbeats to all members if the usual quorum is late in confirming reads."""
+    due_ms, rounds = leader_state.broadcast_due_ms, node.reads.rounds
+    if due_ms is None or node.now_ms < due_ms:
+        return
+    leader_state.broadcast_due_ms = None
+    if rounds and rounds[-1].sequence > leader_state.confirmed_sequence:
         send_heartbeats(node, leader_state)
 
 

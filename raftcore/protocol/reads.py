@@ -1,19 +1,22 @@
 """Linearizable reads that append nothing to the log (ReadIndex, thesis §6.4).
 
 The leader records its commit index as the read index. A quorum then confirms that it is still the
-leader, by answering a heartbeat sent after the read began. Any state machine that has applied the
-read index may then serve the read. The heartbeat's number identifies such a round. The leader
-assigns that number itself, so a duplicated request cannot be mistaken for another. All reads that
-arrive during one round share the next.
+leader, by showing that they were in its term after the read began. Any state machine that has
+applied the read index may then serve the read. There are two kinds of confirmation:
+
+* A round of heartbeats, which the module `heartbeats` sends. The heartbeat's number identifies the
+  round. The leader assigns that number itself, so a duplicated request cannot be mistaken for
+  another.
+* A follower's `ReadIndex` request, if that follower and the leader form a quorum. The request may
+  be arbitrarily old when it arrives, so it confirms only the reads that the follower sent it for.
 
 A follower may have committed entries that the leader has not (see `early_commit`), and reported
-them to its clients. The read index covers these entries too, and the round ends only when the
-leader has committed them. So no member ever waits for an index that the next leader's log may never
-reach.
+them to its clients. The read index covers these entries too. The next leader's log may never reach
+such an index, so a follower rejects the reads that still wait for it when the term ends.
 
-Followers and learners get the read index from the leader, with one `ReadIndex` request at a time
-for all their waiting reads. The request's number serves only to match the response. The module
-`heartbeats` sends the heartbeats.
+Several rounds or requests can be in flight, so that a new read need not wait for an earlier one.
+A confirmation also covers all earlier rounds or requests, but never a later one.
+`docs/internals/read-index.md` has the safety argument.
 """
 
 from __future__ import annotations
@@ -54,48 +57,44 @@ def on_read_index(node: Node, message: ReadIndex) -> None:
         _answer(node, message.follower, message.request, None)
         return
     _end_earlier_terms(node)
-    node.reads.forwarded[message.follower] = message.request
-    batching.hurry(node, message.follower)
+    node.reads.forwarded[message.follower] = message
+    # If the request needs a round of heartbeats, the member can catch up in the meantime.
+    batching.release(node, message.follower, node.log.commit_index)
 
 
 def on_read_index_response(node: Node, message: ReadIndexResponse) -> None:
-    """Assign the leader's read index to the reads that requested it, or reject them if the leader
-    did not grant the request.
+    """Assign the leader's read index to the reads of this request and of all earlier requests, or
+    reject them if the leader did not grant the request.
     """
     if not node.answers_present_term(message.term):
         return
-    reads, asked = node.reads, node.reads.asked
-    if asked is None or (asked.term, asked.request) != (message.term, message.request):
-        return
-    reads.asked = None
-    if message.granted:
-        reads.confirmed.append(ConfirmedReads(message.index, asked.reads, node.now_ms))
-    else:
-        reads.refuse(asked.reads, "leader lost")
+    answered = node.reads.take_asked(message.term, message.request)
+    if not message.granted:
+        node.reads.refuse(answered, "leader lost")
+    elif answered:
+        node.reads.confirm(ConfirmedReads(message.index, message.term, answered, node.now_ms))
 
 
 def ask_again(node: Node) -> None:
-    """Resend the pending `ReadIndex` request after a heartbeat interval, in case it was lost."""
+    """Resend the newest `ReadIndex` request after a heartbeat interval, in case it was lost."""
     asked = node.reads.asked
-    if asked is not None and node.now_ms - asked.sent_ms >= node.config.heartbeat_ms:
-        asked.sent_ms = node.now_ms
-        node.outbox.send(asked.leader, ReadIndex(asked.term, node.node_id, asked.request))
+    if asked and node.now_ms - asked[-1].sent_ms >= node.config.heartbeat_ms:
+        _send_request(node, asked[-1])
 
 
 def next_timer(node: Node) -> int | None:
     """Return when `on_timer` will next reject a read, or None if no read can time out."""
     asked, given_up_ms = node.reads.asked, _given_up_ms(node)
-    if asked is None or given_up_ms is None:
-        return given_up_ms if asked is None else asked.deadline_ms
-    return min(asked.deadline_ms, given_up_ms)
+    if not asked:
+        return given_up_ms
+    return asked[0].deadline_ms if given_up_ms is None else min(asked[0].deadline_ms, given_up_ms)
 
 
 def on_timer(node: Node) -> None:
     """Reject the reads that timed out waiting for a read index, or for that index to commit."""
     asked, given_up_ms = node.reads.asked, _given_up_ms(node)
-    if asked is not None and node.now_ms >= asked.deadline_ms:
-        node.reads.asked = None
-        node.reads.refuse(asked.reads, "no answer")
+    while asked and node.now_ms >= asked[0].deadline_ms:
+        node.reads.refuse(asked.popleft().reads, "no answer")
     if given_up_ms is not None and node.now_ms >= given_up_ms:
         give_up(node, "no answer")
 
@@ -126,10 +125,11 @@ def dispatch(node: Node) -> None:
     reads = node.reads
     _end_earlier_terms(node)
     asked = reads.asked
-    if asked is not None and (asked.term, asked.leader) != (node.current_term, node.leader):
-        reads.asked = None
-        reads.refuse(asked.reads, "leader lost")
-    if node.leader_state is None and reads.waiting and reads.asked is None:
+    while asked and (asked[0].term, asked[0].leader) != (node.current_term, node.leader):
+        reads.refuse(asked.popleft().reads, "leader lost")
+    if reads.confirmed and reads.confirmed[-1].term != node.current_term:
+        give_up(node, "leader lost")
+    if node.leader_state is None and reads.waiting and len(asked) < node.config.inflight_max:
         _ask_leader(node)
 
 
@@ -148,13 +148,30 @@ def may_serve(node: Node) -> bool:
     )
 
 
+def grant_self_confirming(node: Node, leader_state: LeaderState) -> None:
+    """Grant the requests of the followers that form a quorum with this leader.
+
+    Such a request shows that its sender was still in this term after its reads began, which is all
+    that a heartbeat response would show.
+    """
+    forwarded = node.reads.forwarded
+    if not forwarded or not may_serve(node):
+        return
+    index = early_commit.highest_commit_index(node, leader_state)
+    for follower, message in list(forwarded.items()):
+        is_usable = message.accepts_uncommitted or index <= node.log.commit_index
+        if is_usable and quorum.is_quorum(node.membership, {node.node_id, follower}):
+            _grant(node, index, [], {follower: forwarded.pop(follower)})
+
+
 def join_round(node: Node, leader_state: LeaderState) -> None:
     """Put all waiting reads into a round, which responses to the heartbeat just queued will
     confirm.
     """
+    _end_earlier_terms(node)
+    grant_self_confirming(node, leader_state)
     if not may_serve(node):
         return
-    _end_earlier_terms(node)
     reads, index = node.reads, early_commit.highest_commit_index(node, leader_state)
     reads.rounds.append(ReadRound(leader_state.sequence, index, reads.waiting, reads.forwarded))
     reads.waiting, reads.forwarded = [], {}
@@ -174,6 +191,11 @@ def confirm(node: Node, leader_state: LeaderState) -> None:
         return progress.answered_sequence if progress else 0
 
     sequence = quorum.reached(node.membership, answered)
+    if sequence > leader_state.confirmed_sequence:
+        leader_state.confirmed_sequence = sequence
+        leader_state.confirmers = {
+            voter for voter in quorum.voters(node.membership) if answered(voter) >= sequence
+        }
     while rounds and rounds[0].sequence <= sequence and rounds[0].index <= node.log.commit_index:
         done = rounds.popleft()
         _grant(node, done.index, done.here, done.forwarded)
@@ -186,11 +208,14 @@ def grant_waiting(node: Node) -> None:
     reads.waiting, reads.forwarded = [], {}
 
 
-def _grant(node: Node, index: int, local_reads: list[int], forwarded: dict[NodeId, int]) -> None:
+def _grant(
+    node: Node, index: int, local_reads: list[int], forwarded: dict[NodeId, ReadIndex]
+) -> None:
     if local_reads:
-        node.reads.confirmed.append(ConfirmedReads(index, local_reads, node.now_ms))
-    for follower, request in forwarded.items():
-        _answer(node, follower, request, index)
+        node.reads.confirm(ConfirmedReads(index, node.current_term, local_reads, node.now_ms))
+    for follower, message in forwarded.items():
+        _answer(node, follower, message.request, index)
+        batching.release(node, follower, index)
 
 
 def _end_earlier_terms(node: Node) -> None:
@@ -203,8 +228,8 @@ def _end_earlier_terms(node: Node) -> None:
     for lost in reads.rounds:
         reads.refuse(lost.here, "leader lost")
     for requests in (*(lost.forwarded for lost in reads.rounds), reads.forwarded):
-        for follower, request in requests.items():
-            _answer(node, follower, request, None)
+        for follower, message in requests.items():
+            _answer(node, follower, message.request, None)
     reads.rounds.clear()
     reads.forwarded = {}
 
@@ -228,14 +253,19 @@ def _ask_leader(node: Node) -> None:
     if leader is None:
         reads.refuse(waiting, "no leader")
         return
-    request, now_ms = reads.next_request, node.now_ms
-    reads.next_request += 1
-    reads.asked = ReadIndexRequest(
+    request = ReadIndexRequest(
         leader,
         node.current_term,
-        request,
+        reads.next_request,
         waiting,
-        sent_ms=now_ms,
-        deadline_ms=now_ms + node.config.election_timeout_ms,
+        deadline_ms=node.now_ms + node.config.election_timeout_ms,
     )
-    node.outbox.send(leader, ReadIndex(node.current_term, node.node_id, request))
+    reads.next_request += 1
+    reads.asked.append(request)
+    _send_request(node, request)
+
+
+def _send_request(node: Node, request: ReadIndexRequest) -> None:
+    request.sent_ms = node.now_ms
+    message = ReadIndex(request.term, node.node_id, request.request, accepts_uncommitted=True)
+    node.outbox.send(request.leader, message)

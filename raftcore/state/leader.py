@@ -46,6 +46,15 @@ class LeaderState:
         default_factory=lambda: deque(maxlen=HEARTBEATS_REMEMBERED_MAX)
     )
     """The number and sending time of each recent periodic heartbeat."""
+    confirmed_sequence: int = 0
+    """The number of the newest heartbeat whose responses have confirmed reads."""
+    confirmers: set[NodeId] = field(default_factory=set)
+    """The quorum that was the first to answer heartbeat `confirmed_sequence`, including the leader.
+    """
+    broadcast_due_ms: int | None = None
+    """The time at which the leader asks all members to confirm the reads that `confirmers` have not
+    confirmed by then.
+    """
     sessions: int = 0
     stable_sent: int = 0
     """The highest `AppendEntries.leader_stable` sent to any follower. A follower may have committed

@@ -43,6 +43,7 @@ class Progress:
         "next_index",
         "priority",
         "probe_sent",
+        "read_index",
         "round_since_ms",
         "round_target",
         "session",
@@ -89,6 +90,8 @@ class Progress:
         self.gather_until_ms = 0
         """The end of the follower's current batching interval (see `protocol.batching`)."""
         self.hurry_until_ms = 0
+        self.read_index = 0
+        """The highest index that the follower's reads have had to wait for."""
         self.answered_sequence = 0
         """The number of the newest heartbeat that the follower has answered."""
         self.priority = 0
@@ -125,6 +128,12 @@ class Progress:
         """Whether the follower has been sent a snapshot that it has not yet acknowledged."""
         sent = self.match_index < self.snapshot_index == self.next_index - 1
         return sent and self.state is not ProgressState.REPLICATE
+
+    @property
+    def delays_read(self) -> bool:
+        """Whether the messages sent so far do not let the follower commit `read_index`."""
+        early_index = self.stable_sent if self.commits_early else 0
+        return self.read_index > max(self.commit_sent, early_index)
 
     def may_send(self, config: Config) -> bool:
         """Return whether flow control allows another message with entries."""
@@ -240,6 +249,7 @@ class Progress:
         self.probe_sent = False
         self.check_due = False
         self.silent_heartbeats = 0
+        self.stable_sent = 0  # The follower may have rejected the message that reported it.
         self._inflight.clear()
         self._inflight_bytes = 0
 

@@ -13,9 +13,7 @@ from tests.support.simulated_core.churn import MACHINES_MAX
 from tests.support.simulated_core.run import run
 
 SEEDS = int(os.environ.get("RAFT_SIM_SEEDS", "160"))
-RARE_SEEDS = (228,)
-"""Seeds that cover events which the first 160 seeds do not."""
-COVERING_SEEDS = (*range(8), 9, 11, 13, 14, 17, 22, 30, 31, 38, 48, 52, 56, *RARE_SEEDS)
+COVERING_SEEDS = (9, 30, 34, 35, 58, 61, 66, 78, 96, 99, 107, 130, 141, 152)
 """A few seeds that together cover every expected event."""
 RECORDED_SEEDS = (1, 24, 37)
 RECORDED = (
@@ -52,8 +50,6 @@ def test_a_batch_runs_in_several_processes() -> None:
 def test_invariants_hold_under_many_seeds() -> None:
     summary = run_batch(0, SEEDS)
     assert not summary.failure, summary.failure
-    for seed in RARE_SEEDS:
-        summary.coverage.update(run(seed).coverage)
     assert summary.missing == [], "these never happened, so nothing is known about them"
 
 

@@ -1,7 +1,7 @@
 """Consistent reads, which wait until the local database contains all previously committed writes.
 
-`IndexReads` requests a read index from the core. The leader confirms its leadership with a round of
-heartbeats (section 6.4 of the Raft thesis), so nothing is written to the log.
+`IndexReads` requests a read index from the core. The leader confirms its leadership without
+writing to the log (see docs/internals/read-index.md).
 
 `BarrierReads` proposes an empty entry instead and waits until this node has applied it. A barrier
 is as expensive as a write, but it also advances the cluster time in the database.
@@ -44,12 +44,14 @@ ReadCallback = Callable[[int | RequestFailure], None]
 """A callback that receives either the applied index of the up-to-date database or a failure."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class PendingRead:
     """A consistent read that is waiting for the local database to be up to date."""
 
     deadline: float
     on_refreshed: ReadCallback
+    term: int = 0
+    """The term in which the read was last passed to the core."""
 
 
 class IndexReads:
@@ -119,6 +121,9 @@ class IndexReads:
                 _complete(read, max(outcome.index, self._state.applied_index))
             elif outcome.reason == "busy":
                 _complete(read, TOO_MANY_READS)
+            elif read.term != self._state.term:
+                # `on_leader` may already have announced the new leader, so do not wait for it.
+                self._request_index(read)
             else:
                 self._deferred.append(read)
 
@@ -148,6 +153,7 @@ class IndexReads:
         if not self._is_open or self._state.leader is None:
             self._deferred.append(read)
         else:
+            read.term = self._state.term
             self._in_flight[self._raft_loop.read_index()] = read
 
     def _timeout_failure(self) -> RequestFailure:

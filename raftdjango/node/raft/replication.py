@@ -152,14 +152,12 @@ class RaftReplication(Component):
         )
 
     async def drain(self) -> None:
-        """Let pending writes finish and transfer the leadership. Every wait has a timeout."""
+        """Let pending writes finish and transfer the leadership. Every wait has a timeout.
+
+        Consistent reads are served until `stop`, because they leave nothing unfinished.
+        """
         self._state.stopping = True
-        failure = RequestFailure(
-            FailureReason.STOPPING,
-            f"Node {self._state.machine} is stopping and did not accept the request.",
-        )
-        self.proposals.close(failure)
-        self.reads.close(failure)
+        self.proposals.close(self._stopping_failure())
         self.loop.group_commit.release()
         await self.leadership.hand_over()
         await wait_until(lambda: not len(self.proposals), DRAIN_TIMEOUT_S)
@@ -167,8 +165,15 @@ class RaftReplication(Component):
     def stop(self) -> None:
         """Stop sending and receiving messages. Entries that are already durable are not lost."""
         self._state.stopping = True
+        self.reads.close(self._stopping_failure())
         self.loop.stop()
         self._state.transport.stop()
+
+    def _stopping_failure(self) -> RequestFailure:
+        return RequestFailure(
+            FailureReason.STOPPING,
+            f"Node {self._state.machine} is stopping and did not accept the request.",
+        )
 
     async def close(self) -> None:
         if self._sweep_timer is not None:

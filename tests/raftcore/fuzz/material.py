@@ -100,7 +100,7 @@ fields: dict[type, tuple[st.SearchStrategy[object], ...]] = {
     HeartbeatResponse: (numbers, ids, numbers, st.integers(0, 9)),
     PreVote: (numbers, ids, numbers, numbers),
     PreVoteResponse: (numbers, ids, st.booleans()),
-    ReadIndex: (numbers, ids, numbers),
+    ReadIndex: (numbers, ids, numbers, st.booleans()),
     ReadIndexResponse: (numbers, ids, numbers, st.booleans(), numbers),
     Removed: (numbers, ids),
     RequestVote: (numbers, ids, numbers, numbers, st.booleans()),

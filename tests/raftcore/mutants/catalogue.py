@@ -6,6 +6,7 @@ from tests.raftcore.mutants import (
     compaction,
     early_commit,
     membership,
+    one_round_trip,
     protocol,
     reads,
     sequences,
@@ -25,6 +26,7 @@ MUTANTS = tuple(
             *compaction.TESTED,
             *storage.TESTED,
             *early_commit.TESTED,
+            *one_round_trip.TESTED,
         ),
         key=lambda mutant: mutant.item or 1000,
     )

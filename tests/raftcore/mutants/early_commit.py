@@ -6,12 +6,12 @@ from tests.raftcore.mutants.mutant import tested
 
 RULE = "protocol/early_commit.py"
 READS = "protocol/reads.py"
-HIGHEST = "early_commit.highest_commit_index(node, leader_state)"
+HIGHEST = "node.reads, early_commit.highest_commit_index(node, leader_state)"
 EDITS = (
     (
         "the leader's copy counts before it is durable",
         RULE,
-        "progress.stable_sent = min(node.log.stable_index, covered)",
+        "progress.stable_sent = min(index, covered)",
         "progress.stable_sent = covered",
     ),
     (
@@ -54,7 +54,7 @@ EDITS = (
         "        and log.membership_index <= log.commit_index\n",
         "",
     ),
-    ("reads go by the leader's commit index", READS, HIGHEST, "node.log.commit_index"),
+    ("reads go by the leader's commit index", READS, HIGHEST, "node.reads, node.log.commit_index"),
     (
         "a read index is given before it is committed",
         READS,

@@ -134,8 +134,8 @@ SIMULATED = (
         (
             (
                 "protocol/heartbeats.py",
-                "min(node.log.commit_index, progress.match_index)",
-                "node.log.commit_index",
+                "min(commit_index, leader_state.progress[member].match_index)",
+                "commit_index",
             ),
         ),
     ),

@@ -24,9 +24,9 @@ TESTED = (
     tested(
         60,
         "an answer to another question is taken for this one's",
-        "protocol/reads.py",
-        "(asked.term, asked.request) != (message.term, message.request):\n",
-        "asked.term != message.term:\n",
+        "state/reads.py",
+        "(sent.term, sent.request) == (term, request)",
+        "sent.term == term",
         "protocol/test_reads_forwarded.py",
     ),
     tested(

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftcore import AddLearner
-from raftcore.messages import AppendEntries, ReadIndex
-from tests.support.core.cluster import acknowledge, leader
+from raftcore.messages import AppendEntries, Heartbeat, ReadIndex
+from tests.support.core.cluster import acknowledge, answer_heartbeat, leader
 
 GATHER_MS = 20
 
@@ -79,6 +79,51 @@ def test_batch_is_flushed_when_follower_is_waiting_for_it(reason):
     commit(node, "b")
     node.call(reason)
     assert sent(node, "c") == [([3], 3)]
+
+
+def test_read_on_a_follower_does_not_suspend_batching():
+    node = batching()
+    commit(node, "b")
+    node.receive(ReadIndex(node.core.current_term, "c", 1))
+    assert sent(node, "c") == [([3], 3)]
+    commit(node, "b")
+    assert sent(node, "c") == []
+
+
+def confirmed_by_b():
+    """Return a leader whose latest read was confirmed by b, and then by c."""
+    node = batching()
+    node.read()
+    answer_heartbeat(node, "b")
+    answer_heartbeat(node, "c")
+    node.take()
+    return node
+
+
+def test_leader_asks_only_the_fastest_majority_to_confirm_reads():
+    node = confirmed_by_b()
+    commit(node, "b")
+    read = node.read()
+    assert node.take_one(Heartbeat, "b").leader_commit == 1, "commits stay batched"
+    answer_heartbeat(node, "b")
+    assert read in node.reads
+    node.tick(node.now_ms + GATHER_MS)
+    assert node.take(Heartbeat) == []
+
+
+def test_another_follower_confirms_reads_if_the_fastest_fails():
+    node = confirmed_by_b()
+    node.tick()
+    began_ms = node.now_ms
+    read = node.read()
+    node.tick()
+    assert node.now_ms <= began_ms + GATHER_MS
+    assert node.take(Heartbeat, "c")
+    answer_heartbeat(node, "c")
+    assert read in node.reads
+    node.take()
+    node.read()
+    assert [send.to for send in node.sent] == ["c"]
 
 
 def test_membership_entry_is_sent_immediately_with_current_commit_index():

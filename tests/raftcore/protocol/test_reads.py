@@ -221,8 +221,18 @@ def test_one_round_of_heartbeats_serves_any_number_of_reads():
     assert sorted(node.reads) == reads
 
 
-def test_reads_during_a_heartbeat_round_share_the_next_round():
+def test_read_during_a_heartbeat_round_starts_its_own_round():
     node = leader()
+    first, second = node.read(), node.read()
+    earlier, later = node.take(Heartbeat, "b")
+    node.receive(HeartbeatResponse(1, "b", earlier.sequence))
+    assert sorted(node.reads) == [first]
+    node.receive(HeartbeatResponse(1, "b", later.sequence))
+    assert sorted(node.reads) == [first, second]
+
+
+def test_reads_beyond_the_limit_of_rounds_share_the_next_round():
+    node = leader(inflight_max=1)
     first = node.read()
     later = [node.read() for _ in range(10)]
     assert len(node.take(Heartbeat, "b")) == 1

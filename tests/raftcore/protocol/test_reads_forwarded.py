@@ -29,11 +29,13 @@ from tests.support.core.cluster import (
 def test_follower_gets_read_index_from_leader(asker):
     # "Followers can help offload the processing of read-only queries ... the follower would issue a
     # request to the leader that just asks for a current readIndex."
-    voters, learners = ("abc", "") if asker == "follower" else ("ac", "b")
+    voters, learners = ("abcd", "") if asker == "follower" else ("ac", "b")
     lead = leader(voters=voters, learners=learners)
     node = member("b", voters, learners=learners, entries=lead.entries())
     lead.propose(b"x")
     acknowledge(lead, "c")
+    if asker == "follower":
+        acknowledge(lead, "d")
     lead.tick()
     node.receive(lead.take(Heartbeat, "b")[-1])
     read = node.read()
@@ -41,6 +43,7 @@ def test_follower_gets_read_index_from_leader(asker):
     # "The leader would execute steps 1-3."
     lead.receive(request)
     assert lead.take(ReadIndexResponse) == []
+    answer_heartbeat(lead, "b")
     answer_heartbeat(lead, "c")
     reply = lead.take_one(ReadIndexResponse, "b")
     assert (reply.granted, reply.index) == (True, 2)
@@ -64,8 +67,48 @@ def grant(node, request, index=1, *, term=None, granted=True):
     node.receive(ReadIndexResponse(term, "a", request.request, granted, index))
 
 
-def test_concurrent_reads_share_one_read_index_request():
+def test_read_does_not_wait_for_an_earlier_request_or_share_its_response():
     node = following()
+    first, second = node.read(), node.read()
+    earlier, later = node.take(ReadIndex)
+    grant(node, earlier)
+    assert sorted(node.reads) == [first]
+    grant(node, later)
+    assert sorted(node.reads) == [first, second]
+
+
+def test_response_also_covers_earlier_requests():
+    # A leader answers only the newest of a follower's waiting requests.
+    node = following()
+    reads = [node.read() for _ in range(3)]
+    grant(node, node.take(ReadIndex)[1])
+    assert sorted(node.reads) == reads[:2]
+
+
+def test_reads_are_given_up_together_if_a_later_request_got_a_lower_index():
+    node = following()
+    reads = [node.read(), node.read()]
+    earlier, later = node.take(ReadIndex)
+    grant(node, earlier, 2)
+    grant(node, later, 1)
+    node.receive(Heartbeat(2, "c", 1, 1))
+    assert node.reads == {read: ReadRefused(read, "leader lost") for read in reads}
+
+
+def test_only_the_newest_request_is_resent_and_no_later_read_joins_it():
+    node = following(inflight_max=2)
+    reads = [node.read(), node.read()]
+    _, newest = node.take(ReadIndex)
+    node.read()
+    node.now_ms += HEARTBEAT_MS
+    node.receive(Heartbeat(1, "a", 1, 2))
+    assert node.take_one(ReadIndex) == newest
+    grant(node, newest)  # This may be the response to the first copy.
+    assert sorted(node.reads) == reads
+
+
+def test_reads_beyond_the_limit_of_requests_share_the_next_request():
+    node = following(inflight_max=1)
     first = [node.core.read_index(node.now_ms) for _ in range(10)]
     node.pump()
     later = [node.read() for _ in range(10)]
@@ -188,7 +231,7 @@ def test_request_from_non_member_is_denied():
 
 
 def test_deposed_leader_denies_pending_requests():
-    lead = leader()
+    lead = leader(voters="abcde")
     lead.receive(ReadIndex(1, "b", 5))
     lead.read()
     lead.receive(ReadIndex(1, "c", 6))
@@ -205,7 +248,7 @@ def test_denied_request_fails_the_read():
 
 
 def test_later_term_fails_sent_and_queued_reads():
-    node = following(voters="ab")
+    node = following(voters="ab", inflight_max=1)
     asked = node.read()
     waiting = node.read()
     node.receive(HeartbeatResponse(2, "a", 1))  # a later term: the leader is lost
@@ -265,6 +308,16 @@ def test_read_with_committed_index_does_not_time_out():
     node.apply()
     node.pump()
     assert node.reads[read] == ReadReady(read, 2)
+
+
+def test_granted_read_is_rejected_when_the_term_ends_before_its_index_commits():
+    # The next leader's log may never reach the index.
+    node, read = granted_beyond_the_log()
+    node.receive(Heartbeat(2, "c", 1, 1))
+    assert node.reads == {read: ReadRefused(read, "leader lost")}
+    retry = node.read()
+    grant(node, node.take_one(ReadIndex), 1)
+    assert node.reads[retry] == ReadReady(retry, 1)
 
 
 def test_removed_node_fails_granted_read_immediately():

@@ -212,6 +212,16 @@ class Clients:
             machine.input(
                 lambda now_ms: self.propose(machine, background, now_ms, lambda _d, _r: None)
             )
+        if plan.reads:
+            self._read_anywhere()
+
+    def _read_anywhere(self) -> None:
+        """Begin a read that no client waits for. `Waiting.on_read` still checks its index."""
+        machine = self.pick(anybody=True)
+        if machine is not None:
+            machine.input(
+                lambda now_ms: machine.waiting.for_read(self.keys[0], now_ms, lambda _d, _r: None)
+            )
 
     def propose(
         self,

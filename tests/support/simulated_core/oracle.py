@@ -31,6 +31,7 @@ from raftcore.messages import (
     Message,
     PreVote,
     PreVoteResponse,
+    ReadIndexResponse,
     RequestVote,
     RequestVoteResponse,
 )
@@ -312,6 +313,19 @@ class Oracle:
                 self._on_append_entries(machine, message)
             case AppendEntriesResponse(success=True):
                 self._on_acknowledgement(machine, message)
+            case ReadIndexResponse(granted=True):
+                self._count_read_index(machine, message)
+
+    def _count_read_index(self, leader: Machine, message: ReadIndexResponse) -> None:
+        core = leader.core
+        if message.index > core.commit_index:
+            self._coverage["read index ahead of the leader's commit"] += 1
+        if not is_quorum(core.membership, [leader.id, leader.sending_to]):
+            self._coverage["read index after a round of heartbeats"] += 1
+        elif core.membership_index > core.commit_index:
+            self._coverage["read index in one round trip during a change"] += 1
+        elif max(self.leaders) > message.term:
+            self._coverage["read index in one round trip from a deposed leader"] += 1
 
     def _on_vote(self, machine: Machine, term: int, candidate: str) -> None:
         voted_for = self._votes.setdefault((machine.id, term), candidate)

@@ -134,6 +134,8 @@ def _story(world: World) -> tuple[int, int]:
     while not _equal(world):
         # With a window of one entry, a new member may be slow, but it must make progress.
         equal_us += _wait(world, _gets_on(world), "get equal")
+    machines = world.machines.values()
+    _wait(world, lambda: not any(m.up and m.waiting.has_reads for m in machines), "end its reads")
     world.clients.judge()
     return serving_us, equal_us
 

@@ -28,6 +28,10 @@ class Waiting:
         Each has a key, a callback, and the highest commit index at the time when the read began.
         """
 
+    @property
+    def has_reads(self) -> bool:
+        return bool(self._reads)
+
     def for_command(self, place: tuple[int, int], told: Told) -> None:
         """Call `told` with the outcome of the command at this index and term."""
         index, term = place

@@ -116,6 +116,14 @@ def test_a_read_waits_until_there_is_a_leader(view):
     assert got == [9]
 
 
+def test_read_that_is_rejected_after_a_new_leader_is_known_is_retried_at_once(view):
+    got = view.ask()
+    view.lead("n2", 2)
+    view.reject("leader lost")
+    view.ready(9)
+    assert got == [9]
+
+
 def test_a_read_waits_until_the_cluster_has_formed(view):
     reads = view.reads = IndexReads(view, view, view, view)
     got = view.ask()

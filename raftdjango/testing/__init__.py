@@ -6,7 +6,7 @@ databases of the cache and uploads are replaced earlier, by `runs.py` and `scrat
 
 If the database has `"TEST": {"VERIFY": True}` in `DATABASES`, the applier verifies that each write
 produces the same rows as it did in the local transaction. Tests can use `faults.py` to make commits
-fail.
+fail, and to make reads stale.
 """
 
 from __future__ import annotations

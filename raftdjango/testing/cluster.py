@@ -43,6 +43,7 @@ from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION, stored_outcome
 from raftdjango.testing import children, contents, injection
 from raftdjango.testing.applier import TERM, verify_digest
 from raftdjango.testing.leader import InProcessLeader
+from raftdjango.testing.rewinding import Rewinder
 from raftdjango.testing.testcase import (
     CommitterUnderTest,
     ConsistentReadsUnderTest,
@@ -78,6 +79,7 @@ class InProcessCluster:
         self.connection_lock = threading.Lock()
         """Prevents other threads from forking the process while the connection is in use."""
         self.connection = open_database(path)
+        self.rewinder = Rewinder(self.connection, self.connection_lock)
         self.applier = Applier(
             self.connection,
             lock_timeout_s=30.0,
@@ -166,9 +168,14 @@ class InProcessCluster:
     def applied_index(self) -> int:
         return self.applier.state.applied_index
 
+    def catch_up(self) -> int:
+        """Give the file any commits that `faults.lag()` has hidden. Return its applied index."""
+        self.rewinder.catch_up()
+        return self.applied_index()
+
     def _apply(self, command: bytes) -> Outcome:
         """Apply a command as the next log entry."""
-        index = self.applied_index() + 1
+        index = self.catch_up() + 1
         with self.connection_lock:
             (applied,) = self.applier.apply_batch([LogEntry(index, TERM, self.time_ms(), command)])
         assert applied.result is not None
@@ -186,6 +193,7 @@ class InProcessCluster:
 
     def read_contents(self) -> contents.Contents:
         """Return the committed cache entries, files, messages and tasks."""
+        self.catch_up()
         with self.connection_lock:
             if self._contents_index != self.applied_index():
                 self._contents = contents.read(self.connection)
@@ -201,6 +209,7 @@ class InProcessCluster:
 
     def forget_changes(self) -> None:
         """Delete all recorded change events and the subscriptions created by `watch()`."""
+        self.catch_up()
         with self.connection_lock:
             if has_table(self.connection, EVENT):
                 self.connection.execute(f"DELETE FROM {EVENT}")
@@ -348,7 +357,7 @@ class InProcessClient:
             outcome = injection.apply_or_fail(
                 self._django.alias,
                 command,
-                applied_index=cluster.applied_index,
+                applied_index=cluster.catch_up,
                 apply=lambda: cluster.leader.propose(
                     proposal_id, command, fail_if_locked=fail_if_locked
                 ),
@@ -374,7 +383,12 @@ class InProcessClient:
         return results
 
     def refresh(self, *, timeout_s: float, is_strict: bool = False) -> int:
-        """Return the applied index immediately, since there is no other node to catch up with."""
+        """Catch up immediately and return the applied index, or trigger an injected fault."""
+        injection.fail_wait_if_injected(self._django.alias)
+        self.cluster.catch_up()
+        return self._commit_index()
+
+    def _commit_index(self) -> int:
         if in_test_case(self._django.wrapper):
             connection = self._django.wrapper.connection
             return int(connection.execute(APPLIED_INDEX_SQL).fetchone()[0])
@@ -385,7 +399,7 @@ class InProcessClient:
         cluster = self.cluster
         self._tokens.add((cluster.leader, take.proposal_id))
         state = cluster.leader.lock(take, timeout_s)
-        state.index = cluster.applied_index() if state.index else 0
+        state.index = cluster.catch_up() if state.index else 0
         return state
 
     def keep_alive(self, token: bytes, *, waits_for_rows: bool = False) -> LockState:
@@ -411,12 +425,13 @@ class InProcessClient:
         if in_test_case(self._django.wrapper):
             outcome = stored_outcome(self._django.wrapper.connection, uncertain.proposal_id)
             return outcome is not None and outcome[0].kind is ApplyResultKind.APPLIED
+        self.cluster.catch_up()
         result, _ = local_outcome(Path(self.cluster.path), uncertain.proposal_id)
         return result is not None and result.kind is ApplyResultKind.APPLIED
 
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """Return the status of a cluster whose only member is the leader."""
-        index = self.refresh(timeout_s=timeout_s)
+        index = self._commit_index()
         member: MemberStatus = {
             **unreported_row(MemberState.UP),
             "id": "test",

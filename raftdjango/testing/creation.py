@@ -212,6 +212,7 @@ class DatabaseCreation(creation.DatabaseCreation):
         ):
             yield
             return
+        client.cluster.catch_up()
         connections[alias] = _stock_connection(connection)
         try:
             # A test database does not need to survive a power failure.

@@ -1,4 +1,4 @@
-"""Intercepts a test's commits before they reach the applier, to implement `faults.inject()`."""
+"""Intercepts a test's commits and waits for current data, to implement `faults.inject()`."""
 
 from __future__ import annotations
 
@@ -37,12 +37,13 @@ INJECTED_NOTE = "(injected by raftdjango.testing.faults)"
 
 
 class Fault(Enum):
-    """The failures that can be injected into a commit."""
+    """The failures that can be injected into a commit or, for `FAILED_WAIT`, into a read."""
 
     CONFLICT = "TransactionConflict: Another transaction modified the same row first."
     CONSTRAINT_CONFLICT = "ConstraintConflict: Another transaction saved the same unique value."
     UNAVAILABLE = "ClusterUnavailable: A majority of the cluster did not respond."
     UNCERTAIN = "CommitUncertain: The write may or may not have been committed."
+    FAILED_WAIT = "A read could not wait for current data, because the cluster did not respond."
 
 
 class InjectedOutcome(Outcome):
@@ -52,7 +53,7 @@ class InjectedOutcome(Outcome):
 
 
 class Injection:
-    """An injected fault. The `happened` attribute counts the commits that have triggered it."""
+    """An injected fault. The `happened` attribute counts how often it has been triggered."""
 
     def __init__(
         self,
@@ -154,7 +155,8 @@ def apply_or_fail(
     if using not in _injections_by_alias or getattr(_thread_state, "is_exempt", False):
         return apply()
     decoded = decode_command(command)
-    injection = _claim_next_injection(using) if isinstance(decoded.body, WriteSet) else None
+    is_commit = isinstance(decoded.body, WriteSet)
+    injection = _claim_next_injection(using, is_wait=False) if is_commit else None
     if injection is None:
         return apply()
     if injection.before is not None:
@@ -163,16 +165,25 @@ def apply_or_fail(
     return injection.trigger(using, decoded, applied_index, apply)
 
 
+def fail_wait_if_injected(using: str) -> None:
+    """Raise `ClusterUnavailable` if the next wait for current data is meant to fail."""
+    if using not in _injections_by_alias or getattr(_thread_state, "is_exempt", False):
+        return
+    if _claim_next_injection(using, is_wait=True):
+        raise ClusterUnavailable(f"A majority of the cluster did not respond {INJECTED_NOTE}.")
+
+
 def has_injections(using: str) -> bool:
     """Return whether any injection is active for the database."""
     return using in _injections_by_alias
 
 
-def _claim_next_injection(using: str) -> Injection | None:
-    """Find the first injection that is not exhausted, increment its counter and return it."""
+def _claim_next_injection(using: str, *, is_wait: bool) -> Injection | None:
+    """Count and return the first injection that can still fail a wait, or else a commit."""
     with _lock.get():
         for injection in _injections_by_alias.get(using, ()):
-            if not injection.is_exhausted:
+            fails_waits = injection.fault is Fault.FAILED_WAIT
+            if fails_waits == is_wait and not injection.is_exhausted:
                 injection.happened += 1
                 return injection
     return None

@@ -1,4 +1,4 @@
-"""The pytest plugin, which isolates tests from each other and provides `inject_fault`.
+"""The pytest plugin, which isolates tests from each other and provides fixtures for faults.
 
 pytest loads this module through an entry point, even in projects that do not use Django, so it must
 not access the settings.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from raftdjango.testing.faults import Injection
 
-__all__ = ["inject_fault"]
+__all__ = ["inject_fault", "inject_lag"]
 
 _PYTEST_PROGRAMS = ("pytest", "py.test", "pytest/__main__.py")
 _RESET: pytest.StashKey[Callable[[], None]] = pytest.StashKey()
@@ -80,3 +80,12 @@ def inject_fault() -> Iterator[Callable[..., Injection]]:
             return stack.enter_context(inject(*args, **kwargs))
 
         yield inject_until_teardown
+
+
+@pytest.fixture
+def inject_lag() -> Iterator[Callable[[], None]]:
+    """Provide a function that begins `lag()` for the rest of the test."""
+    from raftdjango.testing.faults import lag
+
+    with ExitStack() as stack:
+        yield lambda: stack.enter_context(lag())

@@ -397,8 +397,8 @@ class CommitterUnderTest(committer.Committer):
 class ConsistentReadsUnderTest(ConsistencyTracker):
     """Implements consistent reads for a test database.
 
-    Inside a `TestCase`, entries are rolled back after each test, so their indexes must not be
-    remembered. No other process can append entries, so waiting for a later index is pointless.
+    Inside a `TestCase`, no other process can append entries, so waiting for a later index is
+    pointless.
     """
 
     def before_reading_changes(self) -> None:
@@ -406,8 +406,7 @@ class ConsistentReadsUnderTest(ConsistencyTracker):
         replication_of(self._django.wrapper).transaction.router.commit_pending_block()
 
     def record_index(self, index: int) -> None:
-        if not in_test_case(self._django.wrapper):
-            super().record_index(index)
+        """Remember nothing, because a rollback or `faults.lag()` can lower the file's index."""
 
     def wait_for_index(self, level: Level, deadline: float, timeout_s: float) -> int:
         if in_test_case(self._django.wrapper):

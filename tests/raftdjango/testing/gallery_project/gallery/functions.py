@@ -35,3 +35,10 @@ def test_unmarked(repetition, request):
 def test_live_server(repetition, live_server):
     urlopen(live_server.url).close()
     assert_written()
+
+
+def test_lag(repetition, client, inject_lag, live_server):
+    inject_lag()
+    urlopen(live_server.url).close()
+    assert cache.get("test") is None
+    assert client.get("/read").content == b"written"

@@ -29,4 +29,9 @@ def view(request):
     return HttpResponse()
 
 
-urlpatterns = [path("", view)]
+def read(request):
+    assert_written()
+    return HttpResponse("written")
+
+
+urlpatterns = [path("", view), path("read", read)]

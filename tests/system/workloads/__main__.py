@@ -1,4 +1,7 @@
-"""`python -m tests.system.workloads` runs workloads on a new cluster of three nodes, with faults."""
+"""`python -m tests.system.workloads` runs workloads on a new cluster of three nodes, with faults.
+
+With `api` as its first argument, it runs the workload of HTTP clients, which has its own options.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,13 @@ import django
 from tests.support.harness import releases
 
 
-def main(arguments: list[str] | None = None) -> int:
+def main(arguments: list[str]) -> int:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
     django.setup()
+    if arguments[:1] == ["api"]:
+        from tests.system.workloads.api import command
+
+        return command.main(arguments[1:])
     from tests.system.workloads.kinds import DEFAULT_WORKLOADS, WORKLOADS
     from tests.system.workloads.nemesis import FAULTS, REPLICA_FAULTS
     from tests.system.workloads.runner import HISTORY, Plan, again, narrate, run
@@ -95,4 +102,4 @@ def tell(text: str) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

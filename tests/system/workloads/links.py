@@ -1,4 +1,4 @@
-"""Proxies in front of the nodes, through which a test can cut the link between any two nodes.
+"""Proxies in front of the nodes, through which a test can cut or delay any link.
 
 Data on a link that is cut waits, as it does in TCP, until the link is healed or one side closes the
 connection. The first request of a connection names the node that opened it.
@@ -15,6 +15,8 @@ from typing import Any
 
 SENDER = re.compile(rb"\r\nauthorization: *Raft 1 (\S+) ", re.IGNORECASE)
 CHUNK = 1 << 16
+IN_TRANSIT_MAX = 256
+"""The number of chunks that a link holds in each direction before its sender has to wait."""
 
 
 class Links:
@@ -23,6 +25,8 @@ class Links:
     def __init__(self) -> None:
         self.held: set[frozenset[str]] = set()
         """The links on which data has been held back since they were cut."""
+        self.round_trips_s: dict[str, float] = {}
+        """The time that each node's distance adds to the round trips of its links."""
         self._cut: set[frozenset[str]] = set()
         self._servers: list[asyncio.Server] = []
         self._loop = asyncio.new_event_loop()
@@ -97,13 +101,37 @@ class Links:
         self, link: frozenset[str], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Forward one direction of a connection. When it closes, close the other direction too."""
+        in_transit: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(IN_TRANSIT_MAX)
+        receiving = asyncio.create_task(self._receive(link, reader, in_transit))
         try:
-            while data := await reader.read(CHUNK):
+            while True:
+                due, data = await in_transit.get()
+                await asyncio.sleep(due - self._loop.time())
+                if not data:
+                    return
                 await self._whole(link)
                 writer.write(data)
                 await writer.drain()
         finally:
+            receiving.cancel()
             writer.close()
+
+    async def _receive(
+        self,
+        link: frozenset[str],
+        reader: asyncio.StreamReader,
+        in_transit: asyncio.Queue[tuple[float, bytes]],
+    ) -> None:
+        """Queue each chunk with its time of arrival. An empty chunk marks the end of the stream."""
+        while True:
+            try:
+                data = await reader.read(CHUNK)
+            except OSError:
+                data = b""
+            delay_s = sum(self.round_trips_s.get(node, 0) for node in link) / 2
+            await in_transit.put((self._loop.time() + delay_s, data))
+            if not data:
+                return
 
     async def _whole(self, link: frozenset[str]) -> None:
         while link in self._cut:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -93,3 +94,15 @@ def test_link_forwards_connection_close(links: Links, node: socket.socket) -> No
         here.recv(1000)
         other.close()
         assert here.recv(1000) == b""
+
+
+def test_distant_node_receives_data_late_and_in_order(links: Links, node: socket.socket) -> None:
+    with closing(peer(reached(links, node))) as other, closing(node.accept()[0]) as here:
+        here.recv(1000)
+        links.round_trips_s["n2"] = 0.2
+        sent_at = time.monotonic()
+        for word in (b"one ", b"two"):
+            other.sendall(word)
+        other.close()
+        assert here.recv(1000, socket.MSG_WAITALL) == b"one two"
+        assert time.monotonic() - sent_at >= 0.1  # A busy machine can only make this longer.

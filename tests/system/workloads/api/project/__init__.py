@@ -1,0 +1,1 @@
+"""An ordinary Django REST framework project with token authentication."""

@@ -1,0 +1,53 @@
+"""The only parts of the project that a real project would not have."""
+
+import json
+import os
+from pathlib import Path
+
+from asgiref.sync import iscoroutinefunction
+from django.conf import settings
+from django.http import JsonResponse
+from django.test import override_settings
+from django.utils.decorators import sync_and_async_middleware
+
+from raftdjango.client import request_reads
+from tests.support.waiting import wait_until
+from tests.system.workloads.api.client import FAILED_WAITS_HEADER
+from tests.system.workloads.api.project.models import Document
+
+_CONFIGURED = settings.RAFTDJANGO
+
+
+@sync_and_async_middleware
+def report_failed_waits(get_response):
+    """Name the databases for which the request's wait has failed in a header of the response."""
+
+    def add_header(response):
+        if reads := request_reads.current():
+            response[FAILED_WAITS_HEADER] = " ".join(sorted(reads.stale_aliases))
+        return response
+
+    async def async_middleware(request):
+        return add_header(await get_response(request))
+
+    def middleware(request):
+        return add_header(get_response(request))
+
+    return async_middleware if iscoroutinefunction(get_response) else middleware
+
+
+def override(request):
+    """Override keys of `RAFTDJANGO` in this process, which is quicker than restarting it."""
+    override_settings(RAFTDJANGO=_CONFIGURED | json.loads(request.body)).enable()
+    return JsonResponse({})
+
+
+def save_after_pause(request, name):
+    """Read a document, wait until the test has repaired the cluster, and save the document."""
+    signals = Path(request.GET["signals"])
+    document = Document.objects.get(name=name)
+    (signals / f"read-{os.getpid()}").touch()
+    wait_until((signals / "may-write").exists, "the test's permission to write")
+    document.text = "saved after the pause"
+    document.save()
+    return JsonResponse({})

@@ -1,0 +1,21 @@
+from django.urls import path
+from rest_framework.routers import SimpleRouter
+
+from tests.system.workloads.api.project import instrumentation, views
+
+router = SimpleRouter(trailing_slash=False)
+router.register("documents", views.DocumentViewSet)
+router.register("orders", views.OrderViewSet)
+
+urlpatterns = [
+    *router.urls,
+    path("signup", views.sign_up),
+    path("token", views.TokenView.as_view()),
+    path("oauth/authorize", views.authorize),
+    path("oauth/token", views.exchange_code),
+    path("webhook", views.payment_webhook),
+    path("cache/<key>", views.CacheView.as_view()),
+    path("files/<name>", views.FileView.as_view()),
+    path("test/settings", instrumentation.override),
+    path("test/paused/<name>", instrumentation.save_after_pause),
+]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
@@ -80,7 +81,8 @@ def measure(site: RaftDjango, outage: str, seconds: float) -> list[str]:
     """Return a row of the table."""
     cause, machine = OUTAGES[outage]
     # A web process that remembers the previous outage would not make the first request wait.
-    site.serve("wsgi")
+    if outage != next(iter(OUTAGES)):
+        site.serve("wsgi")
     site.restore_leader()
     read_once = partial(read, site, machine)
     read_once()  # This request opens the connections.
@@ -88,12 +90,14 @@ def measure(site: RaftDjango, outage: str, seconds: float) -> list[str]:
     with cause(site, machine):
         first = read_once()
         later = repeat_for(seconds, read_once)
-    site.settle()
     reads = [*calm, first, *later]
     later_ms = [ms for ms, _ in later]
     times_ms = [median(ms for ms, _ in calm), first.ms, median(later_ms), max(later_ms)]
     failed = sum(not ok for _, ok in reads)
-    return [outage, site.name, *map(figure, times_ms), f"{failed} of {len(reads):,}"]
+    row = [outage, site.name, *map(figure, times_ms), f"{failed} of {len(reads):,}"]
+    print(*row, sep="; ", file=sys.stderr)
+    site.settle()
+    return row
 
 
 def main(options: argparse.Namespace) -> None:

@@ -26,7 +26,7 @@ FAULTS = tuple(name for name in PROCESS_FAULTS if name != "kill-clients")
 FAILOVERS = ("kill-leader", "stop-leader", "pause-leader", "isolate-leader")
 """The faults that affect only the leader's machine."""
 OUTAGE_COMMIT_TIMEOUT_S = 5
-"""The timeout if there are other faults than failovers, which should make some writes fail."""
+"""The timeout during the other faults, which are meant to make some waits and writes fail."""
 CHECKED_READS = 5
 """The number of reads that each flow must complete before and after the faults, without excuse."""
 SHOWN_MAX = 3
@@ -71,10 +71,8 @@ class Fault:
     evidence: str
 
     def failed_requests(self, operations: Sequence[Operation]) -> list[Operation]:
-        """Return the failed requests that overlapped with this fault."""
-        return [
-            o for o in operations if not o.ok and o.called < self.ended and o.returned > self.began
-        ]
+        """Return the requests that failed during this fault."""
+        return [o for o in operations if not o.ok and self.began < o.returned < self.ended]
 
 
 @dataclass(frozen=True)
@@ -142,13 +140,14 @@ class Run:
         with self._running_clients():
             time.sleep(self.plan.seconds)
             self._await_checked_reads()
-            for name in self.plan.faults:
+            # Failovers come first, so that none of their requests has the shorter timeout.
+            for name in sorted(self.plan.faults, key=lambda name: name not in FAILOVERS):
                 self._inject(name, rng)
         return self._final_report()
 
     @contextmanager
     def _running_clients(self) -> Iterator[None]:
-        self._configure()
+        self._configure(COMMIT_TIMEOUT_S)
         token = sign_up(self.site, f"owner-{self.plan.seed}")
         stop = threading.Event()
 
@@ -173,9 +172,7 @@ class Run:
             for future in running:
                 future.result()
 
-    def _configure(self) -> None:
-        has_outages = not set(self.plan.faults) <= set(FAILOVERS)
-        timeout_s = OUTAGE_COMMIT_TIMEOUT_S if has_outages else COMMIT_TIMEOUT_S
+    def _configure(self, timeout_s: float) -> None:
         self.site.settings["COMMIT_TIMEOUT_S"] = timeout_s  # An outage lasts longer than this.
         overrides = {"DEFAULT_CONSISTENCY": self.plan.consistency} if self.plan.consistency else {}
         self.site.override_settings(COMMIT_TIMEOUT_S=timeout_s, **overrides)
@@ -192,6 +189,8 @@ class Run:
         )
 
     def _inject(self, name: str, rng: random.Random) -> None:
+        if name not in FAILOVERS:
+            self._configure(OUTAGE_COMMIT_TIMEOUT_S)
         leader = self.site.leader()
         began = time.monotonic()
         evidence = PROCESS_FAULTS[name](self.site, rng)
@@ -219,6 +218,7 @@ class Run:
         wait_while(missing, "reads whose wait has succeeded", pause_s_min=POLL_S)
 
     def _final_report(self) -> Report:
+        self.site.settings["COMMIT_TIMEOUT_S"] = COMMIT_TIMEOUT_S
         self.site.leader()
         self.site.assert_equal()
         self.site.assert_quiet_logs()

@@ -145,7 +145,7 @@ def test_plain_write_waits_only_once_and_then_proceeds(settings, monkeypatch):
 
 @pytest.mark.parametrize(
     "lock_rows",
-    [take_job, lambda: locked(nowait=True), locked],
+    [lambda: locked(skip_locked=True), lambda: locked(nowait=True), locked],
     ids=["skip_locked", "nowait", "plain"],
 )
 def test_outage_raises_instead_of_continuing_unlocked(lock_rows):

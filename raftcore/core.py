@@ -210,6 +210,19 @@ class RaftCore:
         self._advance(now_ms)
         return status_of(self._node)
 
+    def is_leader_in_doubt(self, now_ms: int) -> bool:
+        """Return whether this node leads, but no quorum has answered it for an election timeout.
+
+        Another leader may already have been elected. This node learns that, or steps down, only at
+        a later heartbeat, and even later if its process was suspended.
+        """
+        self._advance(now_ms)
+        node = self._node
+        if node.leader_state is None:
+            return False
+        silent_ms = node.now_ms - heartbeats.quorum_contact_ms(node, node.leader_state)
+        return silent_ms >= node.config.election_timeout_ms
+
     def cluster_time_ms(self, now_ms: int) -> int:
         """Return this node's estimate of cluster time, which never decreases."""
         self._advance(now_ms)

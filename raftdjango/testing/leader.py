@@ -122,6 +122,10 @@ class InProcessLeader:
     def now(self) -> float:
         return time.monotonic()
 
+    def may_be_deposed(self) -> bool:
+        """Return False, since there are no other nodes."""
+        return False
+
     def sqlite_lock_holder(self) -> str:
         """Return an empty string, since a test cluster does not look for blocking processes."""
         return ""

@@ -78,6 +78,9 @@ class LockManagerHost(Protocol):
     def now(self) -> float:
         """Return the monotonic time in seconds."""
 
+    def may_be_deposed(self) -> bool:
+        """Return whether a majority has been silent for long enough to elect another leader."""
+
     def append_held_back(self, proposal_id: bytes) -> None:
         """Try again to append a proposal that was held back."""
 
@@ -629,7 +632,8 @@ class LockManager:
 
     def _grant_to_next_waiter(self) -> None:
         first = next(filterfalse(self.rows.is_waiting, self._queue), None)
-        if first is None:
+        # A transaction that only reads has no commit that could reveal a deposed leader's grant.
+        if first is None or self._host.may_be_deposed():
             return
         token = first
         if self._may_overtake:

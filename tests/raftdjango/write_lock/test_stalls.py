@@ -6,6 +6,8 @@ import pytest
 
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock.leader import LockManager
+from tests.support.node.nodes import write
+from tests.support.waiting import wait_until
 
 
 class Leader:
@@ -24,6 +26,9 @@ class Leader:
 
     def now(self) -> float:
         return self.time
+
+    def may_be_deposed(self) -> bool:
+        return False
 
     def holds_after(self, *sweeps_s: float) -> bool:
         """Sweep after each interval, and return whether the process still holds the lock."""
@@ -62,3 +67,17 @@ def test_a_time_without_locks_does_not_count_as_a_stall(earlier_s, sweeps_s):
     leader.time += 60
     leader.grant()
     assert leader.holds_after(*sweeps_s)
+
+
+def test_a_deposed_leader_that_resumes_does_not_grant_the_write_lock(cluster, n1):
+    """The lock would let a request skip its wait, and miss the new leader's write."""
+    cluster.network.isolate("n1")
+    cluster["n1"].process.paused = True
+    cluster.leader("n2", "n3")
+    write(cluster, cluster.client("n2"), 1)
+    cluster["n1"].process.resume()
+    assert cluster.status("n1")["role"] == "leader"
+    assert not n1.take(b"reader")
+    cluster.network.heal()
+    wait_until(lambda: n1.has(b"reader"), "the new leader's grant")
+    assert cluster.rows("n1") == cluster.rows("n2") != []

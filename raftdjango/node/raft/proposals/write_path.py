@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.node.link.interface import Forward
+from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.proposals.forwarded import Forwards
 from raftdjango.node.raft.proposals.leader import Intake
 from raftdjango.node.raft.proposals.pending import Proposals
@@ -107,6 +108,9 @@ class WritePath:
         self._send(to, Forward(proposal_id=proposal_id, command=command))
 
     # -- The interface that `Locks` uses -------------------------------------------------------
+
+    def may_be_deposed(self) -> bool:
+        return self._raft_loop.core.is_leader_in_doubt(monotonic_ms())
 
     def append_held_back(self, proposal_id: bytes) -> None:
         """Retry a proposal that was blocked by a lock."""

@@ -4,8 +4,6 @@ A view is only retried if doing so is safe, which requires all of the following:
 
 * The HTTP method or a decorator allows the view to run more than once.
 * None of the view's writes have been committed or might still be committed.
-* No transaction has yielded or paused, as it would for a payment. This rule does not apply if the
-  project has declared that the view may run again, with a decorator or by overriding `methods`.
 * The request body can be read again.
 """
 
@@ -41,11 +39,6 @@ PARTLY_COMMITTED_NOTE = (
     "RetryMiddleware did not retry the view because the request has already committed other "
     "writes, which cannot be rolled back. These writes were made by an earlier transaction, a "
     "transaction on another database, or an on_commit() hook."
-)
-SIDE_EFFECT_NOTE = (
-    "RetryMiddleware did not retry the view because one of its transactions had yielded or paused, "
-    "so the view may already have had a side effect such as a payment. If the view is safe to run "
-    "more than once, decorate it with retry_on_conflict."
 )
 
 
@@ -101,7 +94,6 @@ class RetryMiddleware(Middleware):
             return
         override = retry_override(view, request.method)
         state.may_retry = request.method in self.methods if override is None else override
-        state.is_repeatable = bool(override) or self.methods is not RetryMiddleware.methods
         if state.may_retry:
             _buffer_body(request)
             if not hasattr(request, "_body"):
@@ -120,9 +112,6 @@ class RetryMiddleware(Middleware):
             or state.writes.may_have_written
             or not _can_reread_body(state)
         ):
-            return None
-        if state.writes.may_have_side_effects and not state.is_repeatable:
-            error.add_note(SIDE_EFFECT_NOTE)
             return None
         state.conflict = error
         return HttpResponse(status=503)  # This placeholder is discarded when the view is retried.
@@ -150,8 +139,6 @@ class RetryState:
         self.request = request
         self.attempt = 0
         self.may_retry = False
-        self.is_repeatable = False
-        """Whether the project has declared that the view is safe to run more than once."""
         self.conflict: TransactionConflict | None = None
         self.writes = WriteTracker()
         setattr(request, STATE_ATTRIBUTE, self)

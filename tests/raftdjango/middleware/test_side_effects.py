@@ -1,4 +1,4 @@
-"""Nothing advises or starts a retry of a request that may already have made a payment."""
+"""Nothing advises a retry of a request that may already have made a payment."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from django.urls import path
 
 from raftdjango.backends.sqlite3 import transaction_state, voluntary_yields
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
-from raftdjango.middleware import RetryMiddleware, retry_on_conflict
 from raftdjango.testing.faults import conflict, inject, unavailable
 from raftdjango.transaction import atomic_retry, transaction_mode, yield_lock
 from raftdjango.transaction.yielding import yield_before_waiting
@@ -36,16 +35,7 @@ def view(request):
     return HttpResponse()
 
 
-@retry_on_conflict
-def repeatable_view(request):
-    return view(request)
-
-
-class RetryPutMiddleware(RetryMiddleware):
-    methods = frozenset({"PUT"})
-
-
-urlpatterns = [path("", view), path("repeatable/", repeatable_view)]
+urlpatterns = [path("", view)]
 
 
 @pytest.fixture(autouse=True)
@@ -171,18 +161,12 @@ def test_a_lost_session_after_a_payment_does_not_invite_a_retry(client, settings
 
 
 @pytest.mark.usefixtures("_ada")
-@pytest.mark.parametrize(
-    ("middleware", "url", "status", "payments"),
-    [
-        ("raftdjango.middleware.RetryMiddleware", "/", 503, 1),
-        ("raftdjango.middleware.RetryMiddleware", "/repeatable/", 200, 2),
-        (f"{__name__}.RetryPutMiddleware", "/", 200, 2),
-    ],
-)
-def test_a_view_is_repeated_only_on_request(client, settings, middleware, url, status, payments):
-    settings.MIDDLEWARE = [ERRORS, middleware]
+def test_retry_middleware_repeats_only_an_idempotent_request(client, settings):
+    settings.MIDDLEWARE = [ERRORS, "raftdjango.middleware.RetryMiddleware"]
     action.side_effect = lambda request: action.call_count == 1 and checkout(yield_lock)
-    assert (client.put(url).status_code, action.call_count) == (status, payments)
+    assert (client.post("/").status_code, action.call_count) == (503, 1)
+    action.reset_mock()
+    assert (client.put("/").status_code, action.call_count) == (200, 2)
 
 
 @pytest.mark.usefixtures("_ada")

@@ -14,7 +14,6 @@ from django.db.models import F
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.urls import path
 
-from raftdjango.middleware import retry_on_conflict
 from tests.support.waiting import wait_until
 from tests.system.cluster.several.models import Entry, Order, Visit
 
@@ -64,7 +63,6 @@ def wait(request: HttpRequest) -> None:
         wait_until(go_on.exists, "the test to let it go on")
 
 
-@retry_on_conflict
 def held(request: HttpRequest, name: str) -> HttpResponse:
     """Pause after writing to all databases, before any transaction commits."""
     runs.append(name)

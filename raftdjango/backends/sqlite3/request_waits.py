@@ -113,7 +113,10 @@ class RequestWaiter:
         try:
             with waits.waiting(alias):
                 if request.is_safe:
-                    self._catch_up_briefly(request)
+                    self._catch_up_briefly(SAFE_WAIT_S - request.waited_s)
+                elif request.stale_alias_by_path:
+                    # The request has waited out one outage, which probably affects every database.
+                    self._catch_up_briefly(min(SAFE_WAIT_S, get_settings().commit_timeout_s))
                 else:
                     self._catch_up_like_a_write()
         except ClusterUnavailable as error:
@@ -124,11 +127,10 @@ class RequestWaiter:
         finally:
             request.waited_s += time.monotonic() - started_at
 
-    def _catch_up_briefly(self, request: RequestReads) -> None:
-        remaining_s = SAFE_WAIT_S - request.waited_s
-        if remaining_s <= 0:
+    def _catch_up_briefly(self, timeout_s: float) -> None:
+        if timeout_s <= 0:
             raise ClusterUnavailable("A request has used up its time waiting for other databases.")
-        self._consistency.refresh(remaining_s, is_strict=True)
+        self._consistency.refresh(timeout_s, is_strict=True)
 
     def _catch_up_like_a_write(self) -> None:
         """Wait as long as a write waits for a leader or, if there is one, for the write lock.

@@ -355,6 +355,14 @@ def test_an_unsafe_request_waits_as_long_as_a_write(node, clock, monkeypatch, le
     assert node.asked == pytest.approx(timeouts, abs=0.01)
 
 
+def test_an_unsafe_request_waits_out_an_outage_only_once(node, monkeypatch):
+    other = connections["other"].replication.client
+    monkeypatch.setitem(vars(other), "refresh", node.refresh)
+    node.down = True
+    serve(lambda: (Account.objects.using("other").count(), balance()), "POST")
+    assert node.asked == [10, 1.9]
+
+
 # -- The cache and the uploads ---------------------------------------------------------------------
 
 

@@ -145,7 +145,7 @@ def test_a_request_shares_only_a_wait_that_began_after_it(node):
     assert serve(balance) == 7
 
 
-@pytest.mark.parametrize("level", [local(), bounded(60), at_least(1, "default")], ids=repr)
+@pytest.mark.parametrize("level", [local(), bounded(60), at_least(1, "default")])
 def test_an_explicit_level_wins(node, level):
     assert serve(lambda: [level(balance)(), balance()]) == [0, 7]
 

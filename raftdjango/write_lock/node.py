@@ -382,8 +382,15 @@ class Locks:
         """Release all locks of a transaction that has finished or whose client has disconnected."""
         self._awaiting_apply.discard(token)
         self._record_release(token)
-        if self._transaction_by_token.pop(token, None) is not None:
-            self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
+        transaction = self._transaction_by_token.pop(token, None)
+        if transaction is None:
+            return
+        self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
+        request = transaction.request
+        if request is not None and request.reply is not None and request.params.stall_timeout_ms:
+            # A client that timed out while this node was paused may have repeated its request on a
+            # new connection. The end of the old connection must not leave it without a response.
+            request.reply(LockState(waiting=True))
 
     def _record_release(self, token: bytes) -> None:
         if token in self._granted_at_by_token:

@@ -126,7 +126,7 @@ class AppSession:
         if self._connection is not None:
             self._state.wakeups.forget(self._connection)
         self._connection = None
-        for proposal_id in self._locking_proposal_ids:
+        for proposal_id in list(self._locking_proposal_ids):
             self._meter.on_end(proposal_id)
             self._locks.end(proposal_id)
         self._locking_proposal_ids.clear()

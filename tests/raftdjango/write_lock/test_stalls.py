@@ -6,7 +6,7 @@ import pytest
 
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock.leader import LockManager
-from tests.support.node.nodes import write
+from tests.support.node.nodes import asking, write
 from tests.support.waiting import wait_until
 
 
@@ -81,3 +81,15 @@ def test_a_deposed_leader_that_resumes_does_not_grant_the_write_lock(cluster, n1
     cluster.network.heal()
     wait_until(lambda: n1.has(b"reader"), "the new leader's grant")
     assert cluster.rows("n1") == cluster.rows("n2") != []
+
+
+def test_a_repeated_request_survives_the_end_of_its_first_connection(cluster, n2, n3):
+    """A client reconnects if its raftnode is paused, and the node then sees both connections."""
+    assert n3.take(b"holder")
+    abandoned = cluster.client("n2")
+    assert abandoned.lock(asking(b"waiter"), timeout_s=1).waiting
+    assert not n2.take(b"waiter")
+    abandoned.close()
+    n3.end(b"holder")
+    cluster.pass_time(1)
+    assert n2.has(b"waiter")

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import LocksStatus
 
 SILENCE_TIMEOUT_S = 1.0
-"""Unconfirmed locks expire after this time or the election timeout, whichever is longer.
+"""An unconfirmed write lock expires after this time or the election timeout, whichever is longer.
 
 Each node confirms its locks several times a second.
 """
@@ -747,15 +747,28 @@ class LockManager:
     def _sweep_requester(self, token: bytes, requester: _Requester, now: float) -> None:
         """Release a transaction's expired locks, or acknowledge its waiting request."""
         holds_rows = self.rows.holds_rows(token)
-        if now - requester.confirmed_at >= self._silence_timeout_s and not self._has_stalled:
+        if holds_rows and self._have_rows_expired(token, requester, now):
+            self.timed_out_count += 1
+            self._revoke(token)
+        elif now - requester.confirmed_at >= self._silence_timeout_s and not self._has_stalled:
+            self._on_silence(token, now - requester.confirmed_at)
+        elif not requester.is_acknowledged and requester.response is None:
+            self._repeat_response(token, requester)
+
+    def _on_silence(self, token: bytes, silent_s: float) -> None:
+        """Release the locks of a transaction whose node has stopped confirming them.
+
+        The write lock blocks everybody, and its loss only causes a replay. Row locks last longer,
+        because a brief stall of the node or the network must not let another worker repeat a job.
+        """
+        holds_rows = self.rows.holds_rows(token)
+        if not holds_rows or silent_s >= ROW_LOCK_TIMEOUT_S:
             if holds_rows or token == self.holder:
                 self.timed_out_count += 1
             self._end(token)
-        elif holds_rows and self._have_rows_expired(token, requester, now):
+        elif token == self.holder:
             self.timed_out_count += 1
-            self._revoke(token)
-        elif not requester.is_acknowledged and requester.response is None:
-            self._repeat_response(token, requester)
+            self._revoke_write_lock(token)
 
     def _have_rows_expired(self, token: bytes, requester: _Requester, now: float) -> bool:
         """Return whether a transaction's process has stopped renewing its row locks.

@@ -46,6 +46,7 @@ class RowLease:
     holder: WriteLock
     """A weak proxy to the `WriteLock`, so that a thread's locks are released when it exits."""
     thread_id: int
+    thread: threading.Thread = field(default_factory=threading.current_thread)
     caller: str
 
     # Only the transaction's thread changes these attributes.
@@ -114,6 +115,8 @@ def _run(alias: str) -> None:
 def _renew_all(leases: list[RowLease]) -> None:
     is_reachable = True
     for lease in leases:
+        if not lease.thread.is_alive():  # Its connection may not be freed for a long time.
+            stop_renewing(lease)
         if lease not in _leases or time.monotonic() - lease.started_at < HEARTBEAT_INTERVAL_S:
             continue
         try:

@@ -45,6 +45,25 @@ def test_row_locks_last_until_the_heartbeats_stop(cluster, n3, home):
     assert (state.HasField("row_grant_count"), state.row_grant_count) == (True, 0)
 
 
+@pytest.mark.parametrize("holds_write_lock", [False, True])
+def test_row_locks_outlast_a_stall_of_their_node(cluster, n1, n2, n3, holds_write_lock):
+    if holds_write_lock:
+        assert n2.take(b"job")
+    assert n2.take(b"job", 1)
+    n3.take(b"rival", 1)
+    cluster["n2"].process.paused = True
+    n1.take(b"writer")
+    cluster.pass_time(ROW_LOCK_TIMEOUT_S / 2)
+    assert n1.has(b"writer")
+    cluster["n2"].process.resume()
+    work(n2)
+    assert n3.waits(b"rival")
+
+    cluster["n2"].process.paused = True
+    cluster.pass_time(JOB_S)
+    assert n3.has(b"rival")
+
+
 @pytest.mark.parametrize("event", ["transfer", "crash"])
 def test_row_locks_outlast_a_change_of_leader(cluster, n2, n3, event):
     assert n2.take(b"job", 1)

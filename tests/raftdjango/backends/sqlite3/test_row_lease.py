@@ -96,6 +96,23 @@ def test_loss_is_logged_and_the_next_query_locks_the_row_again(caplog):
     assert caplog.text.count(LOST) == 1
 
 
+def test_renewals_end_with_their_thread():
+    connections_of_thread = []
+
+    def abandon():
+        transaction.set_autocommit(False)
+        take_job()
+        connections_of_thread.append(connections["default"])
+
+    thread = threading.Thread(target=abandon)
+    thread.start()
+    thread.join()
+    (abandoned,) = connections_of_thread
+    wait_until(lambda: not row_lease.leases_for_thread(thread.ident), "the renewals to end")
+    abandoned.inc_thread_sharing()
+    abandoned.close()
+
+
 def test_unreachable_raftnode_is_logged(caplog):
     with transaction.atomic():
         take_job()

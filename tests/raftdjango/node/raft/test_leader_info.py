@@ -53,6 +53,7 @@ def test_leader_sends_member_info_to_all_followers(loop) -> None:
     state.core.status.return_value = LEADER
     raft.compaction.update_unneeded_index.return_value = 7
     raft.locks.fairness.timer_delay_s = 0.25
+    raft.locks.manager.describe_long_row_lock.return_value = ""
     state.tasks.start(InfoExchange(state, raft).run())
     sleep(0)
     expected = build_member_info(LEADER)

@@ -7,8 +7,8 @@ has failed, it replays the transaction at once, so that any conflict precedes th
 
 `authenticate()` only yields in a transaction that has not written. See `patches/logins.py`.
 
-A wait, for example for `cache.lock()`, yields in the same way as `yield_lock()`. See
-`transaction/yielding.py`.
+A wait, for example for `cache.lock()`, locks no further rows, because the process that it waits for
+may need them. See `transaction/yielding.py`.
 """
 
 from __future__ import annotations
@@ -60,19 +60,19 @@ class VoluntaryYields:
         state = self.state
         state.raise_if_aborted()
         if self._can_yield() and state.voluntary_yield is not VoluntaryYield.REQUESTED:
-            self._yield_safely(VoluntaryYield.REQUESTED)
+            self._yield_safely()
         # An error above precedes the side effect, so it remains safe to retry.
         if state.phase is Phase.ACTIVE and not self._router.in_autocommit:
             state.record_possible_side_effect()
             own_writes.record_possible_side_effect()  # A `TestCase` never ends its transaction.
 
-    def _yield_safely(self, reason: VoluntaryYield) -> None:
+    def _yield_safely(self) -> None:
         if self.state.history.has_writes or self._lock.locked_rows:
-            self._protect_and_yield(reason)
+            self._protect_and_yield()
         elif self._lock.hold is not None:
-            self._yield(reason)
+            self._yield(VoluntaryYield.REQUESTED)
 
-    def _protect_and_yield(self, reason: VoluntaryYield) -> None:
+    def _protect_and_yield(self) -> None:
         executor = self._executor
         state = self.state
         for attempt in range(1, ATTEMPTS_MAX + 1):
@@ -92,7 +92,7 @@ class VoluntaryYields:
                 state.record_missed_row_lock()
                 self._lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True, renew=True)
             elif is_current and state.keys.are_reserved:
-                state.record_voluntary_yield(reason)
+                state.record_voluntary_yield(VoluntaryYield.REQUESTED)
                 self._lock.record_requested_yield()
                 return
         executor.prepare(needs_lock=True)  # Blocking other writers is better than failing later.
@@ -115,8 +115,8 @@ class VoluntaryYields:
         """Release the write lock if the transaction holds it, and return whether it did."""
         if self._lock.hold is None or not self._can_yield():
             return False
-        self._yield_safely(VoluntaryYield.WAITING)
-        return self._lock.hold is None
+        self._yield(VoluntaryYield.WAITING)
+        return True
 
     @exclusive
     def after_waiting_for_lock(self) -> None:

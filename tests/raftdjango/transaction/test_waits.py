@@ -138,6 +138,19 @@ def test_the_new_holder_sees_the_previous_holders_write(new_lock, has_written):
 
 
 @each_lock
+def test_the_holder_can_lock_a_row_that_the_waiter_has_changed(new_lock):
+    @transaction.atomic
+    def lock_and_deposit():
+        Account.objects.select_for_update(nowait=True).get(name="ada")
+        deposit()
+
+    with held_elsewhere(new_lock, lock_and_deposit), transaction.atomic():
+        deposit()
+        with new_lock():
+            assert balance() == 2
+
+
+@each_lock
 def test_a_conflict_precedes_the_protected_code_and_frees_the_lock(new_lock):
     protected = mock.Mock()
 

@@ -49,8 +49,9 @@ class ReplicatedRouter:
 
     def allow_relation(self, obj1: Model, obj2: Model, **hints: Any) -> bool | None:
         """Forbid relations between a replicated model and a model in another database."""
-        alias1 = replicated_alias_of(type(obj1))
-        alias2 = replicated_alias_of(type(obj2))
+        # `type()` would not see through a lazy object such as `request.user`.
+        alias1 = replicated_alias_of(obj1._meta.model)
+        alias2 = replicated_alias_of(obj2._meta.model)
         if alias1 is None and alias2 is None:
             return None
         return (alias1 or DEFAULT_DB_ALIAS) == (alias2 or DEFAULT_DB_ALIAS)

@@ -10,6 +10,7 @@ from django.apps import apps
 from django.db import models
 from django.test import TestCase
 from django.test.utils import isolate_apps
+from django.utils.functional import SimpleLazyObject
 
 from raftdjango.applier import Applier, open_database
 from raftdjango.models import (
@@ -119,6 +120,7 @@ class TestRouter:
         customer, order, invoice = (model() for model in shop)
         assert self.router.allow_relation(customer, customer) is None
         assert self.router.allow_relation(order, order) is True
+        assert self.router.allow_relation(order, SimpleLazyObject(lambda: order)) is True
         assert self.router.allow_relation(order, customer) is False
         assert self.router.allow_relation(order, invoice) is False
 

@@ -13,7 +13,7 @@ from django.db import router
 from raftdjango.checks.backend_classes import entries
 from raftdjango.checks.messages import warning
 from raftdjango.conf import FOLLOWS, replicated_aliases
-from raftdjango.settings.aliases import Aliases, Doubt
+from raftdjango.settings.aliases import UNCONFIRMED, Aliases, Doubt
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,8 +28,21 @@ def check_aliases(**kwargs: Any) -> list[CheckMessage]:
     doubts = {doubt.alias: doubt for doubt in [*_find_routed_reads(aliases), *aliases.doubts()]}
     return [
         *(warning("W038", doubt.message, doubt.hint) for doubt in doubts.values()),
+        *_check_unconfirmed(),
         *_check_references(aliases),
     ]
+
+
+def _check_unconfirmed() -> Iterator[CheckMessage]:
+    for alias, config in entries("DATABASES").items():
+        if config.get(UNCONFIRMED):
+            followed = config[FOLLOWS]
+            yield warning(
+                "W038",
+                f"DATABASES[{alias!r}] names the database that {followed!r} has replaced, so it "
+                f"now reads from {followed!r} instead of that earlier database.",
+                Doubt(alias, followed, "").hint,
+            )
 
 
 def _find_routed_reads(aliases: Aliases) -> Iterator[Doubt]:

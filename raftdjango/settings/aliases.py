@@ -31,6 +31,8 @@ Entry = Mapping[str, Any]
 
 FORMER_DATABASES = "FORMER_DATABASES"
 """The setting that maps an alias to the addresses that the settings helpers have replaced."""
+UNCONFIRMED = "FOLLOWS_UNCONFIRMED"
+"""The key of a read-only entry that might have been meant to keep using a replaced database."""
 SQLITE = "sqlite"
 VENDOR_PATTERNS = {
     SQLITE: r"sqlite|spatialite",
@@ -129,6 +131,8 @@ class Aliases:
         """The current and former addresses of each replicated database."""
         self.followed: dict[str, str] = {}
         """The alias of the replicated database that each read-only alias follows."""
+        self.unconfirmed: set[str] = set()
+        """The aliases that follow a database only because they name the one that it replaced."""
         for alias in sorted(self._entries, key=self._precedence):
             self._classify(alias)
         for alias in self._entries:
@@ -162,8 +166,15 @@ class Aliases:
             return
         if self._may_follow(alias) and (database := self._database_at(address)):
             self.followed[alias] = database
+            if address != self._addresses[database][0] and not self._looks_like_replica(alias):
+                self.unconfirmed.add(alias)
         elif entry.get("ENGINE") == ENGINE:
             self._addresses[alias] = [address, *self._former.get(alias, ())]
+
+    def _looks_like_replica(self, alias: str) -> bool:
+        entry = self._entries[alias]
+        is_read_only = "mode=ro" in str(entry.get("NAME"))
+        return is_read_only or bool(_mirror_of(entry) or REPLICA_WORDS.search(alias))
 
     def _may_follow(self, alias: str) -> bool:
         """Return False for an alias that is meant to be written to, or is declared separate."""
@@ -280,10 +291,13 @@ def redirect(databases: dict[str, Any], former: Mapping[str, Any] | None) -> lis
 
     The entries are not modified in place, because two aliases may share a dictionary.
     """
+    aliases = Aliases(databases, former)
     entries = {
         alias: _read_only_entry(databases[alias], database, databases[database])
-        for alias, database in Aliases(databases, former).followed.items()
+        for alias, database in aliases.followed.items()
     }
+    for alias in aliases.unconfirmed:
+        entries[alias][UNCONFIRMED] = True
     for alias, entry in databases.items():
         # Test settings may replace the followed database with a database that is not replicated.
         database = str(entry.get(FOLLOWS)) if isinstance(entry, Mapping) else ""

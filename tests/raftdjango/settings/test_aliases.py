@@ -1,10 +1,13 @@
 """Which entries of `DATABASES` follow a replicated database."""
 
 from pathlib import Path
+from unittest import mock
 
 import environ
 import pytest
+from django import conf
 
+from raftdjango.checks import check_aliases
 from raftdjango.conf import ENGINE, READ_ONLY_ENGINE
 from raftdjango.settings.aliases import Aliases, redirect
 from tests.raftdjango.settings.projects import SQLITE, configured, in_production, project
@@ -193,3 +196,19 @@ def test_references_are_followed_through_other_aliases():
         pong={"FOLLOWS": "ping"},
     )
     assert Aliases.of(settings).followed == dict.fromkeys(["first", "second", "third"], "default")
+
+
+@pytest.mark.parametrize(
+    ("alias", "keys", "engine", "is_reported"),
+    [
+        ("legacy", {}, READ_ONLY_ENGINE, True),
+        ("legacy", {"FOLLOWS": "default"}, READ_ONLY_ENGINE, False),
+        ("legacy", {"FOLLOWS": None}, POSTGRESQL["ENGINE"], False),
+        ("replica", {}, READ_ONLY_ENGINE, False),
+    ],
+)
+def test_alias_that_may_be_meant_for_the_old_data_is_reported(alias, keys, engine, is_reported):
+    databases = loaded(moved_from(POSTGRESQL, **{alias: POSTGRESQL | keys}))
+    assert databases[alias]["ENGINE"] == engine
+    with mock.patch.object(conf.settings, "DATABASES", databases):
+        assert [message.id for message in check_aliases()] == ["raftdjango.W038"] * is_reported

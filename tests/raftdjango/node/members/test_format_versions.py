@@ -44,6 +44,7 @@ class Leader:
         )
         self._raft = mock.Mock(**{"compaction.update_unneeded_index.return_value": 0})
         self._raft.locks.fairness.timer_delay_s = 0.0
+        self._raft.locks.manager.describe_long_row_lock.return_value = ""
         state.tasks.start(InfoExchange(state, self._raft).run())
         sleep(0)
 

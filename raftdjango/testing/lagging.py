@@ -15,6 +15,7 @@ from unittest import mock
 
 from django.core.handlers.base import BaseHandler
 
+from raftdjango.fileio.forks import PerProcess
 from raftdjango.transaction import positions
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ class LaggingMachines:
     def __init__(self, clusters: Iterable[InProcessCluster]) -> None:
         self.request_count = 0
         self._clusters = set(clusters)
-        self._lock = threading.Lock()
+        self._lock = PerProcess(threading.Lock)
         self._running_count = 0
         self._initial: States = {}
         self._outside: States = {}
@@ -84,7 +85,7 @@ class LaggingMachines:
             yield
 
     def _begin_request(self) -> None:
-        with self._lock:
+        with self._lock.get():
             self.request_count += 1
             self._running_count += 1
             # Overlapping requests share a machine, whose data must not become older under them.
@@ -93,7 +94,7 @@ class LaggingMachines:
                 _rewind(self._initial)
 
     def _end_request(self, response: Any) -> None:
-        with self._lock:
+        with self._lock.get():
             self._running_count -= 1
             is_streaming = getattr(response, "streaming", False)
             if is_streaming:

@@ -15,7 +15,7 @@ import threading
 import time
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from django.db import OperationalError, connections
 
@@ -24,7 +24,10 @@ from raftdjango.manual import see_help
 from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
 if TYPE_CHECKING:
-    from raftdjango.backends.sqlite3.write_lock import WriteLock
+    from collections.abc import Callable
+
+    from raftdjango.backends.sqlite3.transaction_state import TransactionState
+    from raftdjango.client import NodeClient
     from raftdjango.entries import LockedRow
 
 logger = logging.getLogger("raftdjango.client")
@@ -37,13 +40,22 @@ IDLE_ROUNDS_MAX = 10
 """Number of consecutive intervals without a lease after which the thread exits."""
 
 
+class RowHolder(Protocol):
+    """The part of a transaction's `WriteLock` that a renewal uses."""
+
+    state: TransactionState
+    new_client: Callable[[], NodeClient]
+
+    def request_no_rows(self, *, timeout_s: float) -> None: ...
+
+
 @dataclass(slots=True, eq=False, kw_only=True)
 class RowLease:
     """The row locks that one transaction has been granted."""
 
     token: bytes
     alias: str
-    holder: WriteLock
+    holder: RowHolder
     """A weak proxy to the `WriteLock`, so that a thread's locks are released when it exits."""
     thread_id: int
     thread: threading.Thread = field(default_factory=threading.current_thread)
@@ -133,7 +145,7 @@ def _renew_all(leases: list[RowLease]) -> None:
             logger.exception("Failed to renew the row locks of a transaction in %s.", lease.caller)
 
 
-def _renew(lease: RowLease, holder: WriteLock) -> bool:
+def _renew(lease: RowLease, holder: RowHolder) -> bool:
     """Send a heartbeat, and return False if the transaction has lost row locks."""
     grant_count = lease.grant_count
     # Use a separate client, since the transaction's own client may be waiting for a lock.
@@ -145,7 +157,7 @@ def _renew(lease: RowLease, holder: WriteLock) -> bool:
     return True
 
 
-def _renew_by_request(lease: RowLease, holder: WriteLock) -> None:
+def _renew_by_request(lease: RowLease, holder: RowHolder) -> None:
     """Renew row locks through a raftnode before 0.8, on which only a grant restarts their limit.
 
     The request must use the transaction's own client, so it is sent only between statements.

@@ -99,7 +99,7 @@ def test_public_file_is_served_under_a_script_prefix(client, settings):
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
 def test_without_a_majority_only_a_missing_file_is_503(client, monkeypatch):
-    def no_majority(alias):
+    def no_majority(alias, timeout_s):
         raise ClusterUnavailable
 
     monkeypatch.setattr(tables, "linearizable", no_majority)

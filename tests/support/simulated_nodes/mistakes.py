@@ -146,8 +146,8 @@ MISTAKES = (
     Mistake(
         "the lock of a transaction that has ended goes on",
         LOCKS + "node.py",
-        "        if self._transaction_by_token.pop(token, None) is not None:",
-        "        if self._transaction_by_token.get(token) is None:",
+        "        transaction = self._transaction_by_token.pop(token, None)\n",
+        "        transaction = None\n",
     ),
     Mistake(
         "a holder takes rows without asking although others want some",

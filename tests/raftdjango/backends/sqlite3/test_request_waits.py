@@ -6,7 +6,9 @@ import asyncio
 import contextvars
 import threading
 from contextlib import contextmanager
+from functools import partial
 from io import BytesIO
+from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -26,6 +28,7 @@ from raftdjango.middleware import ReadYourWritesMiddleware
 from raftdjango.storage import ReplicatedStorage
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 from raftdjango.system_tables.cache import CACHE_TABLES
+from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import transaction_mode, yield_lock
 from raftdjango.transaction.positions import current_positions
 from tests.support.backend.consistency_support import balance, clock, node
@@ -327,6 +330,24 @@ def test_a_task_that_outlives_a_stale_request_can_write(node):
     context = serve(lambda: (balance(), contextvars.copy_context())[1])
     node.down = False
     assert context.run(Account.objects.update, name="eva") == 1
+
+
+def test_a_linearizable_get_waits_as_long_as_a_write_and_can_write(node):
+    serve(linearizable()(save_stale_row))
+    assert node.asked == [10]
+    assert Account.objects.values_list("name", "balance").get() == ("eva", 7)
+
+
+def test_a_thread_that_gets_the_context_of_a_request_waits(node):
+    def view():
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(InProcessClient, "refresh", mock.Mock(side_effect=ClusterUnavailable))
+            elsewhere(balance)
+            assert not request_reads.current().stale_aliases
+            elsewhere(partial(contextvars.copy_context().run, balance))
+        return request_reads.current().stale_aliases
+
+    assert serve(view) == {"default"}
 
 
 def test_a_safe_request_has_two_seconds_for_all_databases(node, clock, monkeypatch):

@@ -177,7 +177,8 @@ class TransactionState:
     def finish(self) -> None:
         """Become IDLE, after the caller has rolled back locally and released the locks."""
         if self.may_have_side_effects:
-            own_writes.record_possible_side_effect()  # The watchdog lacks the request's context.
+            # The watchdog cannot record this itself, because it runs outside the request's context.
+            own_writes.record_possible_side_effect()
         self._reset(Mode())
         self.phase = Phase.IDLE
 

@@ -1,4 +1,4 @@
-"""A shop that caches one price. These functions also run on release 0.5."""
+"""A shop that caches one price. These functions also run on earlier releases."""
 
 import asyncio
 import random

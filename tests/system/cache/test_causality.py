@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from tests.support.harness import ROOT, Cluster
-from tests.support.harness.releases import unpack
+from tests.support.harness.releases import SUPPORTED, unpack
 from tests.support.waiting import wait_until
 from tests.system.cache.lag import lagging, sync_cache
 
@@ -129,8 +129,8 @@ def test_readers_and_consumers_wait_for_the_new_price(cluster, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.needs("git")
-def test_the_cache_and_the_channel_layer_work_beside_release_0_5(cluster, tmp_path_factory):
-    root = unpack("0.5", tmp_path_factory.mktemp("release"))
+def test_the_cache_and_the_channel_layer_work_beside_an_earlier_release(cluster, tmp_path_factory):
+    root = unpack(SUPPORTED[0], tmp_path_factory.mktemp("release"))
     shutil.copytree(ROOT / "tests/system/cache", root / "tests/system/cache", dirs_exist_ok=True)
     cluster.roots["n1"] = root
     start(cluster)

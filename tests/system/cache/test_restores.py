@@ -10,7 +10,7 @@ import shutil
 import pytest
 
 from tests.support.harness import ROOT, Cluster
-from tests.support.harness.releases import unpack
+from tests.support.harness.releases import SUPPORTED, unpack
 from tests.system.cache.lag import lagging, sync_cache
 
 pytestmark = pytest.mark.cluster
@@ -98,10 +98,10 @@ def test_the_cache_is_emptied_however_the_data_is_replaced(tmp_path):
 
 
 @pytest.mark.needs("git")
-def test_a_lagging_replica_and_release_0_5_keep_no_replaced_data(tmp_path, tmp_path_factory):
+def test_a_lagging_replica_and_an_earlier_release_keep_no_old_data(tmp_path, tmp_path_factory):
     backup = str(tmp_path / "backup.sqlite3")
     with new_cluster(tmp_path, 2) as cluster:
-        cluster.roots["n2"] = unpack("0.5", tmp_path_factory.mktemp("release"))
+        cluster.roots["n2"] = unpack(SUPPORTED[0], tmp_path_factory.mktemp("release"))
         package = "tests/system/cache"
         shutil.copytree(ROOT / package, cluster.roots["n2"] / package, dirs_exist_ok=True)
         cluster.start_and_migrate()

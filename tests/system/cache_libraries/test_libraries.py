@@ -1,6 +1,6 @@
 """Libraries that use the cache work on three nodes, under WSGI and ASGI, with Redis as the control.
 
-The steps share one cluster to save time. The cluster begins on release 0.5.
+The steps share one cluster to save time. The cluster begins on an earlier release.
 """
 
 import shutil
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.harness import ROOT, STEADY, Cluster, applied_index
-from tests.support.harness.releases import unpack
+from tests.support.harness.releases import SUPPORTED, unpack
 from tests.support.harness.servers import running_redis
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.cache_libraries.site import PROTOCOLS, Site
@@ -24,7 +24,7 @@ LOGIN = "accounts/login/"
 
 @pytest.fixture
 def cluster(tmp_path, tmp_path_factory):
-    previous = unpack("0.5", tmp_path_factory.mktemp("previous"))
+    previous = unpack(SUPPORTED[0], tmp_path_factory.mktemp("previous"))
     shutil.copytree(HERE, previous / HERE.relative_to(ROOT))
     settings = f"{__package__}.project.settings"
     with Cluster(tmp_path, django_settings=settings, COMMIT_TIMEOUT_S=60, **STEADY) as cluster:

@@ -34,7 +34,7 @@ from tests.system.oracle.liveness import run_in_threads
 from tests.system.oracle.mistakes import MISTAKES
 from tests.system.oracle.models import Booking, Key, Sample
 from tests.system.oracle.program import Program
-from tests.system.oracle.yields import HAS_YIELD_LOCK, before_each_query, yield_and_pause
+from tests.system.oracle.yields import before_each_query, yield_and_pause
 
 HINTED = {f"oracle_{name}": "id" for name in ("author", "book", "booking", "note", "sample")}
 HINTED["oracle_novel"] = "book_ptr_id"
@@ -84,7 +84,7 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> l
     connection.close()
     mode = None if round_.mode in {"mixed", "KEEP_LOCK"} else round_.mode
     overrides = dict(SETTINGS[round_.faults])
-    if round_.mode == "KEEP_LOCK" and HAS_YIELD_LOCK:
+    if round_.mode == "KEEP_LOCK":
         overrides.pop("LOCK_YIELD_MS", None)  # This setting would override `KEEP_LOCK`.
         overrides["KEEP_LOCK"] = True
     timeout_s = TIMEOUTS_S[round_.faults]

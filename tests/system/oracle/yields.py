@@ -12,8 +12,6 @@ from django.db import connection
 
 from raftdjango import transaction
 
-HAS_YIELD_LOCK = hasattr(transaction, "yield_lock")
-"""Whether `yield_lock()` is available. Release 0.5 does not have it."""
 PAUSES_S = (0, 0, 0.005, 0.03)
 
 
@@ -21,18 +19,13 @@ def yield_and_pause(random: Random) -> bool:
     """Yield the write lock, and give other transactions time to commit.
 
     Return whether `yield_lock()` released the lock, which guarantees that the transaction's keys
-    are reserved. On release 0.5, the lock is released as the watchdog would release it, without
-    that guarantee.
+    are reserved.
     """
     replication = connection.replication
     had_lock = replication.has_write_lock
-    if HAS_YIELD_LOCK:
-        transaction.yield_lock(random.choice([None, "default"]))
-        has_yielded = had_lock and replication.transaction.state.voluntary_yield is not None
-        assert not (has_yielded and replication.has_write_lock)
-    else:
-        replication.transaction.yield_lock()
-        has_yielded = False
+    transaction.yield_lock(random.choice([None, "default"]))
+    has_yielded = had_lock and replication.transaction.state.voluntary_yield is not None
+    assert not (has_yielded and replication.has_write_lock)
     if had_lock:
         time.sleep(random.choice(PAUSES_S))
     return has_yielded

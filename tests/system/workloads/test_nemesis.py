@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.harness.releases import SUPPORTED
 from tests.system.workloads import nemesis
 from tests.system.workloads.__main__ import main
 from tests.system.workloads.history import UNEXPECTED, Operation, Outcome
@@ -143,7 +144,7 @@ def test_rerun_command_line_reproduces_the_plan(monkeypatch: pytest.MonkeyPatch)
         7,
         1.5,
         clients=3,
-        previous_release="0.6",
+        previous_release=SUPPORTED[0],
         keep_lock=("n1",),
     )
     seen = []

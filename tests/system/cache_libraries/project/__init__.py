@@ -1,1 +1,1 @@
-"""A site that uses the cache through popular libraries. It also runs on release 0.5."""
+"""A site that uses the cache through popular libraries. It also runs on earlier releases."""

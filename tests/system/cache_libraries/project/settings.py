@@ -3,11 +3,9 @@
 import os
 from pathlib import Path
 
-import raftdjango
 from tests.support.project.settings import *  # noqa: F403
 from tests.support.project.settings import DATABASES, INSTALLED_APPS, MIDDLEWARE, MIGRATION_MODULES
 
-IS_RELEASE_0_5 = raftdjango.__version__.startswith("0.5.")
 _machine = Path(DATABASES["default"]["NAME"]).parent
 
 INSTALLED_APPS += [
@@ -41,7 +39,7 @@ if "REDIS_URL" in os.environ:
     _cache |= {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": os.environ["REDIS_URL"]}
 CACHES = {
     "default": _cache,
-    "fill_only": {**_cache, "OPTIONS": {} if IS_RELEASE_0_5 else {"FILL_ONLY": True}},
+    "fill_only": {**_cache, "OPTIONS": {"FILL_ONLY": True}},
 }
 
 ACCOUNT_RATE_LIMITS = {"login": "3/h/ip", "login_failed": None}
@@ -61,5 +59,4 @@ if "IGNORE_ADVICE" not in os.environ:
     CACHALOT_UNCACHABLE_APPS += ["raftdjango"]
     CONSTANCE_DATABASE_CACHE_BACKEND = "fill_only"
     WAFFLE_CACHE_NAME = "fill_only"
-    if not IS_RELEASE_0_5:
-        THROTTLING_MODULE = "raftdjango.cache.throttling"
+    THROTTLING_MODULE = "raftdjango.cache.throttling"

@@ -16,7 +16,7 @@ from django.db.models import F, Sum
 
 from raftdjango.consistency import linearizable
 from tests.support.waiting import TIMEOUT_S
-from tests.system.oracle.yields import HAS_YIELD_LOCK, yield_and_pause
+from tests.system.oracle.yields import yield_and_pause
 from tests.system.workloads.history import Operation
 from tests.system.workloads.kinds.base import Client, Findings, Workload
 from tests.system.workloads.models import Tally
@@ -46,7 +46,7 @@ class TwoDatabases(Workload):
                     blocks.enter_context(transaction.atomic(alias))
                 self._increment(client, action, alias)
                 client.dawdle()
-            if HAS_YIELD_LOCK and client.rng.random() < 0.2:
+            if client.rng.random() < 0.2:
                 yield_and_pause(client.rng)
 
     def _increment(self, client: Client, action: str, alias: str) -> None:

@@ -114,7 +114,7 @@ class Settings:
     alert_after_s: float = 180.0
     """How long the site must be unhealthy before `raftctl alerts` sends an email."""
     deploy: dict[str, Any] = field(default_factory=dict)
-    """The options of `raftctl deploy`, which validates them. See `hosting/deploy/config.py`."""
+    """The options of a deploy. Read them through `settings/deploy.py` instead of this field."""
 
     @property
     def url(self) -> str:

@@ -19,6 +19,7 @@ from django.utils.module_loading import import_string
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
 from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
+from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -63,11 +64,10 @@ def _find_problems() -> Iterator[CheckMessage]:
 
 
 def _check_manifest() -> Iterator[CheckMessage]:
-    commands = (LenientSettings().valid.get("DEPLOY") or {}).get("BUILD")
     if not import_string("compressor.cache.get_offline_manifest")():
         problem = "django-compressor has no offline manifest, so its tag raises an error."
         yield from _report(problem, COMPRESS_TAG, is_certain=True)
-    elif not commands:
+    elif not deploy_settings().build:
         problem = "This deploy has not updated the offline manifest of django-compressor."
         yield from _report(problem, COMPRESS_TAG, is_certain=False)
 

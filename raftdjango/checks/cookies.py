@@ -7,8 +7,8 @@ from typing import Any
 from django.conf import settings
 from django.core.checks import CheckMessage, Tags, register
 
-from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
+from raftdjango.settings.deploy import deploy_settings
 
 CONSEQUENCES = {
     "SESSION_COOKIE_DOMAIN": "nobody can log in",
@@ -44,11 +44,11 @@ def check_cookie_domains(**kwargs: Any) -> list[CheckMessage]:
 
 
 def _site_hosts() -> list[str]:
-    deploy = LenientSettings().valid.get("DEPLOY")
-    if not deploy:
+    deploy = deploy_settings()
+    if not deploy.is_set:
         return []
     # `configure_production()` lists the domain first. The other hosts may be for development.
-    hosts = deploy.get("DOMAINS") or settings.ALLOWED_HOSTS[:1]
+    hosts = deploy.domains or settings.ALLOWED_HOSTS[:1]
     if not isinstance(hosts, list | tuple):
         return []
     return [str(host).removeprefix(".") for host in hosts if host != "*"]

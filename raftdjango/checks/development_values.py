@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -10,8 +9,8 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Tags, register
 from django.urls import get_resolver
 
-from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
+from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
     from raftdjango.settings.leftovers.findings import Finding
@@ -21,15 +20,16 @@ if TYPE_CHECKING:
 def check_development_values(**kwargs: Any) -> list[CheckMessage]:
     """Report a development key and other leftovers in production (E043-E045, W050)."""
     module = getattr(settings, "SETTINGS_MODULE", None)
-    deploy = LenientSettings().raw.get("DEPLOY")
-    if not module or not isinstance(deploy, dict) or "raftdjango.settings" not in sys.modules:
+    deploy = deploy_settings()
+    if not module or not deploy.is_set:
         return []
     from raftdjango.settings.leftovers.search import find_leftovers
 
     with suppress(Exception):  # Django's own checks report a broken URLconf.
         _ = get_resolver().url_patterns  # Import the views, because only imported code is searched.
-    is_strict = bool(deploy.get("STRICT_SETTINGS"))
-    return [_message(finding, is_strict=is_strict) for finding in find_leftovers(module)]
+    return [
+        _message(finding, is_strict=deploy.strict_settings) for finding in find_leftovers(module)
+    ]
 
 
 def _message(finding: Finding, *, is_strict: bool) -> CheckMessage:

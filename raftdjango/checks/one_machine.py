@@ -11,6 +11,7 @@ from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.checks.production import fields_with_local_files
 from raftdjango.manual import help_command, see_help
+from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 def check_one_machine(**kwargs: Any) -> list[CheckMessage]:
     """Warn about backups (W112) and uploads (W113) that would be lost with the only machine."""
     settings = LenientSettings()
-    if len(settings.nodes) > 1 or "DEPLOY" not in settings.raw:
+    if len(settings.nodes) > 1 or not deploy_settings().is_set:
         return []
     return [*_check_backup_locations(settings), *_check_uploads()]
 

@@ -21,6 +21,7 @@ from raftdjango.checks.messages import warning
 from raftdjango.checks.middleware import find_middleware
 from raftdjango.manual import help_command, see_help
 from raftdjango.middleware import ClusterErrorMiddleware, ReadYourWritesMiddleware
+from raftdjango.settings.deploy import deploy_settings
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ def check_email(**kwargs: Any) -> list[CheckMessage]:
                 "another backend that delivers email.",
             )
         )
-    elif LenientSettings().raw.get("DEPLOY") and uses_default_mail_server():
+    elif deploy_settings().is_set and uses_default_mail_server():
         messages.append(
             warning(
                 "W049",

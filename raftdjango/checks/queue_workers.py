@@ -14,6 +14,7 @@ from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.manual import help_command
 from raftdjango.settings import queue_workers
+from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,7 +28,7 @@ LOCAL_HUEY_STORAGES = ("huey.storage.Sqlite", "huey.storage.CySqlite", "huey.sto
 @register(Tags.compatibility, deploy=True)
 def check_queue_workers(**kwargs: Any) -> list[CheckMessage]:
     """Warn about tasks that would never run (W114), be lost (W115) or be repeated (W116)."""
-    if "DEPLOY" not in LenientSettings().raw:
+    if not deploy_settings().is_set:
         return []
     values = {name: getattr(settings, name, {}) for name in queue_workers.SETTINGS}
     messages: list[CheckMessage] = []

@@ -13,6 +13,7 @@ from raftdjango.checks.messages import error, warning
 from raftdjango.checks.validators import (
     is_loopback,
 )
+from raftdjango.settings.deploy import deploy_settings
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
@@ -71,7 +72,7 @@ def check_deployment(**kwargs: Any) -> list[CheckMessage]:
     """Report settings that are not suitable for production (E042, W041-W045)."""
     settings = LenientSettings()
     node_count = len(settings.nodes)
-    messages = [*_check_secret_key(settings), *_check_encryption(settings)]
+    messages = [*_check_secret_key(), *_check_encryption(settings)]
     if node_count % 2 == 0:
         messages.append(
             warning(
@@ -101,7 +102,7 @@ def check_deployment(**kwargs: Any) -> list[CheckMessage]:
             )
         )
     # A site with DEPLOY has chosen its machines, and every deploy ends with this reminder.
-    if node_count == 1 and "DEPLOY" not in settings.raw:
+    if node_count == 1 and not deploy_settings().is_set:
         messages.append(
             warning(
                 "W045",
@@ -121,9 +122,9 @@ def _secret_key() -> str | bytes:
         return ""
 
 
-def _check_secret_key(settings: LenientSettings) -> Iterator[CheckMessage]:
+def _check_secret_key() -> Iterator[CheckMessage]:
     # Django only warns, so a deploy would switch to a release in which nobody can log in.
-    if "DEPLOY" in settings.raw and not _secret_key():
+    if deploy_settings().is_set and not _secret_key():
         yield error(
             "E042",
             "SECRET_KEY is empty, so every request that uses a session or a signature will fail.",

@@ -11,10 +11,10 @@ from django.core.checks import CheckMessage, Tags, register
 from django.core.files.storage import FileSystemStorage
 from django.utils.module_loading import import_string
 
-from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.checks.middleware import find_middleware
 from raftdjango.middleware import HealthCheckMiddleware
+from raftdjango.settings.deploy import deploy_settings
 from raftdjango.wire.advice import MANAGE
 
 STATIC_FILE_PACKAGES = frozenset({"whitenoise", "servestatic"})
@@ -76,10 +76,10 @@ def needs_static_file_server() -> bool:
 
 
 def _has_proxy() -> bool:
-    deploy = LenientSettings().valid.get("DEPLOY") or {}
-    if "WEB" in deploy or deploy.get("LEGACY"):
+    deploy = deploy_settings()
+    if deploy.web or deploy.legacy:
         return False
-    return not deploy.keys().isdisjoint({"NAME", "DOMAINS", "BALANCER"})
+    return bool(deploy.name) or deploy.requires_proxy
 
 
 def _has_remote_static_files() -> bool:

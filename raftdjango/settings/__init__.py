@@ -17,6 +17,7 @@ once. They run before Django is set up, so they must not read `django.conf.setti
     arguments.py    errors for invalid arguments
     namespace.py    edits the variables of a settings module
 
+`deploy.py` declares the keys of `DEPLOY`, and reads that setting for all other code.
 `missing_variables.py` explains why the settings don't load on the developer's computer, and
 `leftovers/` finds the values from development that remain in production.
 """

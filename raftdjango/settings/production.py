@@ -18,6 +18,7 @@ from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.settings.arguments import reject, settings_helper, string_list
 from raftdjango.settings.backups import use_backups
 from raftdjango.settings.data_paths import move_data, move_huey_queue
+from raftdjango.settings.deploy import SITE_NAME
 from raftdjango.settings.error_log import log_errors
 from raftdjango.settings.mail import add_admins, use_mail_server
 from raftdjango.settings.missing_variables import is_for_remote_site
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
 
     from raftdjango.settings.namespace import Namespace
 
-SITE_NAME = r"[a-z][a-z0-9_-]{0,30}"
 HOST = r"[A-Za-z0-9][\w.-]*|\[[0-9A-Fa-f:.]+\]"
 ADDRESS = re.compile(rf"(?:(?P<scheme>https?)://)?(?P<host>{HOST})(?::(?P<port>[0-9]+))?/?")
 RAFT_PORT = 7001

@@ -9,6 +9,7 @@ import re
 import shlex
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.settings.deploy import parse_deploy
 from raftdjango.settings.namespace import has_app
 
 if TYPE_CHECKING:
@@ -47,21 +48,21 @@ def option_value(command: str, *names: str) -> str | None:
 
 def declared_commands(settings: Namespace, *programs: str) -> list[str]:
     """Return the commands of the processes and jobs that run one of the programs."""
-    deploy = settings.get("RAFTDJANGO", {}).get("DEPLOY", {})
-    commands = [*deploy.get("PROCESSES", {}).values()]
-    commands += [job["command"] for job in deploy.get("JOBS", {}).values()]
+    deploy = parse_deploy(settings.get("RAFTDJANGO"))
+    commands = [*deploy.processes.values(), *(job["command"] for job in deploy.jobs.values())]
     return [command for command in commands if runs(command, *programs)]
 
 
 def missing_workers(settings: Namespace) -> list[Worker]:
     """Return the workers that the project needs in production, but has not declared."""
-    deploy = settings.get("RAFTDJANGO", {}).get("DEPLOY", {})
-    if "worker" in deploy.get("EXTERNAL", ()):
+    deploy = parse_deploy(settings.get("RAFTDJANGO"))
+    # An invalid value, which the deploy reports, may be an attempt to declare the workers.
+    if "worker" in deploy.external or deploy.errors.keys() & {"PROCESSES", "JOBS"}:
         return []
     workers: dict[str, Worker] = {}
     for worker in (*_database_workers(settings), *_q_clusters(settings), *_huey_workers(settings)):
         name = re.sub(r"[^a-z0-9_]+", "-", worker.name.lower())[:40]
-        while name in workers or name in deploy.get("PROCESSES", {}):
+        while name in workers or name in deploy.processes:
             name += "-2"
         workers[name] = worker._replace(name=name)
     return list(workers.values())

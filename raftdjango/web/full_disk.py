@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from raftdjango.conf import raw_settings
 from raftdjango.fileio.body_budget import BodyBudget
+from raftdjango.settings.deploy import deploy_settings
 
 logger = logging.getLogger(__name__)
 
@@ -14,8 +14,7 @@ BODY = b"The server has no room for this request. Try again later.\n"
 
 def create_budget() -> BodyBudget:
     """Return a budget for the request bodies of one process."""
-    deploy = raw_settings().get("DEPLOY") or {}
-    return BodyBudget(deploy.get("MAX_UPLOAD_MB"))
+    return BodyBudget(deploy_settings().max_upload_mb)
 
 
 def log_rejection(path: str, error: OSError) -> None:

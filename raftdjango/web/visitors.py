@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from django.http.request import split_domain_port
 
-from raftdjango.conf import raw_settings
+from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
     import socket
@@ -31,9 +31,9 @@ class Balancers:
     """The networks in `BALANCER` and `CDN`, whose `X-Forwarded-For` headers are trusted."""
 
     def __init__(self) -> None:
-        deploy = raw_settings().get("DEPLOY") or {}
-        self._networks = [ip_network(text, strict=False) for text in deploy.get("BALANCER") or ()]
-        self._cdn_networks = [ip_network(text, strict=False) for text in deploy.get("CDN") or ()]
+        deploy = deploy_settings()
+        self._networks = [ip_network(text, strict=False) for text in deploy.balancer or ()]
+        self._cdn_networks = [ip_network(text, strict=False) for text in deploy.cdn]
 
     def visitor_address(self, remote: str, forwarded_for: str) -> str:
         """Return the visitor's IP address, given `X-Raftdjango-Remote` and `X-Forwarded-For`."""

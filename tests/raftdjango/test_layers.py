@@ -76,7 +76,6 @@ HOSTING_LAYERS = [
 ]
 SHARED = {
     "raftdjango.hosting.deploy.remote.paths": ("raftdjango.",),
-    "raftdjango.hosting.deploy.config": ("raftdjango.ops.health.",),
     "raftdjango.hosting.deploy.remote.site": ("raftdjango.ops.health.",),
     "raftdjango.management.migration_lease": ("raftdjango.hosting.cutover.",),
 }

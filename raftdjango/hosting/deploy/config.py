@@ -1,15 +1,12 @@
-"""Read `RAFTDJANGO["DEPLOY"]`, and check that the project's settings can be deployed."""
+"""Check that the project's settings can be deployed, and collect those that a deploy needs."""
 
 from __future__ import annotations
 
-import difflib
-import ipaddress
 import os
-import re
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
 from django.apps import apps
@@ -18,11 +15,10 @@ from django.db import router
 
 from raftdjango.checks.lenient_settings import LenientSettings, database_name_setting
 from raftdjango.checks.middleware import find_middleware
-from raftdjango.checks.validators import NAME_PATTERN, Validator, is_loopback, url_problem
+from raftdjango.checks.validators import NAME_PATTERN, is_loopback, url_problem
 from raftdjango.conf import is_shard, replicated_aliases
-from raftdjango.fileio.sizing import AUTO
 from raftdjango.hosting.deploy import legacy
-from raftdjango.hosting.deploy.declared import check_build, check_jobs_and_processes, is_job
+from raftdjango.hosting.deploy.declared import check_build, check_jobs_and_processes
 from raftdjango.hosting.deploy.remote import command_lines
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import (
@@ -30,194 +26,31 @@ from raftdjango.hosting.deploy.remote.site import (
     HTTPS_PORT,
     LEGACY_OPTION,
     STATIC_LINKS,
-    STOP_TIMEOUT_S,
     Site,
 )
 from raftdjango.middleware import HealthCheckMiddleware
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.settings.proxy import DOMAIN_PATTERN
+from raftdjango.settings.deploy import DeploySettings, deploy_settings
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.wire.advice import site_option
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raftdjango.hosting.deploy.remote.caddy_download import Source
 
 SECRET_VARIABLE = "RAFTDJANGO_SECRET"  # noqa: S105
 BASE_PACKAGES = ("ca-certificates", "python3-venv", "tzdata")
 PROXY_PACKAGES = ("caddy",)
-LETS_ENCRYPT_URL = "https://acme-v02.api.letsencrypt.org/directory"
 
 
-def _matches(pattern: str) -> Callable[[Any], bool]:
-    return lambda value: isinstance(value, str) and bool(re.fullmatch(pattern, value, re.ASCII))
-
-
-def _is_integer_between(minimum: int, maximum: int) -> Callable[[Any], bool]:
-    return lambda value: type(value) is int and minimum <= value <= maximum
-
-
-def _is_list_of(is_valid: Callable[[Any], bool]) -> Callable[[Any], bool]:
-    return lambda value: isinstance(value, list | tuple) and all(map(is_valid, value))
-
-
-def _is_network(value: Any) -> bool:
-    try:
-        ipaddress.ip_network(value, strict=False)
-    except ValueError:
-        return False
-    # An IPv6 zone may contain any text.
-    return isinstance(value, str) and "%" not in value
-
-
-def _is_caddy(value: Any) -> bool:
-    if not isinstance(value, dict):
-        return value in ("pinned", "system")
-    patterns = {
-        "url": r"https?://([\w.:/%~+?&=\[\]-]|\{version\}|\{arch\})+",
-        "sha512": r"[0-9a-f]{128}",
-    }
-    return "url" in value and all(
-        key in patterns and _matches(patterns[key])(text) for key, text in value.items()
-    )
-
-
-_is_text = _matches(r"[^\x00\n]+")
-_PROCESS_COUNT = Validator(
-    lambda value: value == AUTO or _is_integer_between(1, 256)(value),
-    'a number of processes from 1 to 256, or "auto"',
-)
-VALIDATORS = {
-    "NAME": Validator(
-        _matches(r"[a-z][a-z0-9_-]{0,30}"),
-        "a valid user name: up to 31 lowercase letters, digits, hyphens and underscores",
-    ),
-    "SSH_USER": Validator(_is_text, "a user name"),
-    "SSH": Validator(
-        lambda value: isinstance(value, dict) and all(map(_is_text, value.values())),
-        'a dictionary such as {"n1": "admin@203.0.113.1:22"}',
-    ),
-    "REQUIREMENTS": Validator(_is_text, "a string with a path relative to manage.py"),
-    "INCLUDE": Validator(_is_list_of(_is_text), "a list of strings with paths"),
-    "STRICT_FILES": Validator(lambda value: isinstance(value, bool), "True or False"),
-    "STRICT_SETTINGS": Validator(lambda value: isinstance(value, bool), "True or False"),
-    "OPTIONAL_FILES": Validator(_is_list_of(_is_text), "a list of strings with paths or patterns"),
-    "BUILD": Validator(_is_list_of(_is_text), 'a list such as ["manage.py compilemessages"]'),
-    "PACKAGES": Validator(
-        _is_list_of(_matches(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+]")), "a list of Debian package names"
-    ),
-    "LEGACY": Validator(lambda value: isinstance(value, bool), "True or False"),
-    "WEB": Validator(_is_text, "a command line"),
-    "CELERY": Validator(_is_text, "the value for 'celery -A'"),
-    "JOBS": Validator(
-        lambda value: isinstance(value, dict) and all(map(is_job, value.values())),
-        'a dictionary such as {"report": {"schedule": "0 2 * * *", "command": "manage.py report"}}',
-    ),
-    "PROCESSES": Validator(
-        lambda value: isinstance(value, dict) and all(map(_is_text, value.values())),
-        'a dictionary such as {"chat": "manage.py runworker chat"}',
-    ),
-    "PAUSE_WORKERS": Validator(
-        lambda value: isinstance(value, bool) or _is_list_of(_is_text)(value),
-        "True, False, or a list of names in PROCESSES",
-    ),
-    "EXTERNAL": Validator(
-        _is_list_of(_matches(r"worker|beat|queue:.+")),
-        'a list whose items are "worker", "beat" or "queue:NAME"',
-    ),
-    "STOP_TIMEOUT_S": Validator(
-        _is_integer_between(10, 86400), "a whole number of seconds from 10 to 86400"
-    ),
-    "PORT": Validator(_is_integer_between(1024, 65535), "a port number from 1024 to 65535"),
-    "PROXY_PORT": Validator(_is_integer_between(1024, 65535), "a port number from 1024 to 65535"),
-    "CADDY": Validator(
-        _is_caddy,
-        '"pinned", "system", or a dictionary with the "url" of an archive and, optionally, its '
-        '"sha512" in lowercase hexadecimal',
-    ),
-    "DOMAINS": Validator(
-        _is_list_of(_matches(DOMAIN_PATTERN)),
-        'a list of lowercase ASCII domain names without wildcards, such as ["www.example.com"]',
-    ),
-    "ACME_URL": Validator(
-        _matches(r"https://[\w.:/%~\[\]-]+"), "the https:// URL of an ACME directory"
-    ),
-    "CDN": Validator(
-        _is_list_of(_is_network), 'a list of IP addresses or networks, such as ["192.0.2.0/24"]'
-    ),
-    "BALANCER": Validator(
-        _is_list_of(_is_network), 'a list of IP addresses or networks, such as ["10.0.0.0/24"]'
-    ),
-    "WORKERS": _PROCESS_COUNT,
-    "CELERY_CONCURRENCY": _PROCESS_COUNT,
-    "MAX_UPLOAD_MB": Validator(_is_integer_between(1, 10**9), "a whole number of megabytes"),
-    "READMIT_S": Validator(_is_integer_between(0, 3600), "a whole number of seconds up to 3600"),
-    "ACCESS_LOG": Validator(lambda value: isinstance(value, bool), "True or False"),
-    "DRAIN_S": Validator(_is_integer_between(0, 600), "a whole number of seconds up to 600"),
-    "SITE_CHECKS": Validator(lambda value: isinstance(value, bool), "True or False"),
-    "PAUSE_SKIPPED": Validator(lambda value: isinstance(value, bool), "True or False"),
-    "HOLD_S": Validator(_is_integer_between(1, 600), "a whole number of seconds from 1 to 600"),
-    "FINISH_S": Validator(_is_integer_between(1, 60), "a whole number of seconds from 1 to 60"),
-    "TIMEOUT_S": Validator(_is_integer_between(1, 86400), "a whole number of seconds up to 86400"),
-    "CHECK_PATH": Validator(_matches(r"/[!-~]*"), "a percent-encoded path that begins with /"),
-    "MIGRATE": Validator(
-        _is_list_of(lambda alias: isinstance(alias, str) and alias in settings.DATABASES),
-        "a list of aliases in DATABASES",
-    ),
-}
-
-
-@dataclass(frozen=True)
-class Config:
+@dataclass(frozen=True, kw_only=True)
+class Config(DeploySettings):
     """`RAFTDJANGO["DEPLOY"]` with its defaults, and the other settings that a deploy needs."""
 
-    name: str
     nodes: dict[str, str]
     listen: str = ""
     shared_directories: dict[str, str] = field(default_factory=dict)
     """The directories that all machines should share, by the name of their setting."""
-    ssh_user: str = ""
-    ssh: dict[str, str] = field(default_factory=dict)
-    requirements: str = ""
-    include: list[str] = field(default_factory=list)
-    strict_files: bool = False
-    strict_settings: bool = False
-    optional_files: list[str] = field(default_factory=list)
-    build: list[str] = field(default_factory=list)
-    packages: list[str] = field(default_factory=list)
     legacy: bool | None = False
     """Whether the site is hosted as in release 0.5, or None until the machines have been asked."""
     suits_legacy: bool = False
     """Whether release 0.5 could have deployed these settings."""
-    web: str = ""
-    celery: str = ""
-    jobs: dict[str, dict[str, str]] = field(default_factory=dict)
-    processes: dict[str, str] = field(default_factory=dict)
-    pause_workers: bool | list[str] = field(default_factory=list)
-    external: list[str] = field(default_factory=list)
-    stop_timeout_s: int = STOP_TIMEOUT_S
-    port: int = 8000
-    proxy_port: int = 7002
-    caddy: str | Source | None = None
-    domains: list[str] = field(default_factory=list)
-    acme_url: str = LETS_ENCRYPT_URL
-    cdn: list[str] = field(default_factory=list)
-    balancer: list[str] | None = None
-    workers: int | str = 4
-    celery_concurrency: int | str | None = None
-    max_upload_mb: int | None = None
-    readmit_s: int = 180
-    has_readmit_s: bool = False
-    access_log: bool = False
-    drain_s: int = 10
-    site_checks: bool = False
-    pause_skipped: bool = False
-    hold_s: int = 20
-    finish_s: int = 10
-    timeout_s: int = 300
-    check_path: str = "/"
-    migrate: list[str] = field(default_factory=lambda: ["default"])
 
     @property
     def all_packages(self) -> list[str]:
@@ -314,17 +147,16 @@ def _visitor_headers() -> dict[str, str]:
 def read_config() -> Config:
     """Return the validated settings. Raise `OperationAborted` if they cannot be deployed."""
     raft_settings = LenientSettings()
-    values = read_deploy_setting()
-    _check_has_name(values)
+    deploy = validated_deploy_settings()
+    _check_has_name(deploy)
     locations = {key: str(raft_settings.valid.get(key, "")) for key in ("ARCHIVE", "BACKUPS")}
+    values: dict[str, Any] = vars(deploy) | {"legacy": legacy.read_choice(deploy)}
     config = Config(
         nodes=_read_nodes(raft_settings),
         listen=raft_settings.listen,
         shared_directories={key: path for key, path in locations.items() if path.startswith("/")},
-        legacy=legacy.read_choice(values),
-        suits_legacy=legacy.suits_settings(values),
-        has_readmit_s="READMIT_S" in values,
-        **{key.lower(): value for key, value in values.items() if key != "LEGACY"},
+        suits_legacy=legacy.suits_settings(deploy),
+        **values,
     )
     if unknown_nodes := [str(node) for node in config.ssh if node not in config.nodes]:
         raise OperationAborted(
@@ -363,8 +195,8 @@ def _check_paused_workers(config: Config) -> None:
         )
 
 
-def _check_has_name(values: dict[str, Any]) -> None:
-    if "NAME" not in values:
+def _check_has_name(deploy: DeploySettings) -> None:
+    if not deploy.name:
         raise OperationAborted(
             f"The settings in {os.environ.get(ENVIRONMENT_VARIABLE)} do not name the site. Select "
             "your production settings with --settings, or add this to their RAFTDJANGO: "
@@ -372,26 +204,21 @@ def _check_has_name(values: dict[str, Any]) -> None:
         )
 
 
-def read_deploy_setting() -> dict[str, Any]:
+def validated_deploy_settings() -> DeploySettings:
     """Return `RAFTDJANGO["DEPLOY"]`. Raise `OperationAborted` if a key or a value is invalid."""
-    values: dict[str, Any] = LenientSettings().valid.get("DEPLOY") or {}
-    for key, value in values.items():
-        if key not in VALIDATORS:
-            suggestions = difflib.get_close_matches(str(key).upper(), VALIDATORS, n=1)
-            hint = f"Valid keys are: {', '.join(VALIDATORS)}."
-            if suggestions:
-                hint = f"Did you mean {suggestions[0]}?"
-            raise OperationAborted(f"RAFTDJANGO['DEPLOY'] has an unknown key: {key!r}. {hint}")
-        if not VALIDATORS[key].is_valid(value):
-            raise OperationAborted(f"DEPLOY[{key!r}] must be {VALIDATORS[key].hint}.")
-    if values.get("LEGACY") and (keys := sorted(legacy.PROXY_KEYS.intersection(values))):
+    deploy = deploy_settings()
+    if deploy.errors:
+        raise OperationAborted(next(iter(deploy.errors.values())))
+    if "MIGRATE" in deploy.given_keys and not set(deploy.migrate) <= set(settings.DATABASES):
+        raise OperationAborted("DEPLOY['MIGRATE'] must be a list of aliases in DATABASES.")
+    if deploy.legacy and (keys := sorted(legacy.PROXY_KEYS & deploy.given_keys)):
         raise OperationAborted(
             f"With DEPLOY['LEGACY'], the site has no proxy, so {', '.join(keys)} would have no "
             "effect. Remove LEGACY to use the proxy."
         )
-    check_jobs_and_processes(values)
-    check_build(values.get("BUILD", []))
-    return values
+    check_jobs_and_processes(deploy)
+    check_build(deploy.build)
+    return deploy
 
 
 def _read_nodes(raft_settings: LenientSettings) -> dict[str, str]:

@@ -4,31 +4,25 @@ from __future__ import annotations
 
 import re
 import shlex
-from typing import Any
+from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.remote import command_lines
 from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.errors import OperationAborted
+
+if TYPE_CHECKING:
+    from raftdjango.settings.deploy import DeploySettings
 
 NAME_PATTERN = re.compile(r"(?!raftdjango-)[a-z0-9][a-z0-9_-]{0,49}")
 SHELL_OPERATOR_PATTERN = re.compile(r"\|\|?|&&?|;|<|[12&]?>>?(&\d|/\S+)?")
 INLINE_SCRIPT_PATTERN = re.compile(r"(\S*/)?(ba|da)?sh( -\w+)* -\w*c\w* ")
 
 
-def is_job(value: object) -> bool:
-    """Return whether a value has the structure of an entry in `DEPLOY["JOBS"]`."""
-    return (
-        isinstance(value, dict)
-        and value.keys() == {"schedule", "command"}
-        and all(isinstance(text, str) for text in value.values())
-    )
-
-
-def check_jobs_and_processes(values: dict[str, Any]) -> None:
+def check_jobs_and_processes(deploy: DeploySettings) -> None:
     """Raise `OperationAborted` if a name, a command or a schedule in `DEPLOY` is invalid."""
-    for name, command in values.get("PROCESSES", {}).items():
+    for name, command in deploy.processes.items():
         _check_entry("PROCESSES", name, command)
-    for name, job in values.get("JOBS", {}).items():
+    for name, job in deploy.jobs.items():
         _check_entry("JOBS", name, job["command"])
         try:
             Schedule.parse(job["schedule"])

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.conf import settings
 
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.remote.survey import MachineState
     from raftdjango.hosting.deploy.remote.toolchain import Dependencies
     from raftdjango.hosting.deploy.request import DeployRequest
+    from raftdjango.settings.deploy import DeploySettings
 
 PROXY_KEYS = frozenset(
     {
@@ -66,24 +67,25 @@ NOTICE = (
 )
 
 
-def read_choice(values: dict[str, Any]) -> bool | None:
+def read_choice(deploy: DeploySettings) -> bool | None:
     """Return whether `DEPLOY` asks for a legacy site, or None if it leaves the question open."""
-    choice: bool | None = values.get("LEGACY", None if PROXY_KEYS.isdisjoint(values) else False)
-    return choice
+    if deploy.legacy is None and PROXY_KEYS & deploy.given_keys:
+        return False
+    return deploy.legacy
 
 
-def has_newer_settings(values: dict[str, Any]) -> bool:
+def has_newer_settings(deploy: DeploySettings) -> bool:
     """Return whether the settings use a key of `DEPLOY` or a function that 0.5 did not have."""
     module = sys.modules.get(str(settings.SETTINGS_MODULE))
-    return not values.keys() <= ORIGINAL_KEYS or hasattr(module, "configure_production")
+    return not deploy.given_keys <= ORIGINAL_KEYS or hasattr(module, "configure_production")
 
 
-def suits_settings(values: dict[str, Any]) -> bool:
+def suits_settings(deploy: DeploySettings) -> bool:
     """Return whether release 0.5 could have deployed a working site with these settings."""
-    if has_newer_settings(values):
+    if has_newer_settings(deploy):
         return False
     is_asgi = getattr(settings, "ASGI_APPLICATION", None)
-    return "WEB" in values or not (is_asgi or needs_static_file_server())
+    return bool(deploy.web) or not (is_asgi or needs_static_file_server())
 
 
 def is_legacy_site(states: Collection[MachineState], *, default: bool) -> bool:
@@ -97,7 +99,8 @@ def is_legacy_site(states: Collection[MachineState], *, default: bool) -> bool:
 
 def adapt_config(config: Config) -> Config:
     """Return the settings of a legacy site. Release 0.5 did not wait for a load balancer."""
-    return replace(config, legacy=True, readmit_s=config.readmit_s if config.has_readmit_s else 0)
+    readmit_s = config.readmit_s if "READMIT_S" in config.given_keys else 0
+    return replace(config, legacy=True, readmit_s=readmit_s)
 
 
 def adapt_request(request: DeployRequest) -> DeployRequest:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import (
@@ -171,7 +171,7 @@ def choose_caddy(
     if config.caddy is None:
         console.say('To install a current Caddy, set DEPLOY["CADDY"] to "pinned".')
         return
-    source: Source = {} if isinstance(config.caddy, str) else config.caddy
+    source = cast("Source", {} if isinstance(config.caddy, str) else config.caddy)
     warnings = on_each(
         machines, lambda item: item.call(caddy_choice.choose, release_by_node[item.node], source)
     )

@@ -13,9 +13,10 @@ from urllib.parse import unquote, urlsplit
 from django.conf import settings
 
 from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.hosting.deploy.config import LETS_ENCRYPT_URL, Config, read_deploy_setting
+from raftdjango.hosting.deploy.config import validated_deploy_settings
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.settings.deploy import DEFAULTS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -47,7 +48,7 @@ class Proxy(SitePaths):
     port: int
     request_timeout_s: int
     domains: list[str] = field(default_factory=list)
-    acme_url: str = LETS_ENCRYPT_URL
+    acme_url: str = DEFAULTS.acme_url
     balancer: list[str] | None = None
     """The networks of the load balancer, or None if the settings don't mention a load balancer."""
     cdn: list[str] = field(default_factory=list)
@@ -60,7 +61,7 @@ class Proxy(SitePaths):
     static_url: str = "/static/"
     static_directories: list[str] = field(default_factory=list)
     pause_skipped: bool = False
-    hold_s: int = Config.hold_s
+    hold_s: int = DEFAULTS.hold_s
     loopback_address: str = "127.0.0.1"
     http_port: int = 80
     https_port: int = 443
@@ -77,41 +78,35 @@ class Proxy(SitePaths):
         return [host for other, host in self.hosts.items() if other != node]
 
 
-def is_proxy_configured() -> bool:
-    """Return whether the settings have a key that only the proxy can honor."""
-    return not read_deploy_setting().keys().isdisjoint({"DOMAINS", "BALANCER"})
-
-
 def read_proxy(
     *, name: str, port: int, secret: str, request_timeout_s: int, static_directories: Sequence[Path]
 ) -> Proxy:
     """Return the proxy of the current project. `static_directories` replaces `STATIC_ROOT`."""
     raft_settings = LenientSettings()
-    deploy = read_deploy_setting()
-    proxy_port = deploy.get("PROXY_PORT", Config.proxy_port)
-    forwarding = _forwarding(raft_settings, proxy_port, secret)
+    deploy = validated_deploy_settings()
+    forwarding = _forwarding(raft_settings, deploy.proxy_port, secret)
     node_ports = {urlsplit(url).port for _, url in raft_settings.addresses()}
-    if forwarding and proxy_port in {port, *node_ports}:
+    if forwarding and deploy.proxy_port in {port, *node_ports}:
         raise OperationAborted(
-            f"The proxies cannot use port {proxy_port}, because the site already uses it. Set "
-            "RAFTDJANGO['DEPLOY']['PROXY_PORT'] to a free port."
+            f"The proxies cannot use port {deploy.proxy_port}, because the site already uses it. "
+            "Set RAFTDJANGO['DEPLOY']['PROXY_PORT'] to a free port."
         )
     # A site that release 0.5 deployed has had no limit, and its uploads must keep working.
-    default_limit = DEFAULT_MAX_UPLOAD_MB if is_proxy_configured() else None
+    default_limit = DEFAULT_MAX_UPLOAD_MB if deploy.requires_proxy else None
     return Proxy(
         name=name,
         hosts={str(node): _host(url) for node, url in raft_settings.nodes.items()},
         port=port,
         request_timeout_s=request_timeout_s,
-        domains=list(dict.fromkeys(deploy.get("DOMAINS", ()))),
-        acme_url=deploy.get("ACME_URL", LETS_ENCRYPT_URL),
-        balancer=_networks(deploy["BALANCER"]) if "BALANCER" in deploy else None,
-        cdn=_networks(deploy.get("CDN", ())),
+        domains=list(dict.fromkeys(deploy.domains)),
+        acme_url=deploy.acme_url,
+        balancer=None if deploy.balancer is None else _networks(deploy.balancer),
+        cdn=_networks(deploy.cdn),
         forwarding=forwarding,
-        max_upload_mb=deploy.get("MAX_UPLOAD_MB", default_limit),
-        access_log=deploy.get("ACCESS_LOG", Config.access_log),
-        pause_skipped=deploy.get("PAUSE_SKIPPED", Config.pause_skipped),
-        hold_s=deploy.get("HOLD_S", Config.hold_s),
+        max_upload_mb=deploy.max_upload_mb or default_limit,
+        access_log=deploy.access_log,
+        pause_skipped=deploy.pause_skipped,
+        hold_s=deploy.hold_s,
         ssl_header=_ssl_header(),
         allowed_host=_allowed_host(),
         static_url=unquote(urlsplit(settings.STATIC_URL or "").path),

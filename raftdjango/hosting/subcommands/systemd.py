@@ -10,8 +10,6 @@ from raftdjango.fileio.allocator import skip_final_collection
 from raftdjango.hosting.systemd import static_inputs
 from raftdjango.hosting.systemd.files import write_files
 from raftdjango.hosting.systemd.project import (
-    DEFAULT_DRAIN_S,
-    DEFAULT_PORT,
     inspect_project,
     is_worker_missing,
     required_paths,
@@ -19,6 +17,7 @@ from raftdjango.hosting.systemd.project import (
 from raftdjango.hosting.systemd.proxy_units import CONFIG_SUFFIX
 from raftdjango.ops.arguments import Argument
 from raftdjango.ops.subcommands.operation import Operation
+from raftdjango.settings.deploy import DEFAULTS
 
 if TYPE_CHECKING:
     from raftdjango.hosting.systemd.project import Project
@@ -62,7 +61,7 @@ class Systemd(Operation):
             "--port",
             type=int,
             metavar="PORT",
-            help=f"Port for the load balancer. Defaults to {DEFAULT_PORT}.",
+            help=f"Port for the load balancer. Defaults to {DEFAULTS.port}.",
         ),
         Argument(
             "--proxy",
@@ -85,7 +84,7 @@ class Systemd(Operation):
             type=int,
             metavar="SECONDS",
             help="How long the web server fails its health check before it is stopped. Defaults "
-            f"to {DEFAULT_DRAIN_S}.",
+            f"to {DEFAULTS.drain_s}.",
         ),
         Argument(
             "--celery",

@@ -7,13 +7,15 @@ that regenerates its units must not rename them, or add a service that the opera
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy import legacy
 from raftdjango.hosting.deploy.remote.site import UNIT_DIRECTORY
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from raftdjango.settings.deploy import DeploySettings
 
 
 @dataclass(frozen=True)
@@ -30,9 +32,9 @@ class InstalledUnits:
             return ""
 
 
-def find(name: str, directory: Path, deploy: dict[str, Any]) -> InstalledUnits | None:
+def find(name: str, directory: Path, deploy: DeploySettings) -> InstalledUnits | None:
     """Return the units that run the code in a directory, unless the site is newer than 0.5."""
-    if legacy.has_newer_settings(deploy) and not deploy.get("LEGACY"):
+    if legacy.has_newer_settings(deploy) and not deploy.legacy:
         return None
     units = InstalledUnits(name or directory.name)
     runs_here = f"WorkingDirectory={directory}" in units.read("raftnode").splitlines()

@@ -9,7 +9,7 @@ import secrets
 import shlex
 import sys
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -23,10 +23,10 @@ from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE, database_path, r
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_location
 from raftdjango.fileio.permissions import current_user_name
 from raftdjango.fileio.unix import IS_UNIX
-from raftdjango.hosting.deploy.config import SECRET_VARIABLE, Config, read_deploy_setting
+from raftdjango.hosting.deploy.config import SECRET_VARIABLE, validated_deploy_settings
 from raftdjango.hosting.deploy.legacy import ORIGINAL_KEYS
 from raftdjango.hosting.deploy.remote.paths import SitePaths
-from raftdjango.hosting.proxy.options import Proxy, is_proxy_configured, read_proxy
+from raftdjango.hosting.proxy.options import Proxy, read_proxy
 from raftdjango.hosting.systemd import legacy_units
 from raftdjango.hosting.systemd.celery_app import find_celery_app
 from raftdjango.hosting.systemd.celery_needs import (
@@ -39,6 +39,7 @@ from raftdjango.hosting.systemd.commands import find_program, resolve_command
 from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings import minimums
+from raftdjango.settings.deploy import DEFAULTS, DeploySettings, deploy_settings
 from raftdjango.web.command import ASGI_MODULE, server_command
 from raftdjango.wire.advice import MANAGE
 
@@ -47,8 +48,6 @@ if TYPE_CHECKING:
 
 REQUEST_ALLOWANCE_S = 5
 """Time allowed for a request's own work, in addition to the time that it waits for the cluster."""
-DEFAULT_PORT = 8000
-DEFAULT_DRAIN_S = 10
 TEMPORARY_DIRECTORY_VARIABLES = ("SQLITE_TMPDIR", "TMPDIR", "TEMP", "TMP")
 FILE_CACHE_BACKEND = "django.core.cache.backends.filebased.FileBasedCache"
 
@@ -87,11 +86,11 @@ class Project:
     """Messages that a deploy shows without stopping."""
     problems: list[str] = field(default_factory=list)
     """Messages that stop a deploy, for example about tasks that no unit would send or run."""
-    port: int = DEFAULT_PORT
+    port: int = DEFAULTS.port
     """The port for the load balancer."""
     proxy: Proxy | None = None
     """The proxy, or None if the web server listens on the port itself."""
-    drain_s: int = DEFAULT_DRAIN_S
+    drain_s: int = DEFAULTS.drain_s
     """How long the web server fails its health check before it is stopped."""
     request_timeout_s: int = 0
     """The minimum request timeout for the web server."""
@@ -128,25 +127,25 @@ def inspect_project(
     defaults, installed = _read_defaults(name, directory)
     web, port, drain_s = _web_options(web, port, drain_s, defaults)
     project = Project(
-        name=_validate_name(name or defaults.get("NAME", directory.name), "--name"),
+        name=_validate_name(name or defaults.name or directory.name, "--name"),
         user=_validate_name(user or _default_user(), "--user"),
         directory=directory,
         nodes=_node_ids(raft_settings),
         data_directories=_data_directories(raft_settings),
         port=port,
         drain_s=drain_s,
-        pause_skipped=defaults.get("PAUSE_SKIPPED", Config.pause_skipped),
+        pause_skipped=defaults.pause_skipped,
         request_timeout_s=_request_timeout_s(raft_settings),
     )
     project.commands["raftnode"] = [sys.executable, *manage_arguments, "raftnode"]
     _add_environment(project, raft_settings, copied)
-    if proxy or static_directories or is_proxy_configured():
+    if any((proxy, static_directories, defaults.requires_proxy)):
         _add_proxy(project, raft_settings, static_directories)
-    _add_web_server(project, web, defaults.get("WORKERS", Config.workers))
+    _add_web_server(project, web, defaults.workers)
     _keep_own_asgi_server(project, installed)
     _add_jobs_and_processes(project, defaults, [sys.executable, *manage_arguments])
-    is_legacy = any((legacy, installed, defaults.get("LEGACY")))
-    app = celery or defaults.get("CELERY") or _find_app(project, installed, is_legacy=is_legacy)
+    is_legacy = any((legacy, installed, defaults.legacy))
+    app = celery or defaults.celery or _find_app(project, installed, is_legacy=is_legacy)
     _add_celery(project, app, defaults)
     if is_legacy:
         _assume_celery_runs_elsewhere(project)
@@ -158,13 +157,14 @@ def inspect_project(
 
 def _read_defaults(
     name: str, directory: Path
-) -> tuple[dict[str, Any], legacy_units.InstalledUnits | None]:
+) -> tuple[DeploySettings, legacy_units.InstalledUnits | None]:
     """Return the values in `DEPLOY` that apply, and the units that 0.5 may have generated."""
-    deploy = read_deploy_setting()
+    deploy = validated_deploy_settings()
     installed = legacy_units.find(name, directory, deploy)
     # Only release 0.5 ignored NAME, and it ignored the other keys too.
-    if installed and not name and installed.name != deploy.get("NAME", installed.name):
-        deploy = {key: value for key, value in deploy.items() if key not in ORIGINAL_KEYS}
+    if installed and not name and deploy.name not in {"", installed.name}:
+        ignored = map(str.lower, ORIGINAL_KEYS)
+        deploy = replace(deploy, **{key: getattr(DEFAULTS, key) for key in ignored})
     return deploy, installed
 
 
@@ -210,15 +210,15 @@ def _validate_name(name: str, option: str) -> str:
 
 
 def _web_options(
-    command: str, port: int | None, drain_s: int | None, defaults: dict[str, Any]
+    command: str, port: int | None, drain_s: int | None, defaults: DeploySettings
 ) -> tuple[str, int, int]:
     """Complete the web server's options with the values in `DEPLOY`, and validate them."""
     # An explicit port asks for the default server, because any other command has its own port.
     if port is None:
-        command = command or defaults.get("WEB", "")
-        port = DEFAULT_PORT if command else defaults.get("PORT", DEFAULT_PORT)
+        command = command or defaults.web
+        port = DEFAULTS.port if command else defaults.port
     if drain_s is None:
-        drain_s = defaults.get("DRAIN_S", DEFAULT_DRAIN_S)
+        drain_s = defaults.drain_s
     _validate_web_options(command, port, drain_s)
     return command, port, drain_s
 
@@ -229,7 +229,7 @@ def _validate_web_options(web_command: str, port: int, drain_s: int) -> None:
             f"The web server cannot listen on port {port}. Specify a port from 1024 to 65535, "
             "because the service runs without privileges."
         )
-    if web_command and port != DEFAULT_PORT:
+    if web_command and port != DEFAULTS.port:
         raise OperationAborted(
             "--port cannot be combined with --web. Specify the port in the web server's command."
         )
@@ -297,7 +297,7 @@ def _add_backups_and_alerts(
     if settings.ADMINS:
         # A failing check keeps the raftnode from starting, which this service has to report.
         project.alerts_command = [*raftctl, "alerts", "--skip-checks"]
-    elif read_deploy_setting().get("SITE_CHECKS"):
+    elif deploy_settings().site_checks:
         project.alerts_command = [*raftctl, "alerts", "--skip-checks", "--no-email"]
     if backups := raft_settings.valid.get("BACKUPS"):
         project.backup_command = [*raftctl, "autobackup"]
@@ -481,10 +481,10 @@ def _parse_command(command: str) -> list[str]:
     return [executable, *arguments]
 
 
-def _add_jobs_and_processes(project: Project, deploy: dict[str, Any], manage: list[str]) -> None:
-    for name, text in deploy.get("PROCESSES", {}).items():
+def _add_jobs_and_processes(project: Project, deploy: DeploySettings, manage: list[str]) -> None:
+    for name, text in deploy.processes.items():
         project.processes[name] = resolve_command(text, f"DEPLOY['PROCESSES'][{name!r}]", manage)
-    for name, job in deploy.get("JOBS", {}).items():
+    for name, job in deploy.jobs.items():
         command = resolve_command(job["command"], f"DEPLOY['JOBS'][{name!r}]", manage)
         schedule = " ".join(job["schedule"].split())
         raftonce = [*manage, "raftonce", f"--name={name}", f"--schedule={schedule}", "-v2"]
@@ -507,8 +507,8 @@ def _assume_celery_runs_elsewhere(project: Project) -> None:
     project.problems = [text for text in project.problems if text == DUPLICATE_SCHEDULER]
 
 
-def _add_celery(project: Project, app: str, deploy: dict[str, Any]) -> None:
-    external = deploy.get("EXTERNAL", ())
+def _add_celery(project: Project, app: str, deploy: DeploySettings) -> None:
+    external = deploy.external
     if not app:
         if sends_tasks() and "worker" not in external:
             project.problems.append(MISSING_WORKER)
@@ -517,7 +517,7 @@ def _add_celery(project: Project, app: str, deploy: dict[str, Any]) -> None:
                 "No units were generated for Celery. Specify the Celery app with --celery."
             )
         return
-    concurrency = deploy.get("CELERY_CONCURRENCY")
+    concurrency = deploy.celery_concurrency
     celery_app = CeleryApp(app)
     project.commands["celery"] = celery_app.worker_command(concurrency)
     project.problems += celery_app.find_problems(project.processes.values(), external)

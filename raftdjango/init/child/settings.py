@@ -15,6 +15,7 @@ from raftdjango.init.child.loading import load
 from raftdjango.init.errors import InitError
 from raftdjango.init.info import SettingsInfo, Store
 from raftdjango.settings.aliases import Aliases
+from raftdjango.settings.deploy import parse_deploy
 from raftdjango.settings.namespace import has_app
 from raftdjango.settings.queue_workers import missing_workers
 
@@ -60,7 +61,7 @@ def describe(*, use_placeholders: bool) -> SettingsInfo:
         base_dir=base_dir.resolve() if isinstance(base_dir, Path) else None,
         media_root=Path(values["MEDIA_ROOT"]).resolve() if values["MEDIA_ROOT"] else None,
         data_dir=Path(raft["DATA_DIR"]).resolve() if "DATA_DIR" in raft else None,
-        includes=tuple(map(str, raft.get("DEPLOY", {}).get("INCLUDE", ()))),
+        includes=tuple(parse_deploy(raft).include),
         has_nodes=bool(raft.get("NODES")),
         has_lock_policy=bool(raft.keys() & {"KEEP_LOCK", "LOCK_YIELD_MS"}),
         sets_atomic_requests="ATOMIC_REQUESTS" in values["DATABASES"]["default"],

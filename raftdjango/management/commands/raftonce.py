@@ -14,12 +14,12 @@ from django.db import connections
 from django.utils import timezone
 
 from raftdjango.client import retirement, worker_pause
-from raftdjango.conf import raw_settings
 from raftdjango.locks import lock_database_alias
 from raftdjango.models import JobRun
 from raftdjango.ops.cron.job_process import run_program
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, Job, JobNotRun
 from raftdjango.ops.cron.schedule import Schedule
+from raftdjango.settings.deploy import deploy_settings
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ def _parse_schedule(text: str) -> Schedule:
 
 def _has_missed_deploy() -> bool:
     release = retirement.current_release()
-    if release is None or not (raw_settings().get("DEPLOY") or {}).get("PAUSE_SKIPPED"):
+    if release is None or not deploy_settings().pause_skipped:
         return False
     if not worker_pause.catch_up():
         raise CommandError(

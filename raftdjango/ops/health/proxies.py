@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
 from raftdjango.conf import get_settings
-from raftdjango.hosting.deploy.config import Config, read_deploy_setting
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.audit_trail.files import wall_time
-from raftdjango.ops.health.services import Findings, deploy_setting, is_locked_by_deploy
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.services import Findings, is_locked_by_deploy
+from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,10 +54,11 @@ class Target(NamedTuple):
 def probed_machines() -> list[str]:
     """Return the machines whose proxies this machine probes."""
     settings = get_settings()
-    deploy = deploy_setting()
-    if deploy.get("DOMAINS"):
+    deploy = deploy_settings()
+    if deploy.domains or "DOMAINS" in deploy.errors:
         return list(settings.nodes)
-    return [settings.node_id] if "BALANCER" in deploy and settings.node_id in settings.nodes else []
+    is_probed = "BALANCER" in deploy.given_keys and settings.node_id in settings.nodes
+    return [settings.node_id] if is_probed else []
 
 
 def check_proxy(site: SiteView, node: str) -> Findings:
@@ -64,11 +66,13 @@ def check_proxy(site: SiteView, node: str) -> Findings:
     # The first deploy starts the alert service before the proxies have their certificates.
     if is_locked_by_deploy():
         return None
-    deploy = read_deploy_setting()
+    deploy = deploy_settings()
+    if deploy.errors:  # The defaults could point at something other than the proxy.
+        raise OperationAborted(next(iter(deploy.errors.values())))
     host = urlsplit(get_settings().nodes[node]).hostname or ""
-    if domains := deploy.get("DOMAINS"):
-        return probe(Target(node, host, domains))
-    return probe(Target(node, host, [], local_port=deploy.get("PORT", Config.port)))
+    if deploy.domains:
+        return probe(Target(node, host, deploy.domains))
+    return probe(Target(node, host, [], local_port=deploy.port))
 
 
 def probe(target: Target) -> list[Problem]:
@@ -96,7 +100,7 @@ def _tls_context() -> ssl.SSLContext:
 
 def _describe(kind: ProblemKind, node: str, detail: str) -> Problem:
     advice = PROXY_ADVICE if kind is ProblemKind.UNRESPONSIVE_PROXY else CERTIFICATE_ADVICE
-    unit = f"{deploy_setting().get('NAME', 'NAME')}-proxy"
+    unit = f"{deploy_settings().name or 'NAME'}-proxy"
     problem = Problem.create(kind, detail, machine=node)
     return replace(problem, next_step=advice.format(unit=unit, node=node))
 

@@ -7,9 +7,6 @@ from contextlib import closing
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 
-from django.conf import settings
-from django.db import DEFAULT_DB_ALIAS
-
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE, installed_release, skipped_id
 from raftdjango.conf import backed_up_aliases, database_path, get_settings
@@ -17,6 +14,7 @@ from raftdjango.migration_analysis.databases import migrated_aliases
 from raftdjango.migration_analysis.history import MigrationHistory, load_files
 from raftdjango.migration_analysis.reports import format_keys
 from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.settings.deploy import deploy_settings
 from raftdjango.sql.schema import has_table
 from raftdjango.wire.advice import site_command
 
@@ -79,17 +77,12 @@ def compare(
     found = Differences(set(), set())
     code = code_migrations() or {}
     known = set(code).union(*code.values())
-    for alias in records.keys() & _migrated_aliases():
+    for alias in records.keys() & migrated_aliases(deploy_settings().migrate):
         applied = records[alias].migrations
         tolerated = working[alias].migrations if alias in working else set()
         found.missing.update(key for key in code if key not in applied and code[key] - applied)
         found.unknown.update(applied - known - tolerated)
     return found
-
-
-def _migrated_aliases() -> list[str]:
-    deploy = getattr(settings, "RAFTDJANGO", {}).get("DEPLOY") or {}
-    return migrated_aliases(deploy.get("MIGRATE", [DEFAULT_DB_ALIAS]))
 
 
 def explain(differences: Differences) -> str:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import filterfalse
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from django.apps import apps
 from django.conf import settings
@@ -28,6 +28,7 @@ from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS
 from raftdjango.ops.health.queues import count_dead_letters, format_age
 from raftdjango.ops.health.release_fit import find_release_problems
 from raftdjango.ops.health.untaken_tasks import find_untaken_tasks
+from raftdjango.settings.deploy import deploy_settings
 from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
@@ -51,12 +52,6 @@ STANDARD_UNITS = (
 
 Findings = list[Problem] | None
 """The problems that a check has found, or None if the check cannot tell at present."""
-
-
-def deploy_setting() -> dict[str, Any]:
-    """Return `RAFTDJANGO["DEPLOY"]` without validating its keys."""
-    deploy = getattr(settings, "RAFTDJANGO", {}).get("DEPLOY")
-    return deploy if isinstance(deploy, dict) else {}
 
 
 def _site_name() -> str:
@@ -255,7 +250,7 @@ def _describe_queue(queue: Queue) -> Problem:
 
 def declared_jobs() -> list[str]:
     """Return the names in `DEPLOY["JOBS"]`. Cron itself reports the failures of other jobs."""
-    return sorted(deploy_setting().get("JOBS") or ())
+    return sorted(deploy_settings().jobs)
 
 
 def check_rehearsals(site: SiteView) -> Findings:
@@ -277,7 +272,7 @@ def check_job(site: SiteView, job: str) -> Findings:
     text = f"The job {job!r} exited with status {run.exit_status} on {run.machine}."
     if run.exit_status == NOT_RUN_EXIT_STATUS:
         text += " This status usually means that the previous run had not finished."
-    name = _site_name() or deploy_setting().get("NAME", "NAME")
+    name = _site_name() or deploy_settings().name or "NAME"
     advice = (
         f"To see the job's output, run 'sudo journalctl -u {name}-job-{job}' on "
         f"{run.machine}. The job runs again at its next scheduled time."

@@ -193,7 +193,10 @@ def _load(module: str, forced: dict[str, Any]) -> dict[str, object]:
     # `FORMER_DATABASES` is a record of replaced values, which production never uses.
     for name in filter(str.isupper, settings.keys() - {"FORMER_DATABASES"}):
         descriptions.update(_describe_setting(name, settings[name]))
-    deploy = settings.get("RAFTDJANGO", {}).get("DEPLOY", {})
+    # An earlier import would precede `sys.path`, and count among the files of the settings.
+    from raftdjango.settings.deploy import parse_deploy
+
+    deploy = parse_deploy(settings.get("RAFTDJANGO"))
     return {
         "descriptions": descriptions,
         "final": {name: plain(settings.get(name)) for name in (*WATCHED, "SECRET_KEY_FALLBACKS")},
@@ -201,7 +204,7 @@ def _load(module: str, forced: dict[str, Any]) -> dict[str, object]:
         "configures_production": assignments.configures_production,
         "assignments": assignments.records,
         "keys": assignments.keys,
-        "included": list(map(os.path.realpath, deploy.get("INCLUDE", ()))),
+        "included": list(map(os.path.realpath, deploy.include)),
         "settings_files": assignments.settings_files(),
         "files": {os.path.realpath(file) for file in files if isinstance(file, str | os.PathLike)},
     }

@@ -6,6 +6,7 @@ import pytest
 
 from raftdjango.checks import queue_workers
 from raftdjango.hosting.deploy.declared import check_jobs_and_processes
+from raftdjango.settings.deploy import parse_deploy
 from raftdjango.settings.queue_workers import missing_workers
 
 pytestmark = pytest.mark.extended
@@ -40,7 +41,8 @@ def test_suggested_workers_cover_all_queues(values, command, names):
     workers = missing_workers(values)
     assert [worker.name for worker in workers] == names
     deploy["PROCESSES"] |= {worker.name: worker.command for worker in workers}
-    check_jobs_and_processes(deploy)
+    check_jobs_and_processes(parse_deploy(values["RAFTDJANGO"]))
+    assert not parse_deploy(values["RAFTDJANGO"]).errors
     assert missing_workers(values) == []
 
 

@@ -3,7 +3,7 @@
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango.hosting.deploy.config import read_deploy_setting
+from raftdjango.hosting.deploy.config import validated_deploy_settings
 from raftdjango.settings.proxy import CLOUDFLARE_NETWORKS
 from tests.raftdjango.settings.projects import in_production, project
 
@@ -27,7 +27,8 @@ from tests.raftdjango.settings.projects import in_production, project
 def test_the_deploy_accepts_the_computed_keys(settings, arguments, expected):
     computed = in_production(project(ASGI_APPLICATION="shop.asgi.application"), **arguments)
     settings.RAFTDJANGO = computed["RAFTDJANGO"]
-    assert read_deploy_setting() == {"NAME": "shop", **expected}
+    assert validated_deploy_settings().name == "shop"
+    assert computed["RAFTDJANGO"]["DEPLOY"] == {"NAME": "shop", **expected}
 
 
 def test_a_staging_site_does_not_inherit_the_production_domain():

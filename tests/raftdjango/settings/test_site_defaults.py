@@ -1,6 +1,6 @@
 """A site gets the recommended deploy settings only if it asks for them."""
 
-from raftdjango.hosting.deploy.config import read_deploy_setting
+from raftdjango.hosting.deploy.config import validated_deploy_settings
 from raftdjango.settings.site_defaults import DEFAULTS, LATEST_DEFAULTS
 from tests.raftdjango.settings.projects import in_production, project
 
@@ -11,7 +11,8 @@ def test_an_existing_site_gets_no_new_keys():
 
 def test_the_deploy_accepts_the_latest_defaults(settings):
     settings.RAFTDJANGO = in_production(project(), defaults=LATEST_DEFAULTS)["RAFTDJANGO"]
-    assert read_deploy_setting().items() > DEFAULTS[LATEST_DEFAULTS].items()
+    assert validated_deploy_settings().strict_files
+    assert settings.RAFTDJANGO["DEPLOY"].items() > DEFAULTS[LATEST_DEFAULTS].items()
 
 
 def test_the_projects_own_value_takes_precedence():

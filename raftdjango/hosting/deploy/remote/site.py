@@ -16,7 +16,6 @@ NUMBERED_LINKS = ("1", "2", "3", "4", "5", "6")
 """Enough for the retained releases, the new release, and two that reached only other machines."""
 STATIC_LINKS = ("current", "next", *NUMBERED_LINKS)
 """The links through which the proxy finds static files (see `static.py`)."""
-STOP_TIMEOUT_S = 900
 QUEUE_WORKER_COMMENT = "# This process takes tasks from a queue.\n"
 
 
@@ -51,7 +50,7 @@ class Site(SitePaths):
     acme_url: str
     has_balancer: bool
     """Whether a load balancer would send this machine's visitors elsewhere if it were drained."""
-    stop_timeout_s: int = field(default=STOP_TIMEOUT_S, kw_only=True)
+    stop_timeout_s: int = field(kw_only=True)
     """How long a deploy waits for running tasks and jobs."""
     site_option: str = field(default="", kw_only=True)
     """The option with which the console script selects this site."""

@@ -87,7 +87,9 @@ def test_uploaded_translation_counts_as_outdated(build):
 
 
 def test_compilemessages_gets_gettext():
-    assert "gettext" in Config("shop", {}, build=["manage.py compilemessages"]).all_packages
+    assert (
+        "gettext" in Config(name="shop", nodes={}, build=["manage.py compilemessages"]).all_packages
+    )
 
 
 def test_other_commands_make_a_new_release(fleet):

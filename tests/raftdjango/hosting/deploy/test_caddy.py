@@ -9,7 +9,6 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.hosting.deploy.config import VALIDATORS
 from raftdjango.hosting.deploy.remote import (
     caddy_download,
     caddy_package,
@@ -19,6 +18,7 @@ from raftdjango.hosting.deploy.remote import (
 )
 from raftdjango.hosting.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.settings.deploy import RULES
 from tests.raftdjango.hosting.deploy.fleet import CELERY
 from tests.raftdjango.hosting.deploy.proxy_model import Balancer
 from tests.support.caddy_mirror import publish_caddy
@@ -186,7 +186,7 @@ def test_operators_own_program_stays(fleet, publish, monkeypatch, version, expec
 
 
 def test_setting_is_validated():
-    is_valid = VALIDATORS["CADDY"].is_valid
+    is_valid, _ = RULES["CADDY"]
     mirror = {"url": "https://mirror.invalid/{version}/{arch}.tar.gz"}
     for value in ("pinned", "system", mirror, mirror | {"sha512": "0" * 128}):
         assert is_valid(value)

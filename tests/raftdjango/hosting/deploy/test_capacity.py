@@ -14,7 +14,7 @@ from tests.raftdjango.hosting.deploy.fleet import Fleet
 
 pytestmark = pytest.mark.extended
 
-CONFIG = Config("shop", {}, workers="auto", celery="shop", celery_concurrency="auto")
+CONFIG = Config(name="shop", nodes={}, workers="auto", celery="shop", celery_concurrency="auto")
 
 
 def test_celery_site_fits_one_gigabyte_only_with_few_processes(settings, monkeypatch):

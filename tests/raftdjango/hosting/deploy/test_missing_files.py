@@ -26,7 +26,7 @@ def project(tmp_path, settings, monkeypatch):
         importlib.invalidate_caches()
         finders.get_finder.cache_clear()
         checkout.git("add", ".")
-        config = Config("shop", {}, **options)
+        config = Config(name="shop", nodes={}, **options)
         paths = source.list_files(checkout, include=config.include)
         missing = missing_files.find(checkout, config, paths, pytest.fail)
         return {item.name: item.is_required for item in missing}

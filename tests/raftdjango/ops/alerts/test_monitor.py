@@ -209,7 +209,8 @@ def test_each_declared_job_is_reported_until_it_succeeds(site, settings, monkeyp
         JobRun.objects.create(job=job, started_ms=0, machine="n2", exit_status=status)
         return site.run_new_service()
 
-    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"JOBS": {"bill": {}, "tidy": {}}}}
+    jobs = {name: {"schedule": "0 4 * * *", "command": "true"} for name in ("bill", "tidy")}
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"JOBS": jobs}}
     monkeypatch.setattr(services, "_can_write", lambda site: True)
     assert emails_after("from-crontab", 1) == []
     assert emails_after("tidy", None) == []

@@ -47,7 +47,7 @@ def site(tmp_path, monkeypatch):
     # The migration 1 is a squash of x and y.
     code = {("shop", "1"): {("shop", "x"), ("shop", "y")}, ("shop", "2"): {("shop", "2")}}
     monkeypatch.setattr(release_fit, "code_migrations", lambda: code)
-    monkeypatch.setattr(release_fit, "_migrated_aliases", lambda: ALIASES)
+    monkeypatch.setattr(release_fit, "migrated_aliases", lambda listed: ALIASES)
     for module in (release_fit, releases):
         monkeypatch.setattr(module, "backed_up_aliases", lambda: ALIASES)
         monkeypatch.setattr(module, "database_path", tmp_path.joinpath)

@@ -214,7 +214,6 @@ class Starter:
                 "settings": asdict(self._settings),
                 "databases": databases,
                 "descriptor": lock.descriptor,
-                "has_user": on_demand_users.is_registered(),
             }
             environment = {
                 **os.environ,

@@ -41,11 +41,6 @@ def register(data_dir: Path) -> None:
         fcntl.flock(descriptor, fcntl.LOCK_SH)
 
 
-def is_registered() -> bool:
-    """Return whether this process has used an on-demand raftnode."""
-    return bool(_held_locks)
-
-
 def leave() -> None:
     """Stop counting as a user, and wait for each node that has no other users to exit."""
     deadline = time.monotonic() + EXIT_TIMEOUT_S

@@ -1,8 +1,8 @@
 """Decide which migrations running code tolerates, for `raftctl deploy` and `check --deploy`.
 
 Only a release that has a migration's file can analyze that migration. A deploy therefore sends this
-package to the Python of a retained release, which may have any version of raftdjango since 0.5.
-Apart from Django, the package may use only those parts of raftdjango that release 0.5 has.
+package to the Python of a retained release, which may have any supported version of raftdjango.
+Apart from Django, the package may use only the parts of raftdjango that `OLDEST_SUPPORTED` has.
 
 reports.py        the results, as JSON; does not import Django
 tolerance.py      the rules for each operation; start reading here

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import raftctl
 from raftdjango.data_dir.errors import LogLost, SnapshotNeeded, StartupError
-from raftdjango.wire.legacy_texts import corruption_clause
+from raftdjango.sql.integrity import corruption_clause
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -64,19 +64,13 @@ class OnDemandNode(RaftNode):
     stops_on_demand_node = False
 
     def __init__(
-        self,
-        settings: Settings,
-        databases: Mapping[str, Path],
-        running_lock: FileLock,
-        *,
-        has_user: bool,
+        self, settings: Settings, databases: Mapping[str, Path], running_lock: FileLock
     ) -> None:
         # Without a secret, any user of this machine could download a snapshot of the database.
         secret = secrets.token_urlsafe(32)
         super().__init__(replace(settings, listen=LISTEN_ADDRESS, secret=secret), databases)
         self._running_lock = running_lock
         self._phase = "starting"
-        self._had_users = has_user
 
     async def run(self) -> None:
         """Serve until the node is no longer needed."""
@@ -153,14 +147,9 @@ class OnDemandNode(RaftNode):
 
     def _is_abandoned(self, uptime_s: float) -> bool:
         if has_users(self.settings.data_dir):
-            self._had_users = True
             return False
         # Otherwise, a project that runs only short commands might never finish a base backup.
-        if self.settings.archive and uptime_s < LINGER_S:
-            return False
-        # After an upgrade, a process that still runs release 0.6 or older may have started this
-        # node. Such a process does not register as a user.
-        return self._had_users
+        return not self.settings.archive or uptime_s >= LINGER_S
 
 
 def _empty_wal(database: Path) -> None:
@@ -222,10 +211,7 @@ def main() -> None:
     failure = ""
     try:
         if not is_locked(settings.data_dir / layout.CLAIM):
-            has_user = config.get("has_user", False)
-            failure = run_node(
-                lambda: OnDemandNode(settings, databases, running_lock, has_user=has_user)
-            )
+            failure = run_node(lambda: OnDemandNode(settings, databases, running_lock))
     except DataDirInUse as error:
         logger.info("%s", error)  # Another raftnode acquired the lock first.
     except StartupError as error:

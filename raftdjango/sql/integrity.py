@@ -161,3 +161,8 @@ def describe_corruption(error: BaseException) -> str:
     while error.__cause__ is not None:
         error = error.__cause__
     return "malformed database schema" if isinstance(error, UnicodeDecodeError) else str(error)
+
+
+def corruption_clause(finding: str) -> str:
+    """Return the reason that a node gives when a finding has taken it out of service."""
+    return f"its database is damaged ({finding})"

@@ -2,7 +2,7 @@
 
 If `VARIABLE` is set, `raftctl` writes each call of its `Dialog` to standard output, as a line that
 has a prefix and the JSON array `[method, *arguments]`. After a question, it reads one line with the
-JSON object `{"answer": ...}` or `{"error": ...}`. Releases before 0.7 ignore the variable.
+JSON object `{"answer": ...}` or `{"error": ...}`.
 """
 
 VARIABLE = "RAFTDJANGO_RELAY"

@@ -41,17 +41,23 @@ def is_supported(release: str) -> bool:
     return is_at_least(release, OLDEST_SUPPORTED)
 
 
+def describe_mismatch(subject: str, release: str) -> str:
+    """Return the sentence that says that `subject` runs an unsupported release."""
+    return (
+        f"{subject} runs raftdjango {release or UNANNOUNCED}, but raftdjango {__version__} works "
+        f"only with {OLDEST_SUPPORTED} or later."
+    )
+
+
 def describe_old_release(subject: str, release: str = "") -> str:
     """Return the error message for a process that runs an unsupported release.
 
     The message names both releases, so that it makes sense in the logs of either side.
     """
-    name = release or UNANNOUNCED
     return (
-        f"{subject} runs raftdjango {name}, but raftdjango {__version__} works only with "
-        f"{OLDEST_SUPPORTED} or later. First upgrade the cluster to {OLDEST_SUPPORTED}, one "
-        "release at a time, or stop all raftnodes and application processes and start them with "
-        "the same release."
+        f"{describe_mismatch(subject, release)} First upgrade the cluster to {OLDEST_SUPPORTED}, "
+        "one release at a time, or stop all raftnodes and application processes and start them "
+        "with the same release."
     )
 
 

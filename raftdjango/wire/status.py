@@ -128,10 +128,10 @@ class ArchiveStatus(TypedDict):
     index: int | None
     writer: str | None
     lag_s: float
-    deferred_entries: NotRequired[int]
-    """The number of heartbeat entries that are waiting. Releases before 0.7 omit this key."""
-    scanned: NotRequired[bool]
-    """Whether the node has looked for another site's data. Releases before 0.7 omit this key."""
+    deferred_entries: int
+    """The number of heartbeat entries that are waiting."""
+    scanned: bool
+    """Whether the node has looked for another site's data."""
     oldest_time: float | None
     complete_since: float | None
     clock_ahead_s: int

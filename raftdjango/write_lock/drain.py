@@ -37,13 +37,7 @@ class Drain:
 
     def rejects(self, request: LockRequest, now: float) -> bool:
         """Return whether to reject a transaction that holds no locks in the request's database."""
-        # Application processes before 0.7 send only the two narrower flags.
-        holds_other_locks = (
-            request.holds_other_locks
-            or request.holds_other_write_lock
-            or request.holds_yielded_rows
-        )
-        return self.is_active(now) and not holds_other_locks
+        return self.is_active(now) and not request.holds_other_locks
 
     def is_complete(self) -> bool:
         """Return whether no transaction holds locks in any database."""

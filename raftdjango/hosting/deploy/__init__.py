@@ -17,6 +17,7 @@ tested_versions.py  finds the developer's versions of unpinned packages
 ssh.py            runs commands on a machine through the system's `ssh`
 machine.py        calls the functions of `remote/` on a machine
 preflight.py      the checks that precede any change
+old_versions.py   names the machines and releases whose raftdjango is too old
 capacity.py       warns if a machine's memory or disk is too small
 proxy_ports.py    checks that the proxy's ports are free, and open between the machines
 domains.py        checks that the DNS records lead to the machines

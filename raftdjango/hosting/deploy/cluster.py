@@ -100,7 +100,7 @@ def has_replicas(statuses: Statuses) -> bool:
 def archive_scan_problem(statuses: Statuses) -> str | None:
     """Return the reason why `restore_advice()` cannot be relied on yet, or None if it can."""
     archives = [status.get("archive") for status in statuses.values()]
-    if all(archive.get("scanned", True) for archive in archives if archive):
+    if all(archive["scanned"] for archive in archives if archive):
         return None
     return "The raftnode has not yet found out whether the archive has an earlier site's data."
 

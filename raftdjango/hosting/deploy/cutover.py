@@ -57,12 +57,6 @@ def end_interrupted(machines: Sequence[Machine], console: Console, *, is_require
     return any(is_unfinished.values())
 
 
-def record_upgrade(machines: Sequence[Machine]) -> None:
-    """Record that a later cutover may skip these machines, which now run a current version."""
-    nodes = [machine.node for machine in machines]
-    on_each(machines, lambda machine: machine.call(cutover.add_upgraded_nodes, nodes))
-
-
 def other_releases(machines: Sequence[Machine], release_id: str) -> list[str]:
     """Return all other releases that a machine might run, even if it is not among `machines`."""
 

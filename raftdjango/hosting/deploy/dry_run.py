@@ -76,7 +76,7 @@ class DryRun:
         strategy.show(plan, self.console, is_cutover=is_cutover)
         if is_cutover:
             try:
-                strategy.check_may_reverse(plan, self.request, machine)
+                strategy.check_may_reverse(plan, self.request)
                 strategy.check_can_cut_over(plan, self.config, self.request, machines, self.states)
             except OperationAborted as error:
                 self.console.warn(f"The deploy would stop. {error}")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
 from raftdjango.conf import NODE_ID_VARIABLE
-from raftdjango.hosting.deploy import cluster, ssh, staging
+from raftdjango.hosting.deploy import cluster, old_versions, ssh, staging
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.machine import Machine
@@ -125,6 +125,7 @@ def lock_and_survey(config: Config, machines: Sequence[Machine]) -> dict[str, Ma
     for machine in sorted(machines, key=lambda machine: machine.node):
         with errors_of(machine.node):
             machine.call(server.lock, deploy_id)
+    on_each(machines, old_versions.check_machine)
     return survey_machines(config, machines)
 
 

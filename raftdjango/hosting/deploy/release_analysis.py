@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango import migration_analysis
+from raftdjango.hosting.deploy import old_versions
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import analysis, installed
 from raftdjango.migration_analysis import databases, history, pending
@@ -31,7 +32,12 @@ class Releases:
     def __init__(self, machine: Machine, target_id: str | None) -> None:
         self._machine = machine
         self._target_id = target_id
-        self.code = machine.call(analysis.find_releases)
+        self._versions = machine.call(analysis.list_versions)
+        self.code = {
+            name: machine.call(analysis.get_code, name)
+            for name, version in self._versions.items()
+            if not old_versions.is_too_old(version)
+        }
         stored = machine.call(analysis.read_record, analysis.CATALOGS)
         self._catalogs = {name: stored[name] for name in self.code if name in stored}
 
@@ -81,6 +87,10 @@ class Releases:
         Many databases have rows of migrations that were deleted long ago. The catalogs are stored
         so that those rows don't make every deploy start every release.
         """
+        for name, version in self._versions.items():
+            if name not in self.code:
+                reason = old_versions.describe_release(name, version)
+                warn(f"{reason} Its migrations were not checked. A later deploy will delete it.")
         for name in [name for name in self.code if name not in self._catalogs]:
             try:
                 self._store(name, self.call(self.code[name], history.read_catalog))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftdjango.hosting.deploy import old_versions
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import proxy_config, releases, visitors
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -30,8 +31,12 @@ def find_builds(machines: Sequence[Machine], name: str, config: Config) -> dict[
         build = machine.call(releases.find_build, release_id)
         if build is None:
             raise OperationAborted(f"Release {release_id} is not retained. {_CHECKOUT_ADVICE}")
-        if "release" not in build:
-            raise OperationAborted(f"Release {release_id} has raftdjango 0.5. {_CHECKOUT_ADVICE}")
+        version = machine.call(releases.version_of, release_id)
+        if old_versions.is_too_old(version):
+            raise OperationAborted(
+                f"{old_versions.describe_release(release_id, version)} {_CHECKOUT_ADVICE} Don't "
+                "revert the upgrade of raftdjango."
+            )
         # If a failed rollback has recorded faulty variables, this rollback may correct them.
         if "earlier_environments" not in build:
             _check_same_setup(build, config, machine)

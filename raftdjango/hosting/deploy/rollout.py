@@ -130,12 +130,12 @@ class Rollout(RolloutContext):
         self._migrating_machine = machine
         self._make_plan(machine)
         was_keeping = self.request.keep_migrations
-        self.request = strategy.ask_about_reversal(self._plan, self.request, machine, self.console)
+        self.request = strategy.ask_about_reversal(self._plan, self.request, self.console)
         if self.request.keep_migrations and not was_keeping:
             self._make_plan(machine)
         plan = self._plan
         if self._is_cutover:
-            strategy.check_may_reverse(plan, self.request, machine)
+            strategy.check_may_reverse(plan, self.request)
             strategy.check_can_cut_over(plan, self.config, self.request, self.machines, self.states)
         strategy.confirm_drops(plan, self.request, self.console, is_cutover=self._is_cutover)
         if self._is_cutover:

@@ -45,10 +45,10 @@ def _pause(rollout: RolloutContext, machine: Machine) -> None:
     try:
         machine.call(cutover_command.record_skipped, rollout.release_id, nodes, outdated)
     except OperationAborted as error:
-        # This must not block a hotfix, or a rollback to a release without this action.
+        # This must not block a hotfix.
         rollout.console.warn(
-            f"{machine.node}: {error}\nThis is expected with raftdjango 0.6 or older. "
-            f"The earlier code may keep running on {', '.join(nodes)}, so deploy there soon."
+            f"{machine.node}: {error}\nThe earlier code may keep running on {', '.join(nodes)}, so "
+            "deploy there soon."
         )
     else:
         rollout.console.say(

@@ -83,7 +83,7 @@ def install(
 
 def has_other_variables(build: Build, release: Release) -> bool:
     """Return whether a complete release must get other variables before it is deployed."""
-    return build.get("release", release)["environment"] != release["environment"]
+    return build["release"]["environment"] != release["environment"]
 
 
 def _find_installations(
@@ -154,7 +154,7 @@ def stage(
 
 
 def _show_warnings(builds: Mapping[str, Build], console: Console) -> None:
-    warnings = [warning for build in builds.values() for warning in build.get("warnings", [])]
+    warnings = [warning for build in builds.values() for warning in build["warnings"]]
     for warning in dict.fromkeys(warnings):
         console.warn(warning)
 

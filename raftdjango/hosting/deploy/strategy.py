@@ -6,8 +6,8 @@ from dataclasses import replace
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.deploy.console import errors_of, on_each
-from raftdjango.hosting.deploy.remote import cutover, releases
+from raftdjango.hosting.deploy.console import on_each
+from raftdjango.hosting.deploy.remote import cutover
 from raftdjango.manual import help_command
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.wire.advice import site_command
@@ -56,13 +56,11 @@ def show(plan: MigrationPlan, console: Console, *, is_cutover: bool) -> None:
 
 
 def ask_about_reversal(
-    plan: MigrationPlan, request: DeployRequest, machine: Machine, console: Console
+    plan: MigrationPlan, request: DeployRequest, console: Console
 ) -> DeployRequest:
     """Return the request with the operator's choice, if there is a choice and someone to ask."""
     is_open = _has_backward_steps(plan) and not (request.reverse_migrations or request.rolling)
-    if not (is_open and request.safe_defaults and console.can_ask) or _reversal_problem(
-        plan, machine
-    ):
+    if not (is_open and request.safe_defaults and console.can_ask) or plan.reversal_problem:
         return request
     flag = console.choose(
         "The databases have migrations that this code does not have. What should happen to them?",
@@ -94,7 +92,7 @@ def confirm_drops(
         console.require(f"Drop the data in {', '.join(drops)}? {note}", flag="--drop-data")
 
 
-def check_may_reverse(plan: MigrationPlan, request: DeployRequest, machine: Machine) -> None:
+def check_may_reverse(plan: MigrationPlan, request: DeployRequest) -> None:
     """Raise `OperationAborted` if migrations would be reversed unasked, or cannot be reversed."""
     if not _has_backward_steps(plan):
         return
@@ -102,7 +100,7 @@ def check_may_reverse(plan: MigrationPlan, request: DeployRequest, machine: Mach
         "The databases have migrations that this code does not have and may not work with. The "
         "site was not changed."
     )
-    if problem := _reversal_problem(plan, machine):
+    if problem := plan.reversal_problem:
         raise OperationAborted(
             f"{situation} {problem} Deploy code that has these migrations, or first restore the "
             f"data from before them. {_KEEP_ADVICE}"
@@ -118,16 +116,6 @@ def _has_backward_steps(plan: MigrationPlan) -> bool:
     return any(step["is_backward"] for step in plan.steps)
 
 
-def _reversal_problem(plan: MigrationPlan, machine: Machine) -> str | None:
-    if plan.reversal is None:
-        return plan.reversal_problem
-    with errors_of(machine.node):
-        build = machine.call(releases.find_build, plan.reversal["release"])
-    if build is None or "release" not in build:
-        return "Only a release with raftdjango 0.5 has them, so a deploy cannot reverse them."
-    return None
-
-
 def check_can_cut_over(
     plan: MigrationPlan,
     config: Config,
@@ -137,8 +125,6 @@ def check_can_cut_over(
 ) -> None:
     """Raise `OperationAborted` if a cutover would fail visitors, or leave old code running."""
     _check_can_hold(config, request, [item for item in machines if states[item.node]["is_serving"]])
-    if plan.steps:
-        _check_skipped_code_stops(request, machines)
     if _is_down(states) and not request.keep_migrations:
         _check_completes_partial_step(plan, machines)
 
@@ -173,14 +159,3 @@ def _check_can_hold(config: Config, request: DeployRequest, machines: Sequence[M
         f"{', '.join(nodes)}. The site was not changed. {advice} {_ROLLING_ADVICE} To stop the "
         "site during the migrations instead, add --allow-downtime."
     )
-
-
-def _check_skipped_code_stops(request: DeployRequest, machines: Sequence[Machine]) -> None:
-    """Raise `OperationAborted` if a skipped machine's code may predate `client/retirement.py`."""
-    upgraded = on_each(machines, lambda machine: machine.call(cutover.get_upgraded_nodes))
-    if nodes := sorted(set(request.skipped_nodes).difference(*upgraded.values())):
-        raise OperationAborted(
-            f"These migrations need a cutover, but {', '.join(nodes)} may still have raftdjango "
-            "0.5, which would keep running the old code afterwards. The site was not changed. "
-            f"Repair or replace the skipped machines, and deploy without --skip. {_ROLLING_ADVICE}"
-        )

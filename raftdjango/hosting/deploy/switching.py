@@ -18,7 +18,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.deploy import cutover, restarts
+from raftdjango.hosting.deploy import restarts
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import activation, crashes, pausing, probes, workers
 from raftdjango.hosting.deploy.remote.activation import WorkerStart
@@ -55,7 +55,6 @@ def switch_machines(context: RolloutContext) -> None:
         _resume_workers(context.machines)
         raise
     _resume_workers(context.machines)
-    cutover.record_upgrade(context.machines)
 
 
 def _switch_all(context: RolloutContext) -> None:

@@ -55,7 +55,7 @@ for alias in replicated_aliases():
 print()
 print(json.dumps({"applied": applied, "in_code": list(loader.disk_migrations)}))
 """
-"""A script for the installed release, which may have raftdjango 0.5."""
+"""A script for the installed release, which may have an earlier raftdjango."""
 COPY_TABLES = """
 import contextlib, itertools, sqlite3
 from django.db import connections

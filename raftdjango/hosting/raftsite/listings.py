@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 
-from raftdjango.hosting.raftsite.relay import OutdatedRelease, run_raftctl
-from raftdjango.wire.advice import site_command
+from raftdjango.hosting.raftsite.relay import run_raftctl
 
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.console import Console
@@ -20,19 +19,7 @@ def show_history(session: Session, dialog: Dialog, options: list[str]) -> None:
     """List the site's changes. `options` are options of `raftctl history`."""
     machine = session.choose(session.machines())
     session.console.show_verbatim(model._meta.label for model in apps.get_models())
-    try:
-        result = run_raftctl(session, machine, ["history", "--overview", *options], dialog)
-    except OutdatedRelease:
-        if "--json" in options:  # A script would not expect the earlier format.
-            raise
-        # Someone who has just lost data should not have to deploy first.
-        session.console.warn(
-            f"{machine.node} runs an earlier version of raftdjango, which lists and restores each "
-            f"database separately. To upgrade the site, run: {site_command('deploy')}"
-        )
-        if not any(option.startswith("--database=") for option in options):
-            options = ["--all", *options]
-        result = run_raftctl(session, machine, ["history", *options], dialog)
+    result = run_raftctl(session, machine, ["history", "--overview", *options], dialog)
     _finish(session.console, dialog, result)
 
 

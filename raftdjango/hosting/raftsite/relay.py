@@ -1,20 +1,18 @@
 """Run `raftctl` on a machine, with its output, progress and questions on this computer.
 
-`wire/relay.py` describes the protocol. The output of an earlier release is shown line by line.
+`wire/relay.py` describes the protocol. Any other output is shown line by line.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import replicated_aliases
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.remote import commands
-from raftdjango.hosting.deploy.remote.releases import parse_json
 from raftdjango.ops.errors import EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
 from raftdjango.wire import relay
 from raftdjango.wire.advice import SITE_OPTION_VARIABLE, is_for_console_script, site_command
@@ -32,13 +30,8 @@ if TYPE_CHECKING:
 COMMON_OPTIONS = ("--skip-checks", "--timeout=30")
 ERROR_PREFIX = "CommandError: "
 USAGE_PREFIX = "usage: "
-UNKNOWN_ARGUMENT = re.compile(r"error: (unrecognized arguments|argument \w+: invalid choice)")
 STORING_SUBCOMMANDS = {"alerts", "autobackup"}
 """The subcommands whose messages are stored or emailed, and therefore have other readers."""
-
-
-class OutdatedRelease(OperationAborted):
-    """The machine's `raftctl` did not run, because it does not know a subcommand or an option."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +42,7 @@ class Result:
     error: str
     """The redacted reason for a nonzero status. It has not been displayed."""
     report: Any
-    """The unredacted result for `--json`. Releases before 0.7 send it only with that option."""
+    """The unredacted result for `--json`."""
 
     def check(self) -> None:
         """If the command has failed, raise the error that leads to the same exit status."""
@@ -129,7 +122,6 @@ class _Output:
         self._dialog = dialog
         self._wants_json = wants_json
         self._report = None
-        self._json_lines: list[str] = []
         self._error_lines: list[str] = []
         self._mentions_script = False
 
@@ -141,9 +133,7 @@ class _Output:
                 self._show(self._console.warn, line)
         elif line.startswith(relay.MESSAGE_PREFIX):
             self._handle_call(json.loads(line.removeprefix(relay.MESSAGE_PREFIX)))
-        elif self._wants_json:
-            self._json_lines.append(line)
-        else:
+        elif not self._wants_json:
             self._show(self._console.say, line)
 
     def _handle_call(self, call: list[Any]) -> None:
@@ -163,23 +153,14 @@ class _Output:
 
     def finish(self, status: int) -> Result:
         error = "\n".join(self._error_lines).removeprefix(ERROR_PREFIX)
-        if error.startswith(USAGE_PREFIX) and UNKNOWN_ARGUMENT.search(error):
-            raise OutdatedRelease(
-                f"{self._node} runs an earlier version of raftdjango, which does not support this "
-                f"command. Nothing was changed. To upgrade the site, run: {site_command('deploy')}"
-            )
         if status and not error:
             error = f"The command exited with status {status}."
         if self._script in error:
             error += f"\n{self._script_note()}"
         elif self._mentions_script:
             self._console.warn(self._script_note())
-        report = self._report
-        if self._json_lines and report is None:
-            report = parse_json("\n".join(self._json_lines))
-        return Result(
-            status, self._console.redact(f"{self._node}: {error}") if status else "", report
-        )
+        message = self._console.redact(f"{self._node}: {error}") if status else ""
+        return Result(status, message, self._report)
 
     def _script_note(self) -> str:
         # The advice is not rewritten, because it may be meant for another machine.

@@ -10,7 +10,6 @@
 from __future__ import annotations
 
 import secrets
-import shlex
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -18,10 +17,10 @@ from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import inspection, server
 from raftdjango.hosting.raftsite import restore_steps
 from raftdjango.hosting.raftsite.downloads import default_secrets_path
-from raftdjango.hosting.raftsite.relay import OutdatedRelease, run_raftctl
+from raftdjango.hosting.raftsite.relay import run_raftctl
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.site_restore import RESTORE_SITE
-from raftdjango.ops.text.times import explain_time, format_time, is_system_log_time, parse_index
+from raftdjango.ops.text.times import explain_time, format_time, is_system_log_time
 from raftdjango.ops.timelines.restore_points import parse_target
 from raftdjango.wire.advice import site_command
 
@@ -61,14 +60,10 @@ def restore_site(session: Session, request: SiteRestoreRequest, dialog: Dialog) 
     """Preview a restore, ask for confirmation, and carry it out."""
     if request.point:
         request = replace(request, point=_make_absolute(request.point, dialog))
-    try:
-        if request.missing_rows or request.dry_run:
-            _run_on_one_machine(session, request, dialog)
-        else:
-            _restore_everything(session, request, dialog)
-    except OutdatedRelease as error:
-        advice = _advice_for_earlier_release(session, request)
-        raise OperationAborted(f"{error}\n{advice}") from None
+    if request.missing_rows or request.dry_run:
+        _run_on_one_machine(session, request, dialog)
+    else:
+        _restore_everything(session, request, dialog)
 
 
 def _make_absolute(point: str, dialog: Dialog) -> str:
@@ -123,27 +118,4 @@ def _restore_everything(session: Session, request: SiteRestoreRequest, dialog: D
         dialog,
         lambda machine: restore_steps.restore_before_deploy(session, machine, arguments, dialog),
         command_name="restore",
-    )
-
-
-def _advice_for_earlier_release(session: Session, request: SiteRestoreRequest) -> str:
-    command = site_command("manage")
-    if len(session.nodes) < len(session.config.nodes):
-        command += f" --node {session.nodes[0]}"
-    command += " raftctl restore"
-    if request.dry_run or not request.point:
-        return (
-            "That version has no --run, --undo or --dry-run, but it can restore a point in time or "
-            f"a backup's files. To restore without upgrading, see: {command} --help"
-        )
-    words = replace(request, site_options=()).arguments
-    if request.missing_rows or parse_index(request.point) is not None:
-        limits = "does not pause the site, and restores only one database"
-        words = [word for word in words if not word.startswith("--exclude=")]
-    else:
-        limits = "does not pause the site"
-        words.insert(0, "--all")
-    return (
-        f"To restore without upgrading, use this command, which {limits}:\n"
-        f"    {command} {shlex.join(words)}"
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
-from raftdjango.hosting.deploy import environment, ssh
+from raftdjango.hosting.deploy import environment, old_versions, ssh
 from raftdjango.hosting.deploy.machine import Machine
 from raftdjango.hosting.deploy.remote import inspection
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -115,6 +115,7 @@ class Session:
         text = machine.call(inspection.read_env_file)
         if not text:
             raise _not_installed()
+        old_versions.check_machine(machine)
         self.variables[node] = environment.parse_env_file(text, str(site.env_file))
         self.console.hide(environment.secret_values(self.variables[node]))
         return machine

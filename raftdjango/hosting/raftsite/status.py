@@ -7,10 +7,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.hosting.deploy.remote import inspection
-from raftdjango.hosting.raftsite.machine_problems import find_machine_problems, find_mixed_releases
 from raftdjango.hosting.raftsite.site_status import Answer, ask
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.checks import check_logins
+from raftdjango.ops.health.logins import Login
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import UNKNOWN_HEALTH, build_site_view
 from raftdjango.ops.health.verdict import add_problems, from_json, to_json
@@ -105,13 +106,15 @@ def _combine(session: Session, reports: dict[str, Report], answer: Answer) -> Si
         for node in session.failures
         if answer.node and not answer.reports_down(node)
     ]
-    for node, report in reports.items():
-        problems += find_machine_problems(session.config.site(node), report, answer)
-    return add_problems(from_json(answer.summary), [*problems, *find_mixed_releases(reports)])
+    logins = [
+        Login(session.config.site(node), report, answer.kinds_of(node))
+        for node, report in reports.items()
+    ]
+    return check_logins(add_problems(from_json(answer.summary), problems), logins)
 
 
 def _are_in_service(reports: dict[str, Report]) -> bool:
-    return not find_mixed_releases(reports) and all(
+    return len({report["release"] for report in reports.values()}) <= 1 and all(
         report["is_in_service"]
         and report["maintenance"] is None
         and not (report["stopped_units"] or report["failed_runs"] or report["has_missed_deploy"])

@@ -39,7 +39,6 @@ from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.archiving.site_mark import mark_site
 from raftdjango.node.context import Component
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
-from raftdjango.node.members.versions import PACKAGE
 from raftdjango.node.problems import (
     DIVERGED_KINDS,
     Blocks,
@@ -49,7 +48,6 @@ from raftdjango.node.problems import (
     with_reason,
 )
 from raftdjango.node.tasks import Stopped, offload, post_to_loop, run_periodically
-from raftdjango.wire.releases import is_at_least
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -213,22 +211,10 @@ class Archiver(Component):
     def _update_due_index(self) -> None:
         state = self._state
         self._due_entries.update(state.applied_index, state.cluster_time_ms())
-        self._is_deferring = self._may_defer()
+        # A command flushes the deferred entries by committing a barrier, which requires a leader.
+        self._is_deferring = state.leader is not None
         due_index = self._due_entries.last_index if self._is_deferring else state.applied_index
         self._due_index = max(self._due_index, due_index)
-
-    def _may_defer(self) -> bool:
-        """Return whether heartbeat entries may wait."""
-        state = self._state
-        # A command flushes the deferred entries by committing a barrier, which requires a leader.
-        if state.leader is None:
-            return False
-        for row in state.roster.members.values():
-            if row.node_id != state.node_id:
-                versions = state.peers[row.node_id].versions or {}
-                if not is_at_least(versions.get(PACKAGE, ""), heartbeats.FIRST_RELEASE):
-                    return False
-        return True
 
     def _track_pending_entries(self, now: float) -> None:
         """Record newly due entries as pending, and discard the ranges that are now archived."""

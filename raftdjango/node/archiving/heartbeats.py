@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from raftcore.storage.protocol import LogReader
     from raftdjango.entries import Operation
 
-FIRST_RELEASE = "0.7"
-"""Nodes of earlier releases count heartbeat entries as lag, and would take over as writer."""
 PERIOD_MS = 5 * 60_000
 SEARCH_BYTES_MAX = 64 * 1024
 """How much of the log a search may read, since it blocks the event loop. The rest counts as due."""

@@ -25,8 +25,7 @@ from typing import TYPE_CHECKING
 from raftdjango.applier.database import open_snapshot, register_functions
 from raftdjango.applier.digests import Digests, database_digests
 from raftdjango.sql.estimates import CHECK_STEPS_PER_VALUE, ProgressEstimator
-from raftdjango.sql.integrity import find_corruption
-from raftdjango.wire.legacy_texts import corruption_clause
+from raftdjango.sql.integrity import corruption_clause, find_corruption
 
 if TYPE_CHECKING:
     from raftdjango.fileio.progress import ProgressCallback

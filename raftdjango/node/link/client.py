@@ -27,7 +27,6 @@ from raftdjango.node.link.lookup import HostLookup
 from raftdjango.node.link.signing import RESPONSE_HEADER
 from raftdjango.node.link.sockets import disable_write_buffering, wrap_in_streams
 from raftdjango.node.link.stream import SILENT
-from raftdjango.wire import legacy_texts
 from raftdjango.wire.peer_pb2 import Batch
 
 if TYPE_CHECKING:
@@ -107,14 +106,8 @@ class CallFailed(OSError):
         """Whether the error came from a raftnode that may have the database."""
         self.is_expected = False
         """Whether the rejection is a normal step in adding or replacing a machine."""
-        self.finding: str | None = None
-        """The corruption that the node reported, or None if the response had no such field."""
-
-    def reports_corruption(self, finding: str) -> bool:
-        """Return whether the call failed because the node's database has the given corruption."""
-        if self.finding is None:
-            return legacy_texts.reports_corruption(self.detail, finding)
-        return self.finding == finding
+        self.finding = ""
+        """The corruption of its database that the node reported, if any."""
 
 
 class Peer:
@@ -303,7 +296,7 @@ class SignedRequest:
             failure = _unsigned_response_error(status, content)
             fields = _parse_json_object(content)
             failure.is_rejection = "leader" in fields and fields.get("code") not in NO_CLUSTER_CODES
-            failure.finding = fields.get("finding")
+            failure.finding = fields.get("finding", "")
             raise failure
         peer = self._peer
         envelope = self._signer.verify_response(
@@ -329,7 +322,7 @@ def _signed_response_error(sender: PeerIdentity, fields: dict[str, Any]) -> Call
         applied_index=applied_index if isinstance(applied_index, int) else 0,
         terms=bytes.fromhex(fields.get("terms", "")),
     )
-    failure.is_expected = fields.get("is_expected", legacy_texts.is_expected_rejection(detail))
+    failure.is_expected = fields.get("is_expected", False)
     return failure
 
 

@@ -194,8 +194,7 @@ def _combine_failures(failures: list[CallFailed]) -> CallFailed:
     details = dict.fromkeys(f"{failure.detail.rstrip('.')}." for failure in relevant)
     combined = CallFailed(relevant[0].code if relevant else UNREACHABLE, " ".join(details))
     for failure in relevant:
-        if failure.finding is not None:
-            combined.finding = failure.finding
+        combined.finding = failure.finding or combined.finding
     return combined
 
 
@@ -205,7 +204,6 @@ def read_result(call: Call[Result], batch: Batch) -> Result:
         raise CallFailed(NO_ANSWER, "The node's response does not contain a result.")
     if batch.call.error:
         failure = CallFailed("declined", batch.call.error)
-        if batch.call.HasField("finding"):
-            failure.finding = batch.call.finding
+        failure.finding = batch.call.finding
         raise failure
     return call.decode_result(batch)

@@ -40,7 +40,6 @@ from raftdjango.fileio.durable import write_atomically
 from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.system_tables.members import MemberRow
 from raftdjango.wire.advice import MANAGE, SET_ASIDE_ALL
-from raftdjango.wire.legacy_texts import EXPECTED_REJECTION_SUFFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping
@@ -114,7 +113,7 @@ def _other_incarnation(peer: PeerIdentity) -> PeerRejected:
             "this is an additional machine, assign it a unique NODE_ID. If the previous DATA_DIR "
             "and database file still exist, use them, but never a backup of them. If the node "
             f"replaces the previous machine at a different address, run '{MANAGE} raftctl "
-            f"replace {node_id}'. If the address is the same, {EXPECTED_REJECTION_SUFFIX}",
+            f"replace {node_id}'. If the address is the same, nothing needs to be done.",
             is_expected=True,
         )
     return PeerRejected(
@@ -319,7 +318,7 @@ class Roster:
             raise PeerRejected(
                 error.code,
                 f"Node {peer.node_id!r} does not have the database yet. It is an expected "
-                f"member and will join automatically, so {EXPECTED_REJECTION_SUFFIX}",
+                "member and will join automatically, so nothing needs to be done.",
                 is_expected=True,
             ) from None
 

@@ -111,7 +111,7 @@ class MemberComparer(Comparer):
             return False
         intact_digests, errors = await self._fetch_peer_digests(index)
         affected_count = 1 + sum(
-            isinstance(error, CallFailed) and error.reports_corruption(corruption.finding)
+            isinstance(error, CallFailed) and error.finding == corruption.finding
             for error in errors
         )
         if affected_count < majority(1 + len(intact_digests) + len(errors)):

@@ -383,7 +383,7 @@ class ProblemKind(Enum):
         text="No alert service reports on the web server and other services of {peer}.",
     )
 
-    # -- Problems that only the operator's computer detects, in `hosting/raftsite`. -------------
+    # -- Problems that only the operator's computer detects, by logging in to the machines. -----
 
     UNAVAILABLE_MACHINE = Row(
         Severity.NOTE,

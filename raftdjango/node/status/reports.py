@@ -22,7 +22,6 @@ from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay, evalua
 from raftdjango.node.status.readiness import readiness_problem
 from raftdjango.node.status.site_checks import RecordReader, parse_record
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES, summarize
-from raftdjango.wire.legacy_texts import unreached_prefix
 from raftdjango.wire.peer_pb2 import MemberReport
 from raftdjango.wire.status import MemberState, unreported_row
 
@@ -267,7 +266,7 @@ class MemberReports(Component):
         for peer in status["unreached"]:
             if peer not in faults:
                 # Both machines must report the same text, so that `summary.py` shows it only once.
-                machines = unreached_prefix(status["node"], peer)
+                machines = " and ".join(sorted([status["node"], peer]))
                 detail = f"{machines} cannot reach each other, although the leader can reach both."
                 yield problems.record(ProblemKind.UNREACHED, detail)
 

@@ -35,7 +35,7 @@ STORED_STATES = {
     ProblemKind.INVALID_CERTIFICATE: "invalid-certificate",
     ProblemKind.OVERDUE_RENEWAL: "renewal-overdue",
 }
-"""The names that release 0.6 uses in its events. Any other problem is stored under its code."""
+"""The names of these problems in stored events. Any other problem is stored under its code."""
 
 
 class Report(NamedTuple):

@@ -85,7 +85,7 @@ def parse_activity(response: Mapping[str, Any]) -> Activity | None:
     transactions = [LockingTransaction(**fields) for fields in response["locking"]]
     transactions.sort(key=lambda transaction: -transaction.seconds)
     holders = [transaction for transaction in transactions if transaction.state == "holds"]
-    idle_lines = response.get("idle_lines", {})  # Release 0.5 omits this key.
+    idle_lines = response["idle_lines"]
     callers = {
         name: Tally(
             **fields | {"events": Counter(fields["events"])}, idle_lines=idle_lines.get(name, {})

@@ -454,7 +454,7 @@ def _removal_problem(status: Status, name: str) -> str | None:
 def _pending_removal_problem(member: MemberStatus, other_voters: list[MemberStatus]) -> str | None:
     """Return an error message if the majority would depend on voters that are already leaving.
 
-    Such a voter may stop at any time. Before release 0.7, it exits once any database removes it.
+    Such a voter may stop at any time.
     """
     if not member["voter"] or not _can_acknowledge_entries(member):
         return None

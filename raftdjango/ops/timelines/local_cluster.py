@@ -204,7 +204,7 @@ class _Flusher:
 
         A barrier is never deferred, and it reaches whichever node writes the archive.
         """
-        if alias in self._flushed_aliases or not status or not status.get("deferred_entries"):
+        if alias in self._flushed_aliases or not status or not status["deferred_entries"]:
             return
         with suppress(Error):  # If the cluster has lost its leader, the nodes stop deferring.
             proposer = replication_of(connections[alias]).proposer

@@ -1,4 +1,4 @@
-"""Tests that nodes rely on codes and fields, and parse only the messages of release 0.5."""
+"""Tests that nodes rely on codes and fields, and not on the wording of messages."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ from raftdjango.entries import Compare
 from raftdjango.node import errors
 from raftdjango.node.database import corruption, integrity_check
 from raftdjango.node.link.calls import GetDigests
-from raftdjango.node.link.client import CallFailed, _signed_response_error
-from raftdjango.node.link.remote import Caller, read_result
+from raftdjango.node.link.client import CallFailed
+from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import PeerRejected
 from raftdjango.node.members.fetching import Fetcher
 from raftdjango.node.status.audit_trail import keeper
-from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
 from tests.support.harness import disk_faults
 from tests.support.node.members import change
 from tests.support.node.nodes import GROUP
@@ -66,7 +65,7 @@ class TestCorruption:
         monkeypatch.setattr(corruption, "find_corruption", lambda *_, **__: FINDING)
         report_corruption(cluster.settings("n2").group_dir(GROUP))
         await_reason(cluster, "n2", "reworded")
-        assert failure_from_n2(cluster).reports_corruption(FINDING)
+        assert failure_from_n2(cluster).finding == FINDING
 
     def test_member_that_cannot_open_its_database_sends_its_finding(
         self, cluster, stalled_downloads
@@ -75,15 +74,7 @@ class TestCorruption:
         disk_faults.overwrite_page(cluster.database("n2"), 1, bytes(100))
         cluster.start("n2")
         await_reason(cluster, "n2", "reworded")
-        assert failure_from_n2(cluster).reports_corruption("file is not a database")
-
-
-@pytest.mark.parametrize(("field", "is_shared"), [(None, True), ("", False), ("Page 8", False)])
-def test_corruption_message_counts_only_without_the_field(field, is_shared):
-    envelope = CallEnvelope(error=f"its database is damaged ({FINDING})", finding=field)
-    with pytest.raises(CallFailed) as caught:
-        read_result(GetDigests(1), Batch.FromString(Batch(call=envelope).SerializeToString()))
-    assert caught.value.reports_corruption(FINDING) is is_shared
+        assert failure_from_n2(cluster).finding == "file is not a database"
 
 
 @pytest.mark.parametrize(
@@ -112,11 +103,6 @@ def test_both_nodes_log_a_rejection_at_the_level_that_its_flag_selects(caplog, m
 
     asyncio.run(main())
     assert {record.levelno for record in records()} == {level}
-
-
-def test_rejection_without_the_flag_is_classified_by_its_message():
-    assert _signed_response_error(None, {"detail": "So nothing needs to be done."}).is_expected
-    assert not _signed_response_error(None, {"detail": "Check NODES."}).is_expected
 
 
 @pytest.mark.parametrize("is_from_0_5", [False, True])

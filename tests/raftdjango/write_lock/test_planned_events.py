@@ -82,9 +82,8 @@ def test_buyer_can_use_another_database_while_its_node_stops(size, home):
         cluster.pass_time(PAYMENT_S)
         cache = cluster.client(home, "cache")
         make_table(cache)
-        for flag in ("holds_other_locks", "holds_yielded_rows"):
-            assert lock(cache, b"counter", **{flag: True}).granted
-            cache.unlock(b"counter")
+        assert lock(cache, b"counter", holds_other_locks=True).granted
+        cache.unlock(b"counter")
         commit(shop, (1,))
         assert not cluster.await_end(home)
 

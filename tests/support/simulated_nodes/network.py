@@ -338,5 +338,5 @@ def _reject_unless_served(node, name: str) -> None:
         find_group(SimpleNamespace(META={REQUEST_KEY: SimpleNamespace(node=node)}), name)
     except RequestRejected as error:
         failure = CallFailed(error.detail.code, str(error.detail))
-        failure.finding = getattr(error, "finding", None)
+        failure.finding = getattr(error, "finding", "")
         raise failure from error

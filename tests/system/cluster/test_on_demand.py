@@ -185,13 +185,6 @@ def test_files_can_be_copied_and_moved_as_soon_as_the_last_process_has_exited(
     assert user.call("count()") == 1
 
 
-def test_node_serves_a_process_that_was_started_before_an_upgrade(project: Project) -> None:
-    user = project.user()
-    user.call("bool(mock.patch('raftdjango.data_dir.on_demand_users.register').start())")
-    assert user.call("create_table() or [write() for _ in range(100)] and count()") == 100
-    assert "Stopping" not in project.log()
-
-
 def test_open_transaction_can_commit_after_the_process_has_left(project: Project) -> None:
     user = project.user()
     assert user.call("create_table() or transaction.set_autocommit(False) or write()") is None

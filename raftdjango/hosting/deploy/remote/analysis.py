@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 import tempfile
 from importlib.resources import files as package_files
 from typing import TYPE_CHECKING, Any
@@ -19,21 +18,28 @@ CATALOGS = "migration-catalogs"
 KEPT = "kept-migrations"
 
 
-def find_releases(site: Site) -> dict[str, Code]:
-    """Return the code of each complete release, starting with the release in service."""
-    found: dict[str, Code] = {}
-    for release_id in releases.by_importance(site) if site.releases.is_dir() else []:
-        if build := releases.find_build(site, release_id):
-            # In the records of release 0.5, only this script names the directory of manage.py.
-            script = build["files"][str(site.manage_script)]
-            found[release_id] = {
-                "user": site.name,
-                "python": str(site.releases / release_id / ".venv/bin/python"),
-                "directory": shlex.split(script.partition("\ncd ")[2], comments=True)[0],
-                "env_file": build["files"][str(site.env_file)],
-                "layout": build.get("layout"),
-            }
-    return found
+def list_versions(site: Site) -> dict[str, str]:
+    """Return the raftdjango of each complete release, starting with the release in service."""
+    release_ids = releases.by_importance(site) if site.releases.is_dir() else []
+    return {
+        release_id: releases.version_of(site, release_id)
+        for release_id in release_ids
+        if releases.find_build(site, release_id)
+    }
+
+
+def get_code(site: Site, release_id: str) -> Code:
+    """Return the code of a complete release."""
+    build = releases.find_build(site, release_id)
+    assert build is not None
+    directory = site.releases / release_id
+    return {
+        "user": site.name,
+        "python": str(directory / ".venv/bin/python"),
+        "directory": str(directory / build["release"]["project_directory"]),
+        "env_file": build["files"][str(site.env_file)],
+        "layout": build["layout"],
+    }
 
 
 def run_script(

@@ -27,7 +27,7 @@ COLLECTSTATIC = "manage.py collectstatic"
 
 def run_all(site: Site, release: Release) -> None:
     """Run the release's build commands in order. Raise `StepFailed` if one of them fails."""
-    commands = list(release.get("build", []))
+    commands = list(release["build"])
     if release["has_static_files"] and not includes(commands, "collectstatic"):
         commands.append(COLLECTSTATIC)
     for position, command in enumerate(commands):

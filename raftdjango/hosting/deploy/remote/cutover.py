@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from .site import Site
 
 PARTIAL_STEP_RECORD = "partial-migration"
-UPGRADED_NODES_RECORD = "upgraded-nodes"
 NON_ATOMIC_ADVICE = (
     "A non-atomic migration may be partly applied. A deploy would repeat that part, and a rollback "
     "would not undo it. Unless that is harmless, restore the data first."
@@ -62,19 +61,6 @@ def can_hold(site: Site) -> bool:
     """Return whether a proxy is running that can hold this machine's visitors."""
     config = read_text(site.proxy_file) or ""
     return site.holding_file.name in config and services.is_active(site.proxy_unit)
-
-
-def get_upgraded_nodes(site: Site) -> list[str]:
-    """Return the nodes whose code is known to stop when it is retired, unlike release 0.5."""
-    return (read_text(site.records / UPGRADED_NODES_RECORD) or "").split()
-
-
-def add_upgraded_nodes(site: Site, nodes: list[str]) -> None:
-    """Record that a deploy has switched the given nodes."""
-    known = set(get_upgraded_nodes(site))
-    if not known.issuperset(nodes):
-        text = "\n".join(sorted(known.union(nodes)))
-        durable.write_text(site.records / UPGRADED_NODES_RECORD, text, mode=0o600)
 
 
 def begin(site: Site, job: CutoverJob) -> None:

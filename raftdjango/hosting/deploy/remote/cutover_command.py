@@ -92,7 +92,7 @@ def preload(site: Site, job: CutoverJob) -> None:
     """Load the first process that `migrate()` needs, so that visitors don't wait for its start.
 
     There is memory for one such process, because `check_code_loads()` has run beside the workers.
-    If it exits early, as it does in release 0.6, `migrate()` starts an ordinary process instead.
+    If it exits early, `migrate()` starts an ordinary process instead.
     """
     reversal = job["reversal"]
     key = (reversal["release"], "reverse") if reversal else (job["release"], "migrate")

@@ -66,4 +66,4 @@ def may_be_retired(site: Site, release_id: str) -> bool:
 
 def _layout_of(site: Site, release_id: str) -> Layout | None:
     build = releases.find_build(site, release_id)
-    return build.get("layout") if build else None
+    return build["layout"] if build else None

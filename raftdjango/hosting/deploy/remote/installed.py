@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import re
 import shlex
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
-from . import releases
+from . import releases, services
 from .site import LEGACY_OPTION, UNIT_DIRECTORY
 from .system import read_text, run, try_run
 
 if TYPE_CHECKING:
     from .layout import Layout
     from .site import Site
+
+VERSION_SCRIPT = "import raftdjango; print(raftdjango.__version__)"
 
 
 class Code(TypedDict):
@@ -26,7 +29,7 @@ class Code(TypedDict):
     env_file: str
     """The contents of the environment file."""
     layout: Layout | None
-    """None if the unit was installed by hand or by release 0.5, which recorded no layout."""
+    """None if the unit was installed by hand, or belongs to another site that runs release 0.5."""
 
 
 def find_code(site: Site, unit: str) -> Code | None:
@@ -58,6 +61,35 @@ def web_release(site: Site) -> str | None:
     return _release_at(site, Path(code["directory"])) if code else None
 
 
+def find_versions(site: Site) -> list[str]:
+    """Return the versions of raftdjango that the site runs or would start. "" means unknown.
+
+    They differ if a deploy was interrupted, or has not restarted the raftnode.
+    """
+    release_ids = [
+        *releases.history(site)[:1],
+        services.running_release(site, site.raftnode_unit),
+    ]
+    versions = set()
+    for code in filter(None, (find_code(site, site.raftnode_unit), find_code(site, site.web_unit))):
+        if release_id := _release_at(site, Path(code["directory"])):
+            release_ids.append(release_id)
+        else:
+            versions.add(_ask_for_version(code))
+    versions.update(releases.version_of(site, name) for name in set(release_ids) if name)
+    return sorted(versions)
+
+
+def _ask_for_version(code: Code) -> str:
+    """Return the version in code that was installed by hand, and therefore has no record."""
+    with suppress(OSError):
+        command = [code["python"], "-c", VERSION_SCRIPT]
+        result = try_run(command, user=code["user"], cwd=code["directory"])
+        if not result.returncode:
+            return result.stdout.split()[-1]
+    return ""
+
+
 def is_legacy(site: Site) -> bool | None:
     """Return whether the installed release is hosted as in 0.5, or None if there is no release."""
     code = find_code(site, site.web_unit) or find_code(site, site.raftnode_unit)
@@ -65,7 +97,7 @@ def is_legacy(site: Site) -> bool | None:
     build = releases.find_build(site, release_id) if release_id else None
     if build is None:
         return None
-    return "release" not in build or LEGACY_OPTION in build["release"]["systemd_options"]
+    return LEGACY_OPTION in build["release"]["systemd_options"]
 
 
 def _release_at(site: Site, directory: Path) -> str | None:

@@ -123,7 +123,7 @@ def uses_proxy(site: Site) -> bool:
 def installed_web_port(site: Site) -> int:
     """Return the port of a web server without a proxy, even if the setting has changed since."""
     unit = services.installed_unit(site.web_unit)
-    # The units of release 0.5 have no comment.
+    # A unit that was installed by hand has no comment.
     ports = re.findall(rf'(?:{PORT_COMMENT}|--bind "?0\.0\.0\.0:)(\d+)', unit)
     return int(ports[-1]) if ports else site.web_port
 

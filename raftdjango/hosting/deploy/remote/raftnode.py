@@ -114,8 +114,6 @@ def _find_difference(site: Site, release_id: str) -> str | None:
         return "It was not started by a deploy."
     wanted = releases.find_build(site, release_id) or running
     for build in (wanted, running):
-        if "fingerprint" not in build:
-            return "An earlier version of raftdjango built one of the two releases."
         if reason := build["fingerprint"]["restart_reason"]:
             return reason
     return _describe_changes(_inputs(site, running), _inputs(site, wanted))

@@ -41,7 +41,6 @@ def replace_variables(
     build["paths"] = report["paths"] | {"static_root": build["paths"]["static_root"]}
     build["files"] = caddy_choice.with_earlier_choice(site, files, build["files"])
     proxy.validate(site, build["files"])
-    if "fingerprint" in build:
-        build["fingerprint"] = releases.read_fingerprint(site, release)
+    build["fingerprint"] = releases.read_fingerprint(site, release)
     releases.write_record(site, release["id"], build)
     return build

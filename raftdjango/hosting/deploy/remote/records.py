@@ -26,8 +26,8 @@ class Release(TypedDict):
     """The same variables in the format of systemd's environment files."""
     systemd_options: list[str]
     has_static_files: bool
-    build: NotRequired[list[str]]
-    """The build commands. This key is missing from the records of release 0.6."""
+    build: list[str]
+    """The build commands."""
 
 
 class Installation(TypedDict):
@@ -36,7 +36,6 @@ class Installation(TypedDict):
     packages: str
     """The versions of the installed packages, in the format of a pip constraints file."""
     layout: Layout
-    """The records of release 0.5 have neither this key nor the following keys."""
     tools: list[str]
     """The directories in `site.toolchain` that the release uses."""
     reuse_key: str
@@ -52,18 +51,21 @@ class Fingerprint(TypedDict):
 
 
 class Build(Installation):
-    """The result of building a release on one machine."""
+    """The result of building a release on one machine.
+
+    A machine may still retain releases that `deploy/old_versions.py` rejects. Code that reads the
+    records of all releases can therefore rely only on `packages`, `files` and `paths`.
+    """
 
     files: Files
     paths: dict[str, Any]
     """The paths that the settings name on this machine, from `raftctl systemd --json`."""
-    warnings: NotRequired[list[str]]
-    """The warnings of `raftctl systemd`. This key is missing before release 0.7."""
-    release: NotRequired[Release]
-    """The input of the build. This key is missing from the records of release 0.5."""
-    static_key: NotRequired[str | None]
-    """Identifies the collected static files, if possible. Releases 0.5 and 0.6 have no such key."""
-    fingerprint: NotRequired[Fingerprint]
-    """This key is missing from the records of releases 0.5 and 0.6."""
+    warnings: list[str]
+    """The warnings of `raftctl systemd`."""
+    release: Release
+    """The input of the build."""
+    static_key: str | None
+    """Identifies the collected static files, if possible."""
+    fingerprint: Fingerprint
     earlier_environments: NotRequired[list[dict[str, str]]]
     """The variables that `reconfiguring.py` has replaced, starting with those of the build."""

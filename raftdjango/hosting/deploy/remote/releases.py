@@ -75,6 +75,14 @@ def find_build(site: Site, release_id: str) -> Build | None:
     return None if text is None or not (site.releases / release_id).is_dir() else json.loads(text)
 
 
+def version_of(site: Site, release_id: str) -> str:
+    """Return the version of raftdjango in a release, or "" if the release is not complete."""
+    build = find_build(site, release_id)
+    # Every deploy since 0.5 has checked that the packages include this line.
+    match = re.search(r"^raftdjango==(.+)$", build["packages"] if build else "", re.MULTILINE)
+    return match[1] if match else ""
+
+
 def files_of(site: Site, release_id: str) -> Files:
     """Return the files that select a complete release."""
     record = find_build(site, release_id)
@@ -408,7 +416,7 @@ def set_current(site: Site, release_id: str) -> None:
 
 
 def history(site: Site) -> list[str]:
-    """Return the releases that have been in service, latest first. Release 0.5 kept no list."""
+    """Return the releases that have been in service, latest first."""
     current = [site.current_link.readlink().name] if site.current_link.is_symlink() else []
     return list(dict.fromkeys(current + (read_text(site.records / "history") or "").split()))
 

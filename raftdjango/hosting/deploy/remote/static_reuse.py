@@ -22,7 +22,7 @@ def compute_key(
     """
     static_root = report["paths"]["static_root"]
     # A build command could change the sources as well as the collected files.
-    if release.get("build") or not (release["has_static_files"] and static_root):
+    if release["build"] or not (release["has_static_files"] and static_root):
         return None
     directory = Path(static_root).resolve()
     is_private = directory.is_relative_to((site.releases / release["id"]).resolve())

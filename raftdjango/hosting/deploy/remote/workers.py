@@ -56,7 +56,7 @@ def find_outdated(site: Site, release_id: str, *, processes: bool | list[str]) -
             not unit.startswith(site.process_prefix)
             or unit.removeprefix(site.process_prefix).removesuffix(".service") in processes
             or _reports_status(unit)
-            # The units of releases 0.5 and 0.6 don't have the comment.
+            # A unit that was installed by hand may not have the comment.
             or QUEUE_WORKER_COMMENT in services.installed_unit(unit) + services.unit_in(files, unit)
         )
 
@@ -188,7 +188,7 @@ def wait_until_working(site: Site, units: list[StartedUnit]) -> None:
 
 
 def get_statuses(site: Site) -> dict[str, str]:
-    """Return the status text of each worker and scheduler, except for those of release 0.5."""
+    """Return the status text of each worker and scheduler."""
     units = filter(_reports_status, permanent_units(site))
     return {unit: _get_status(unit) for unit in units}
 

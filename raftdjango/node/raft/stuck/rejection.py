@@ -42,7 +42,7 @@ from raftdjango.node.raft.stuck.crashes import CRASH_RETRY_DELAY_S, CrashCounter
 from raftdjango.node.raft.stuck.decision import Decision
 from raftdjango.node.raft.stuck.record import Promise
 from raftdjango.node.tasks import run_periodically
-from raftdjango.wire.legacy_texts import REJECTED_ENTRY_PREFIX, stuck_entry_prefix
+from raftdjango.wire.legacy_texts import REJECTED_ENTRY_PREFIX
 from raftdjango.wire.peer_pb2 import StuckEntry
 
 if TYPE_CHECKING:
@@ -238,7 +238,7 @@ class Rejection(Component):
         is_applied = any(report.progress == StuckEntry.APPLIED for report in reports)
         if is_applied or self._state.problems[ProblemKind.DAMAGED]:
             return ""
-        return f"{stuck_entry_prefix(index)}, and later writes are waiting for it."
+        return f"No member has applied entry {index} yet, and later writes are waiting for it."
 
     def _describe_left_behind(self) -> str:
         state = self._state

@@ -84,12 +84,10 @@ REAL_CALLS = {
     caddy_choice.choose,
     caddy_package.mask_service,
     crashes.check_services,
-    cutover.add_upgraded_nodes,
     cutover.begin,
     cutover.can_hold,
     cutover.finish,
     cutover.get_partial_step,
-    cutover.get_upgraded_nodes,
     cutover.hold,
     cutover.is_unfinished,
     cutover.recover,
@@ -102,6 +100,7 @@ REAL_CALLS = {
     cutover_command.reinstate,
     installed.find_code,
     installed.find_other_sites,
+    installed.find_versions,
     pausing.pause_without_waiting,
     pausing.resume_workers,
     ports.check_are_free,
@@ -113,6 +112,7 @@ REAL_CALLS = {
     releases.by_importance,
     releases.find_build,
     releases.history,
+    releases.version_of,
     static.link_releases,
     survey.get_state,
     survey.is_raftnode_running,
@@ -284,7 +284,8 @@ class Host:
         (self.site.releases / release["id"]).mkdir(parents=True, exist_ok=True)
         project = json.loads(self._upload) | {"release": release["id"]}
         self.fleet.projects[release["id"]] = project
-        return {"packages": "", "layout": project["layout"], "tools": []}
+        packages = f"raftdjango=={release['version']}\n"
+        return {"packages": packages, "layout": project["layout"], "tools": []}
 
     def build(self, release, installation):
         project = self.fleet.projects[release["id"]]
@@ -311,7 +312,7 @@ class Host:
         static_root = self.site.releases / release["id"]
         (static_root / f"{project['version']}.css").touch()
         paths = {"tls": tls, "static_root": str(static_root), "writable": []}
-        return {**installation, "files": files, "paths": paths, "release": release}
+        return {**installation, "files": files, "paths": paths, "warnings": [], "release": release}
 
     def layout_of(self, release):
         return self.fleet.projects[release["id"]]["layout"] | self.fleet.layout
@@ -322,6 +323,8 @@ class Host:
 
     def fingerprint(self, release):
         project = self.fleet.projects[release["id"]]
+        if not project["raftnode_code"]:
+            return releases.UNKNOWN_FINGERPRINT
         digests = {
             "users.py": project["raftnode_code"],
             "DATABASES": str(project["layout"]["databases"]),
@@ -330,8 +333,7 @@ class Host:
         return {"digests": digests, "restart_reason": None}
 
     def finish(self, release, build):
-        if self.fleet.projects[release["id"]]["raftnode_code"]:
-            build["fingerprint"] = self.fingerprint(release)
+        build["fingerprint"] = self.fingerprint(release)
         self.write(self.site.records / f"{release['id']}.json", json.dumps(build))
         return ""
 

@@ -69,7 +69,7 @@ def test_yes_does_not_trust_a_new_host(name):
     assert parse(["--trust-new-hosts"]).request.trust_new_hosts
 
 
-@pytest.mark.parametrize("code", ["unchanged", None], ids=["fingerprint", "built by 0.6"])
+@pytest.mark.parametrize("code", ["unchanged", None], ids=["fingerprint", "unknown fingerprint"])
 def test_revoked_key_does_not_come_back(operator, code):
     fleet = operator.fleet
     fleet.raftnode_code = code

@@ -179,18 +179,6 @@ def test_a_failing_worker_does_not_prolong_maintenance(fleet):
         fleet.deploy(3, schema=1, crashes=CELERY)
 
 
-def test_a_cutover_cannot_skip_a_machine_that_missed_the_upgrade(new_fleet):
-    fleet = new_fleet(5)
-    fleet.deploy(1)
-    for host in fleet.hosts.values():
-        (host.site.records / "upgraded-nodes").unlink()
-    fleet.deploy(2, skipped_nodes=["n5"])
-    with pytest.raises(OperationAborted, match="n5 may still have raftdjango"):
-        fleet.deploy(3, schema=1, skipped_nodes=["n5"])
-    fleet.deploy(3, schema=1)
-    fleet.assert_deployed(3)
-
-
 def test_a_rollback_works_if_only_one_machine_is_in_maintenance(fleet):
     start = activation.start_after_cutover
 

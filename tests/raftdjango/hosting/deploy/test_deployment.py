@@ -338,7 +338,7 @@ def test_databases_are_not_added_and_removed_at_once(new_fleet):
 
 
 def delete_recorded_layouts(fleet):
-    """Make the records look like those of release 0.5."""
+    """Make the deploy load the settings, as it does for code that was installed by hand."""
     for host in fleet.hosts.values():
         for path in host.site.records.glob("*.json"):
             record = json.loads(path.read_text())

@@ -1,7 +1,5 @@
 """A site keeps the hosting of the release that deployed it, until its settings ask for a change."""
 
-import json
-
 import pytest
 
 from raftdjango.hosting.deploy.legacy import NOTICE
@@ -15,15 +13,11 @@ def nodes_with_proxy(fleet):
 
 @pytest.fixture
 def old_fleet(new_fleet):
-    """Three machines with the records and the settings of release 0.5."""
+    """Three machines of a legacy site, with the settings of release 0.5."""
     fleet = new_fleet()
-    fleet.configure(web="gunicorn")
-    release = fleet.deploy(1)["release"]
-    for host in fleet.hosts.values():
-        path = host.site.records / f"{release}.json"
-        record = json.loads(path.read_text())
-        path.write_text(json.dumps({key: record[key] for key in ("packages", "files", "paths")}))
-    fleet.configure(web="", legacy=None)
+    fleet.configure(legacy=True)
+    fleet.deploy(1)
+    fleet.configure(legacy=None)
     return fleet
 
 

@@ -166,6 +166,15 @@ def test_broken_release_does_not_prevent_a_deploy(site):
     assert "cannot be loaded" in site.plan(site.build(V1)).warnings[0]
 
 
+def test_unsupported_release_is_named_instead_of_analyzed(site):
+    old = site.deploy(V3, version="0.6.0")
+    supported = site.deploy(V3)
+    assert site.plan(supported) == MigrationPlan()
+    plan = site.plan(site.build(V2))
+    assert plan.reversal["release"] == supported
+    assert plan.warnings[0].startswith(f"Release {old} runs raftdjango 0.6.0, but")
+
+
 def test_removed_app_stays_and_does_not_hide_the_migrations_of_another_release(site):
     blog = migration("blog.a", f"CreateModel('Post', [{ID}])")
     site.deploy(V2 | blog | migration("blog.b", "RunSQL('SELECT 1')", after=["blog.a"]))
@@ -340,10 +349,10 @@ RAFTDJANGO = dict(NODE_ID="n1", NODES=dict(n1="http://127.0.0.1:{port}"), SECRET
 
 @pytest.mark.cluster
 @pytest.mark.needs("git")
-def test_sharded_site_that_runs_release_0_5(site, tmp_path_factory):
+def test_sharded_site_that_runs_an_earlier_release(site, tmp_path_factory):
     (port,) = free_ports(1)
     groups = {alias: alias for alias in ("default", "shard_keys", "shard_0")}
-    library = releases.unpack("0.5", tmp_path_factory.mktemp("release"))
+    library = releases.unpack(releases.SUPPORTED[0], tmp_path_factory.mktemp("release"))
     site.running = site.build(V3, settings=replicated(port, 1), library=library, groups=groups)
     target = site.build(V2, settings=replicated(port, 2))
     with site.raftnode(site.running):

@@ -11,8 +11,8 @@ PROGRAM = f"""
 import json, sys
 release, *arguments = sys.argv[1:]
 if "--preload" in arguments:
-    if release == "0.6":
-        sys.exit("unrecognized arguments: --preload")
+    if release == "broken":
+        sys.exit("The code cannot be loaded.")
     print("A warning. " * 20_000, file=sys.stderr)
     print("Output of the settings.", {READY_LINE!r}, end="", flush=True)
 assert json.load(sys.stdin)["release"] == release
@@ -23,9 +23,9 @@ print(json.dumps(dict(result=arguments)))
 @pytest.mark.parametrize(
     ("release", "is_discarded", "arguments"),
     [
-        ("0.7", False, ["migrate", "--preload"]),
-        ("0.7", True, ["migrate"]),
-        ("0.6", False, ["migrate"]),
+        ("working", False, ["migrate", "--preload"]),
+        ("working", True, ["migrate"]),
+        ("broken", False, ["migrate"]),
     ],
 )
 def test_which_process_migrates(monkeypatch, release, is_discarded, arguments):

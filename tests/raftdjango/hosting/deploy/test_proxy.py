@@ -15,13 +15,12 @@ FAULTS = [{"crashes": RAFTNODE}, {"crashes": WEB}, {"crashes": CELERY}, {"page":
 
 @pytest.fixture
 def old_fleet(new_fleet):
-    """Three machines whose web servers listen on the port, with the records of release 0.5."""
+    """Three machines whose web servers listen on the port."""
     fleet = new_fleet()
     fleet.configure(web="gunicorn")
     fleet.deploy(1)
     fleet.configure(web="")
     for host in fleet.hosts.values():
-        (host.site.records / "history").unlink()
         host.site.return_time_file.unlink(missing_ok=True)
     return fleet
 

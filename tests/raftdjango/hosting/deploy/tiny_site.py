@@ -2,7 +2,6 @@
 
 import json
 import os
-import shlex
 import sqlite3
 import subprocess
 import sys
@@ -10,6 +9,7 @@ from contextlib import closing, contextmanager
 from importlib.util import find_spec
 from types import SimpleNamespace
 
+from raftdjango import __version__
 from raftdjango.hosting.deploy import release_analysis
 from raftdjango.hosting.deploy.migration_plan import make_plan
 from raftdjango.hosting.deploy.release_analysis import _read_sources
@@ -90,7 +90,9 @@ class TinySite:
         monkeypatch.setattr(analysis, "try_run", self._run)
         monkeypatch.setattr(analysis, "durable", SimpleNamespace(write_text=self._write))
         monkeypatch.setattr(
-            installed, "find_code", lambda site, _: analysis.find_releases(site).get(self.running)
+            installed,
+            "find_code",
+            lambda site, _: self.running and analysis.get_code(site, self.running),
         )
 
     def _write(self, path, text, mode):
@@ -116,7 +118,9 @@ class TinySite:
     def directory(self, release):
         return self.site.releases / release / "it's #1"
 
-    def build(self, files, *, aliases=("default",), settings="", library=ROOT, groups=None):
+    def build(
+        self, files, *, aliases=("default",), settings="", library=ROOT, groups=None, version=None
+    ):
         """Add a complete release, and return its id."""
         release = f"{len(self._environments):012x}"
         directory = self.directory(release)
@@ -128,10 +132,9 @@ class TinySite:
         os.utime(directory.parent, (0, len(self._environments)))
         self._environments[release] = {"DATA": str(self.root), "PYTHONPATH": str(library)}
         record = {
-            "files": {
-                str(self.site.env_file): f'DATA="{self.root}"\nPYTHONPATH="{library}"\n',
-                str(self.site.manage_script): f"# It's\ncd {shlex.quote(str(directory))}\nexec x\n",
-            },
+            "packages": f"raftdjango=={version or __version__}\n",
+            "release": {"project_directory": directory.name},
+            "files": {str(self.site.env_file): f'DATA="{self.root}"\nPYTHONPATH="{library}"\n'},
             "layout": {"databases": {alias: alias for alias in aliases}, "groups": groups or {}},
         }
         (self.site.records / f"{release}.json").write_text(json.dumps(record))

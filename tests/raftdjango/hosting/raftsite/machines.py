@@ -10,6 +10,7 @@ from contextlib import closing
 import paramiko
 from django.core.management import call_command
 
+from raftdjango import __version__
 from raftdjango.hosting.deploy import machine
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.raftsite import manage
@@ -80,7 +81,7 @@ class Host:
             self.write(f"units/shop-{service}.service", "\n[Install]")
         self.write("units/shop-backup.service", "[Service]")
         self.write("states/shop-backup.service", "inactive")
-        self.install(OLD, {})
+        self.install(OLD)
 
     def write(self, name, text):
         path = self.root / name
@@ -94,7 +95,8 @@ class Host:
     def on_manage(self, text):
         self.script("usr/local/bin/shop-manage", text)
 
-    def install(self, release, record):
+    def install(self, release, /, version=__version__, **record):
+        record["packages"] = f"Django==5.2\nraftdjango=={version}\n"
         self.write(f"var/lib/raftdjango-deploy/shop/{release}.json", json.dumps(record))
         self.write("var/lib/raftdjango-deploy/shop/history", f"{release}\n{OLD}\npruned")
         directory = self.write(f"srv/shop/releases/{release}/manage.py", "").parent

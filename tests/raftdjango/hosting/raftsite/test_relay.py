@@ -8,13 +8,12 @@ import pytest
 
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.remote import inspection
-from raftdjango.hosting.raftsite.relay import OutdatedRelease, run_raftctl
+from raftdjango.hosting.raftsite.relay import run_raftctl
 from raftdjango.hosting.raftsite.session import Session
 from raftdjango.management.commands import raftsite
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import UsageError
 from raftdjango.wire.advice import SITE_OPTION_VARIABLE
-from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite.machines import run
 
 pytestmark = pytest.mark.needs("ssh")
@@ -72,16 +71,13 @@ def test_output_progress_and_questions_arrive_while_the_command_runs(hosts, sess
     assert "Pass --skip" in result.report["reason"]
 
 
-def test_the_output_and_errors_of_an_earlier_release(hosts, session, dialog):
+def test_plain_output_is_redacted_and_advice_for_a_machine_is_explained(hosts, session, dialog):
     machine = next(session.machines())
     hosts[0].on_manage(
         "printf top-; printf secret; echo CommandError: On n2, run shop-manage x >&2; exit 2"
     )
     with pytest.raises(UsageError, match=r"^n1: On n2, run shop-manage x\n.*staging --node n1$"):
         run_raftctl(session, machine, ["history"], dialog).check()
-    hosts[0].on_manage("printf 'usage: x\\nx: error: unrecognized arguments: --y' >&2; exit 2")
-    with pytest.raises(OutdatedRelease, match="raftdjango deploy --site staging"):
-        run_raftctl(session, machine, ["history", "--y"], dialog)
     assert dialog.messages == ["[hidden]"]
 
 
@@ -91,13 +87,3 @@ def test_commands_that_store_their_messages_do_not_get_the_site_option(hosts, se
     run("manage", "raftctl", "alerts")
     run("manage", "shell")
     assert capfd.readouterr().out.splitlines() == ["--site staging", "unset", "unset"]
-
-
-def test_history_works_on_an_earlier_release(hosts):
-    hosts[0].on_manage(
-        'case "$*" in *--overview*) echo "usage: error: unrecognized arguments" >&2; exit 2; esac\n'
-        'echo "$@"'
-    )
-    result = raftdjango("history", "--model", "shop.Order")
-    assert result.stdout.endswith("--all --since=24 hours ago --table=shop.Order\n")
-    assert result.status == 0

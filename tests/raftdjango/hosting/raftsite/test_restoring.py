@@ -145,7 +145,7 @@ def test_a_web_server_that_does_not_start_again_is_an_error(hosts):
 
 def test_an_incomplete_restore_does_not_change_the_target_of_a_rollback(hosts, monkeypatch):
     targets = []
-    hosts[0].install(NEW, {})
+    hosts[0].install(NEW)
     install(hosts, "incomplete")
     raftdjango("restore", "latest", "--yes", "--skip=n2")
 
@@ -245,22 +245,6 @@ def test_empty_machines_need_the_secrets(hosts):
     for name in ("units/shop-web.service", "etc/shop.env"):
         (hosts[0].root / name).unlink()
     assert "Add --env-file" in raftdjango("restore", "latest", "--yes", "--skip=n2").stderr
-
-
-@pytest.mark.parametrize(
-    ("line", "advice"),
-    [
-        ("latest --run-tasks", "raftctl restore --all --as-of=latest"),
-        ("7 --exclude=files --node=n1", "--node n1 raftctl restore --as-of=7"),
-        ("--run=latest", "raftctl restore --help"),
-        ("latest --dry-run", "--node n1 raftctl restore --help"),
-    ],
-)
-def test_an_earlier_release_gets_its_own_spelling(hosts, line, advice):
-    hosts[0].on_manage("echo 'usage: error: argument subcommand: invalid choice' >&2; exit 2")
-    result = raftdjango("restore", *line.split(), "--skip=n2", "--site=staging")
-    assert f"manage --site staging {advice}\n" in result.stderr
-    assert hosts[0].actions() == []
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,9 @@
 import fcntl
 import json
-from types import SimpleNamespace
 
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.hosting.raftsite.machine_problems import find_machine_problems
-from raftdjango.hosting.raftsite.site_status import Answer
 from raftdjango.management.commands import raftsite
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health.overview import Overview
@@ -20,7 +17,6 @@ from tests.raftdjango.hosting.raftsite.machines import NEW, OLD, run
 pytestmark = pytest.mark.needs("ssh")
 
 PRINT_ANSWER = 'echo Printed by the settings; cat "$MACHINE/answer"'
-REJECT_SUMMARY = 'case "$*" in *--summary) echo unrecognized arguments: --summary >&2; exit 2; esac'
 
 
 @pytest.fixture(autouse=True)
@@ -82,7 +78,7 @@ def test_a_stopped_service_is_listed_once_whether_or_not_it_was_recorded(hosts):
     for host in hosts:
         host.write("states/shop-web.service", "failed")
         host.write("states/shop-celery.service", "inactive")
-    hosts[1].install(NEW, {})
+    hosts[1].install(NEW)
     assert read_problems() == [
         *((code, node) for node in ("n1", "n2") for code in ("web_server", "stopped_unit")),
         ("different_releases", None),
@@ -95,13 +91,6 @@ def test_a_lost_machine_and_a_maintenance_page_are_one_problem_each(hosts):
     hosts[0].write("states/shop-celery.service", "inactive")
     hosts[0].write("var/lib/shop.maintenance", "A migration failed.\n")
     assert read_problems() == [("down", "n2"), ("maintenance", "n1")]
-
-
-def test_a_skipped_machine_has_a_next_step():
-    report = {"maintenance": None, "has_missed_deploy": True}
-    summary = Answer("n1", {"problems": []})
-    (problem,) = find_machine_problems(SimpleNamespace(node="n2"), report, summary)
-    assert "raftdjango deploy" in problem.next_step
 
 
 def test_another_machine_answers_if_the_command_fails(hosts):
@@ -120,16 +109,8 @@ def test_the_health_is_unknown_if_no_machine_is_reached(hosts):
     assert len(result.stderr.splitlines()) == 1
 
 
-def test_machines_with_an_earlier_release(hosts):
-    hosts[0].write("answer", json.dumps({"default": status()}))
-    error = "CommandError: Degraded: No worker takes the tasks."
-    hosts[0].on_manage(f"{REJECT_SUMMARY}; {PRINT_ANSWER}; echo {error} >&2; exit 1")
-    hosts[1].write("states/shop-backup.service", "failed")
-    assert read_problems() == [("untaken_tasks", None), ("failed_job", "n2")]
-
-
 def test_the_latest_release_comes_first_although_a_machine_missed_it(hosts, capfd):
-    hosts[1].install(NEW, {"release": {"description": "commit 1234567"}})
+    hosts[1].install(NEW, release={"description": "commit 1234567"})
     run("releases")
     assert capfd.readouterr().out.splitlines() == [
         f"{NEW}  current on n2  commit 1234567",

@@ -91,7 +91,6 @@ class Site:
         self.directory = directory
         self.now = 0
         self.log = MemoryLog()
-        self.peers = {name: SimpleNamespace(versions={"raftdjango": "0.7.0"}) for name in NAMES}
         self.states = {name: self._state(name) for name in NAMES}
         self.feeds = {name: self._feed() for name in NAMES}
         raft = mock.Mock()
@@ -120,7 +119,6 @@ class Site:
             database=None,
             settings=SimpleNamespace(archive=self.directory),
             problems=Problems(name, "default"),
-            peers=self.peers,
             roster=roster,
             opened=SimpleNamespace(store=self.log, roster=roster, applier=mock.Mock()),
             now=lambda: self.now,
@@ -212,13 +210,6 @@ def test_lag_counts_from_the_write_while_the_storage_hangs(site):
     site.commit([USER_WRITE])
     site.run(12)
     assert site.reported("lag_s") == {10}
-
-
-@pytest.mark.parametrize("versions", [None, {}, {"raftdjango": "0.6.0"}])
-def test_nothing_waits_unless_every_member_is_known_to_defer(site, versions):
-    site.peers["n3"].versions = versions
-    site.run(2)
-    assert site.segments()[-1].last == site.log.last_index
 
 
 def test_nothing_waits_without_a_leader(site):

@@ -193,7 +193,7 @@ class TestWithARealServer:
                 n2.group.closed_reason = "its log is lost"
                 assert "temporarily closed: its log is lost" in str(failure_of(node, GetStatus()))
                 n2.group.closed_finding = "Page 7"
-                assert failure_of(node, GetStatus()).reports_corruption("Page 7")
+                assert failure_of(node, GetStatus()).finding == "Page 7"
                 stop = SimpleNamespace(is_set=lambda: True)
                 n2.group.context = SimpleNamespace(
                     snapshot_needed=None, process=SimpleNamespace(stop=stop)

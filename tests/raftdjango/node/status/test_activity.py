@@ -232,14 +232,13 @@ def test_the_longest_idle_lines_reach_other_machines(machines: Machines) -> None
     assert max(map(len, lines)) == meter.NAME_LENGTH_MAX
 
 
-def test_idle_lines_are_compatible_with_release_0_5(machines: Machines) -> None:
+def test_idle_lines_are_sent_where_release_0_7_reads_them(machines: Machines) -> None:
     machines.meter.on_lock_events([LockEvent(caller="a", idle_line="a.py:1", idle_line_ms=500)])
     machines.run(3)
     response = machines.nodes["n2"].to_json()
     released_fields = {"holds", "held_s", "longest_s", "idle_s", "waited_s", "events"}
     assert set(response["callers"]["a"]) == released_fields
-    del response["idle_lines"]
-    assert parse_activity(response).callers["a"].idle_lines == {}
+    assert response["idle_lines"] == {"a": {"a.py:1": 0.5}}
 
 
 def test_rejected_requests_show_overload_on_every_machine_for_a_while(machines: Machines) -> None:

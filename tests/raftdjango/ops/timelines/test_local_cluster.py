@@ -67,7 +67,7 @@ def test_a_machine_without_a_majority_may_be_behind_the_archive(shop, node):
 
 @pytest.mark.parametrize(
     ("status", "proposals"),
-    [({"deferred_entries": 3}, 2), ({"deferred_entries": 0}, 0), ({"lag_s": 0}, 0)],
+    [({"deferred_entries": 3}, 2), ({"deferred_entries": 0}, 0)],
 )
 def test_waiting_for_a_site_commits_one_barrier_if_entries_are_deferred(
     shop, node, monkeypatch, status, proposals

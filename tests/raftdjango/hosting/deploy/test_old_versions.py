@@ -1,0 +1,97 @@
+"""A deploy names the machines and retained releases whose raftdjango is too old."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from raftdjango.hosting.deploy.remote import installed
+from raftdjango.manual.topics import Manual
+from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB
+
+RECORDED_KEYS = {
+    "0.5.0": ["files", "paths"],
+    "0.6.0": ["files", "paths", "layout", "tools", "release"],
+    "0.7.0": ["files", "paths", "layout", "tools", "release", "warnings", "fingerprint"],
+}
+each_old_version = pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+
+
+def backdate(hosts, release_id, version):
+    """Give a release the record that an earlier version would have written."""
+    for host in hosts:
+        path = host.site.records / f"{release_id}.json"
+        record = json.loads(path.read_text())
+        earlier = {key: record[key] for key in RECORDED_KEYS[version]}
+        path.write_text(json.dumps({"packages": f"raftdjango=={version}\n", **earlier}))
+
+
+def rejection(fleet, **request):
+    """Return the error of a deploy that must not change anything."""
+    kinds = set()
+    fleet.on_step = kinds.add
+    with pytest.raises(OperationAborted) as raised:
+        fleet.deploy(3, **request)
+    assert kinds == {"query"}
+    return str(raised.value)
+
+
+@each_old_version
+@pytest.mark.parametrize("options", [{}, {"dry_run": True}, {"release": "previous"}], ids=str)
+def test_old_machines_are_named(new_fleet, version, options):
+    fleet = new_fleet()
+    release_id = fleet.deploy(1)["release"]
+    backdate([fleet.hosts["n1"], fleet.hosts["n3"]], release_id, version)
+    error = rejection(fleet, **options)
+    assert error.startswith(f"n1, n3: This machine runs raftdjango {version}, but")
+    assert "First pin raftdjango 0.7" in error
+    assert "pin" in Manual().find(error.split()[-1].strip("'.")).markdown
+
+
+@each_old_version
+def test_site_that_has_followed_the_advice_can_be_upgraded(new_fleet, version):
+    fleet = new_fleet()
+    old, supported = (fleet.deploy(number)["release"] for number in (1, 2))
+    backdate(fleet.hosts.values(), old, version)
+    backdate(fleet.hosts.values(), supported, "0.7.0")
+    error = rejection(fleet, release="previous")
+    assert f"Release {old} runs raftdjango {version}, but" in error
+    fleet.deploy(3, schema=1)
+    fleet.assert_deployed(3)
+    fleet.deploy(1, schema=1)  # The error advises deploying the old code from Git.
+    fleet.assert_deployed(1)
+
+
+def test_rollback_to_a_supported_version_works(fleet):
+    backdate(fleet.hosts.values(), fleet.hosts["n1"].site.current_link.readlink().name, "0.7.0")
+    fleet.deploy(2)
+    fleet.deploy(2, release="previous")
+    fleet.assert_runs(1)
+
+
+@pytest.mark.parametrize("part", ["raftnode process", "raftnode unit", "web unit"])
+def test_any_old_part_of_a_machine_counts(new_fleet, part):
+    fleet = new_fleet()
+    old, new = (fleet.deploy(number)["release"] for number in (1, 2))
+    backdate(fleet.hosts.values(), old, "0.6.0")
+    host = fleet.hosts["n2"]
+    if part == "raftnode process":
+        host.running[RAFTNODE] = fleet.projects[old]
+    else:
+        unit = host.unit_directory / (WEB if part == "web unit" else RAFTNODE)
+        unit.write_text(unit.read_text().replace(new, old))
+    assert rejection(fleet).startswith("n2: This machine runs raftdjango 0.6.0")
+
+
+def test_code_that_was_installed_by_hand_is_asked_for_its_version(fleet, tmp_path, monkeypatch):
+    def try_run(command, *, user, cwd):
+        command = [sys.executable, "-S", *command[1:]]
+        return subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
+
+    monkeypatch.setattr(installed, "try_run", try_run)
+    (tmp_path / "raftdjango.py").write_text('__version__ = "0.6.0"')
+    unit = fleet.hosts["n1"].unit_directory / RAFTNODE
+    unit.write_text(f"WorkingDirectory={tmp_path}\nExecStart=/venv/bin/python manage.py raftnode")
+    assert rejection(fleet).startswith("n1: This machine runs raftdjango 0.6.0")

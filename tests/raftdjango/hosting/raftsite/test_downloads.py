@@ -7,15 +7,16 @@ from raftdjango.hosting.raftsite import downloads
 from raftdjango.management.commands import raftsite
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.relay import MESSAGE_PREFIX
 from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite.machines import run
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("ssh")
 
-BACKUP = """
+BACKUP = f"""
 printf data > "$5/default.sqlite3"
-echo '{"default": {"file": "default.sqlite3", "bytes": %d}}'
+echo '{MESSAGE_PREFIX}["report", {{"default": {{"file": "default.sqlite3", "bytes": %d}}}}]'
 echo The latest writes may be missing. >&2
 """
 

@@ -32,7 +32,7 @@ class SettingsInfo:
     module: str
     path: Path
     loaded_files: frozenset[Path]
-    """The source files that had been imported when the module finished loading."""
+    """The source files that `manage.py` and the module have imported."""
     missing_variables: tuple[str, ...]
     """The required environment variables that were replaced with placeholders."""
     database_variables: tuple[str, ...]

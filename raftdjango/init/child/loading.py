@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
     from raftdjango.init.text import Edit
 
+STARTUP_MODULES = frozenset(sys.modules)
+"""The modules that this process imported before it ran any of the project's code."""
 PLACEHOLDERS = (
     *features.CELERY_CONNECTIONS.items(),
     ("DATABASE_URL", "postgres://placeholder.invalid/placeholder"),

@@ -11,7 +11,7 @@ from typing import Any
 
 from django.conf import global_settings
 
-from raftdjango.init.child.loading import load
+from raftdjango.init.child.loading import STARTUP_MODULES, load
 from raftdjango.init.errors import InitError
 from raftdjango.init.info import SettingsInfo, Store
 from raftdjango.settings.aliases import Aliases
@@ -82,7 +82,8 @@ def _compression(values: Values) -> str | None:
 
 
 def _loaded_files() -> frozenset[Path]:
-    files = [getattr(module, "__dict__", {}).get("__file__") for module in [*sys.modules.values()]]
+    modules = [module for name, module in [*sys.modules.items()] if name not in STARTUP_MODULES]
+    files = [getattr(module, "__dict__", {}).get("__file__") for module in modules]
     return frozenset(Path(file).resolve() for file in files if isinstance(file, str))
 
 

@@ -38,6 +38,7 @@ MODULES = (
     "raftdjango.node.member",
     "raftdjango.node.replica.node",
     "raftdjango.patches.table",
+    "raftdjango.init.child.settings",  # Keep it last, because it notes the modules imported so far.
 )
 
 os.environ.pop("DJANGO_SETTINGS_MODULE", None)

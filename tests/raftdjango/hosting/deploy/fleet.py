@@ -9,6 +9,7 @@ import json
 import shutil
 from concurrent.futures import Future
 from contextlib import nullcontext
+from copy import deepcopy
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -791,6 +792,8 @@ class Fleet:
         self.current.say(text)
 
     def _patch(self, monkeypatch):
+        monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop.production")
+
         def run(command, **options):
             return self.current.run(command)
 
@@ -920,6 +923,24 @@ class Fleet:
         for module, attributes in replacements.items():
             for name, value in attributes.items():
                 monkeypatch.setattr(module, name, value)
+
+
+class SavedFleet:
+    """The state of a fleet, which takes less time to restore than to reach again by deploying."""
+
+    def __init__(self, fleet):
+        self._fleet = fleet
+        self._files = fleet.directory.with_suffix(".saved")
+        fleet.directory.mkdir(exist_ok=True)
+        shutil.copytree(fleet.directory, self._files, symlinks=True)
+
+    def restore(self, monkeypatch):
+        """Return a copy of the fleet. It takes over the directory, whose path is in its files."""
+        fleet = deepcopy(self._fleet)
+        shutil.rmtree(fleet.directory)
+        shutil.copytree(self._files, fleet.directory, symlinks=True)
+        fleet._patch(monkeypatch)
+        return fleet
 
 
 def _run_in_turn(function, items):

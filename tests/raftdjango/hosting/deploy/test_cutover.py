@@ -374,11 +374,10 @@ def boot_in_turn(fleet):
         pytest.param("everything", 1, marks=pytest.mark.slow),
     ],
 )
-def test_an_interrupted_cutover_ends_by_itself(new_fleet, fault, stride):
+def test_an_interrupted_cutover_ends_by_itself(saved_fleet, monkeypatch, fault, stride):
     outcomes = set()
     for count in itertools.count(step=stride):
-        fleet = new_fleet()
-        fleet.deploy(1)
+        fleet = saved_fleet.restore(monkeypatch)
         if not interrupt(fleet, fault, count, version=2, schema=2):
             break
         expected = [1, "maintenance", 2][fleet.schema.applied]

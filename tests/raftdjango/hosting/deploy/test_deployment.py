@@ -12,7 +12,14 @@ from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import probes, services
 from raftdjango.hosting.deploy.rollout import Rollout
 from raftdjango.ops.errors import OperationAborted, UsageError
-from tests.raftdjango.hosting.deploy.fleet import CELERY, MEDIA, RAFTNODE, WEB, Interrupted
+from tests.raftdjango.hosting.deploy.fleet import (
+    CELERY,
+    MEDIA,
+    RAFTNODE,
+    WEB,
+    Interrupted,
+    SavedFleet,
+)
 from tests.support.sweeps import sweep_seeds, with_strides
 
 pytestmark = pytest.mark.extended
@@ -605,8 +612,8 @@ def deploy_until(fleet, kind, count, *, is_available, **project):
     [
         ("update", "call", 1),
         ("install", "call", 1),
-        *(case for scenario in SCENARIOS[2:] for case in with_strides(scenario, "call", quick=3)),
-        *with_strides("update", "change", quick=7),
+        *(case for scenario in SCENARIOS[2:] for case in with_strides(scenario, "call", quick=5)),
+        *with_strides("update", "change", quick=11),
         *(
             pytest.param(scenario, "change", 1, marks=pytest.mark.slow)
             for scenario in SCENARIOS[1:]
@@ -614,12 +621,14 @@ def deploy_until(fleet, kind, count, *, is_available, **project):
     ],
 )
 def test_rerun_completes_a_deploy_that_was_interrupted_at_any_step(
-    new_fleet, scenario, kind, stride
+    new_fleet, monkeypatch, scenario, kind, stride
 ):
     is_available = scenario != "install"
+    fleet = new_fleet()
+    prepare(fleet, scenario)
+    prepared = SavedFleet(fleet)
     for count in itertools.count(0, stride):
-        fleet = new_fleet()
-        prepare(fleet, scenario)
+        fleet = prepared.restore(monkeypatch)
         was_interrupted = deploy_until(fleet, kind, count, is_available=is_available, version=2)
         if is_available:
             fleet.require_availability()
@@ -630,7 +639,7 @@ def test_rerun_completes_a_deploy_that_was_interrupted_at_any_step(
     assert count - stride >= 5
 
 
-@sweep_seeds(12, quick=4)
+@sweep_seeds(12, quick=2)
 def test_series_of_interrupted_and_broken_deploys(new_fleet, seed):
     rng = random.Random(seed)
     fleet = new_fleet()

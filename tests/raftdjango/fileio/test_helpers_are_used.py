@@ -59,6 +59,8 @@ METHOD = re.compile(
     r"mkdir|rmdir|unlink|rename|write_text|write_bytes|symlink_to|hardlink_to|extractall"
 )
 OPENER = re.compile(r"open|FileIO|GzipFile|BZ2File|LZMAFile|TarFile|ZipFile")
+CLUE = re.compile(rf"\b(os|shutil|tempfile|replace|touch|{METHOD.pattern}|{OPENER.pattern})\b")
+"""Every direct operation has one of these words, so the other modules need not be parsed."""
 WRITING_MODE = re.compile(r"([wax][bt+]*|r[bt]?\+[bt]?)([:|]\w*)?")
 
 
@@ -90,14 +92,17 @@ def call_changes_files(name, call):
     )
 
 
-def direct_operations(node, function=""):
+def direct_operations(code):
     """Yield the enclosing function's name and the line number of each direct file operation."""
-    if changes_files(node):
-        yield function, node.lineno
-    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-        function = node.name
-    for child in ast.iter_child_nodes(node):
-        yield from direct_operations(child, function)
+    pending = [(ast.parse(code), "")] if CLUE.search(code) else []
+    for node, function in pending:
+        kind = type(node)
+        if kind in {ast.Attribute, ast.Call, ast.ImportFrom} and changes_files(node):
+            yield function, node.lineno
+        if kind in {ast.FunctionDef, ast.AsyncFunctionDef}:
+            function = node.name
+        if kind not in {ast.Name, ast.Constant}:  # Half of all nodes are such leaves.
+            pending += [(child, function) for child in ast.iter_child_nodes(node)]
 
 
 @pytest.mark.smoke
@@ -106,7 +111,7 @@ def test_files_are_changed_only_through_the_helpers():
     used_exceptions = set()
     for path in [*ROOT.glob("raftdjango/**/*.py"), *ROOT.glob("raftcore/**/*.py")]:
         module = path.relative_to(ROOT).as_posix()
-        for function, line in direct_operations(ast.parse(path.read_bytes())):
+        for function, line in direct_operations(path.read_text()):
             exceptions = EXCEPTIONS.keys() & {module, f"{module}:{function}"}
             used_exceptions |= exceptions
             if not exceptions:
@@ -132,4 +137,4 @@ def test_files_are_changed_only_through_the_helpers():
     ],
 )
 def test_direct_operation_is_found(code):
-    assert list(direct_operations(ast.parse(code)))
+    assert list(direct_operations(code))

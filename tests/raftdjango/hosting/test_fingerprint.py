@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.support.harness.forked_python import run_python
+
 SETTINGS = """
 import re, socket, sys
 from datetime import timedelta
@@ -44,7 +46,10 @@ logging.getLogger("raftdjango").addHandler(logs.Handler())
 ModelBackend.user_can_authenticate = patches.can_authenticate
 """
 USED = {
-    "manage.py": "from django.core import management; management.execute_from_command_line()",
+    "manage.py": (
+        "import os, sys; sys.path.append(os.path.abspath('site-packages'))\n"
+        "from django.core import management; management.execute_from_command_line()"
+    ),
     "key.json": "{}",
     "users/__init__.py": "from importlib.metadata import version",
     "users/models.py": (
@@ -85,32 +90,35 @@ PACKAGE = {
 }
 
 
-def fingerprint(root, added_lines):
+def fingerprint(root, added_lines, *, may_fork=True):
     for name, text in (USED | UNUSED | PACKAGE).items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(f"{text}\n{added_lines.get(name, '')}".strip())
-    output = subprocess.check_output(
-        [sys.executable, "manage.py", "raftnode", f"--fingerprint={root}"],
-        cwd=root,
-        env={"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(root / "site-packages")},
-    )
-    return json.loads(output)
+    command = ["manage.py", "raftnode", f"--fingerprint={root}"]
+    options = {"cwd": root, "env": {"DJANGO_SETTINGS_MODULE": "settings"}}
+    if may_fork:
+        done = run_python(command, **options)
+    else:
+        done = subprocess.run([sys.executable, *command], capture_output=True, **options)
+    assert done.returncode == 0, done.stderr.decode()
+    return json.loads(done.stdout)
+
+
+def changed_inputs(before, after):
+    assert before["restart_reason"] is None
+    return {name for name, _ in before["digests"].items() ^ after["digests"].items()}
 
 
 @pytest.fixture(scope="module")
 def changes(tmp_path_factory):
     """A function that adds lines to files, and returns the inputs that have changed."""
     before = fingerprint(tmp_path_factory.mktemp("release"), {})
-    assert before["restart_reason"] is None
-
-    def compare(added_lines):
-        after = fingerprint(tmp_path_factory.mktemp("release"), added_lines)
-        return {name for name, _ in before["digests"].items() ^ after["digests"].items()}
-
-    return compare
+    return lambda lines: changed_inputs(
+        before, fingerprint(tmp_path_factory.mktemp("release"), lines)
+    )
 
 
-def test_pages_tasks_and_other_models_do_not_count(changes):
+def test_pages_tasks_and_other_models_do_not_count(tmp_path):
     lines = dict.fromkeys(UNUSED, "changed = 1")
     lines["site-packages/tool-1.dist-info/RECORD"] = "../../../bin/tool,sha256=b,1"
     lines["settings.py"] = (
@@ -118,7 +126,10 @@ def test_pages_tasks_and_other_models_do_not_count(changes):
         "CELERY_BEAT_SCHEDULE = {'daily': {'task': 'users.tasks.remind'}}\n"
         "RAFTDJANGO['DEPLOY']['HOLD_S'] = 60"
     )
-    assert changes(lines) == set()
+    # Unlike forks, new interpreters differ in their hash seeds and in the addresses of objects.
+    before = fingerprint(tmp_path / "before", {}, may_fork=False)
+    after = fingerprint(tmp_path / "after", lines, may_fork=False)
+    assert changed_inputs(before, after) == set()
 
 
 def test_every_file_that_the_raftnode_uses_counts(changes):

@@ -86,6 +86,12 @@ def private_names(path: Path = DJANGO) -> frozenset[str]:
     return frozenset(re.findall(r"\b_[A-Za-z]\w*", text))
 
 
+@cache
+def nodes_of(tree: ast.AST) -> list[ast.AST]:
+    return list(ast.walk(tree))
+
+
+@cache
 def imported_from_django(tree: ast.Module) -> dict[str, str]:
     """Return the dotted path of each name that a module imports from Django at runtime."""
     for_types = {
@@ -96,7 +102,7 @@ def imported_from_django(tree: ast.Module) -> dict[str, str]:
     }
     found = {
         alias.asname or alias.name: f"{getattr(node, 'module', '')}.{alias.name}".lstrip(".")
-        for node in ast.walk(tree)
+        for node in nodes_of(tree)
         if isinstance(node, ast.Import | ast.ImportFrom) and id(node) not in for_types
         for alias in node.names
     }
@@ -117,7 +123,7 @@ def private_names_used(tree: ast.Module, module: str) -> set[str]:
     """Return the private names of Django that a module imports, overrides, reads or sets."""
     used = {part for name in imported_from_django(tree).values() for part in name.split(".")}
     own: set[str] = set()
-    for kind in (node for node in ast.walk(tree) if isinstance(node, ast.ClassDef)):
+    for kind in (node for node in nodes_of(tree) if isinstance(node, ast.ClassDef)):
         names = {member.name for member in kind.body if isinstance(member, ast.FunctionDef)}
         for node in ast.walk(kind):
             if isinstance(node, ast.Attribute) and is_self(node.value):
@@ -125,7 +131,7 @@ def private_names_used(tree: ast.Module, module: str) -> set[str]:
         inherited = inherited_names(kind, module) if names & private_names() else frozenset()
         used |= (names & inherited) - STORAGE_HOOKS
         own |= names - inherited
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Attribute) and not is_self(node.value):
             used |= {node.attr} - own
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
@@ -136,7 +142,7 @@ def private_names_used(tree: ast.Module, module: str) -> set[str]:
 def patches_in(tree: ast.Module) -> Iterator[str]:
     """Yield the attributes of Django's modules and classes that a module assigns to."""
     imported = imported_from_django(tree)
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load):
             root = node.value
             while isinstance(root, ast.Attribute):
@@ -166,7 +172,7 @@ def test_the_table_has_every_name_used_from_undocumented_packages() -> None:
         inner = {name for name, dotted in imported.items() if dotted.startswith(UNDOCUMENTED)}
         modules = {name for name in inner if ismodule(resolve_name(imported[name]))}
         used |= {last_part(imported[name]) for name in inner - modules}
-        for node in ast.walk(tree):
+        for node in nodes_of(tree):
             if isinstance(node, ast.Attribute) and getattr(node.value, "id", "") in modules:
                 used.add(node.attr)
     assert used - KNOWN <= set(map(last_part, IMPORTED_INTERNALS))

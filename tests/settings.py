@@ -67,6 +67,8 @@ DATABASES = {
     "other": _database("other"),
     "plain": _database("plain", "django.db.backends.sqlite3"),
 }
-MIGRATION_MODULES = {"django_celery_beat": None, "django_celery_results": None}
-"""Create these apps' tables directly instead of running about forty migrations."""
+MIGRATION_MODULES = dict.fromkeys(
+    ["admin", "auth", "contenttypes", "django_celery_beat", "django_celery_results"]
+)
+"""Create these apps' tables directly instead of running about sixty migrations."""
 RAFTDJANGO: dict[str, object] = {}

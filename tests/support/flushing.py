@@ -1,42 +1,126 @@
-"""Speeds up the flush after a transactional test by restoring content types and permissions.
+"""Cleans up after a transactional test, with a fraction of the cost of Django's `flush`.
 
-Recreating them for all apps took more than half the time of such tests.
+That command empties every table, and recreates the content types and permissions of all apps. A
+replicated `DROP TABLE` is expensive too, because verify mode compares the whole database after it.
+Both took longer than most tests, so this module writes to the test database directly.
 """
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing, contextmanager
+from itertools import compress
+from typing import TYPE_CHECKING
 from unittest import mock
 
 import pytest
 from django.apps import apps
-from django.core.management.sql import emit_post_migrate_signal
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.test import TransactionTestCase
 
-TABLES = ("django_content_type", "auth_permission")
+from raftdjango.sql import schema
+from raftdjango.sql.quoting import quote
+from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
+from raftdjango.system_tables.schema import KEY
+from raftdjango.system_tables.transient import existing_transient_tables
+from raftdjango.testing.cluster import InProcessCluster
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+Rows = dict[str, list[tuple[object, ...]]]
+
+RESTORED_TABLES = ("django_content_type", "auth_permission")
+"""The tables that the receivers of `post_migrate` fill."""
+
+
+@contextmanager
+def _unreplicated(alias: str) -> Iterator[sqlite3.Connection]:
+    """Yield a connection to a test database, in a transaction that bypasses the log."""
+    wrapper = connections[alias]
+    path = str(wrapper.settings_dict["NAME"])
+    is_replicated = InProcessCluster.is_registered(path)
+    if is_replicated:
+        InProcessCluster.of(path).catch_up()
+    with closing(sqlite3.connect(path, uri=True)) as database, database:
+        database.execute("PRAGMA synchronous = OFF")
+        database.execute("BEGIN IMMEDIATE")
+        yield database
+    if is_replicated:
+        InProcessCluster.of(path).notify_connections()
+
+
+def drop_tables(*names: str, using: str = DEFAULT_DB_ALIAS) -> None:
+    """Drop those of these tables that exist."""
+    with _unreplicated(using) as database:
+        for name in names:
+            database.execute(f"DROP TABLE IF EXISTS {quote(name)}")
+
+
+@contextmanager
+def dropping_new_objects(using: str = DEFAULT_DB_ALIAS) -> Iterator[None]:
+    """Drop the tables, views, indexes and triggers that the block has created."""
+    connections[using].ensure_connection()
+    old_names = set(schema.names(connections[using].connection))
+    try:
+        yield
+    finally:
+        with _unreplicated(using) as database:
+            # A virtual table precedes its shadow tables, and drops them itself.
+            for found in schema.objects(database):
+                if found.name not in old_names and not found.name.startswith("sqlite_"):
+                    database.execute(f"DROP {found.type} IF EXISTS {quote(found.name)}")
+
+
+def _read_restored_tables(database: sqlite3.Connection) -> Rows:
+    return {
+        table: database.execute(f"SELECT * FROM {table}").fetchall() for table in RESTORED_TABLES
+    }
+
+
+def _tables_to_empty(database: sqlite3.Connection) -> list[str]:
+    """Return the tables that `flush` would leave empty, if they have any rows."""
+    models = apps.get_models(include_auto_created=True)
+    flushed = {model._meta.db_table for model in models if model._meta.managed}
+    flushed |= {KEY, FILE_TABLE, CHUNK_TABLE, UNUSED_TABLE, *existing_transient_tables(database)}
+    tables = sorted(flushed.intersection(schema.names(database, "table")) - {*RESTORED_TABLES})
+    terms = ", ".join(f"EXISTS (SELECT 1 FROM {quote(table)})" for table in tables)
+    return list(compress(tables, database.execute(f"SELECT {terms}").fetchone()))
+
+
+def _flush(alias: str, initial_rows: Rows) -> None:
+    with _unreplicated(alias) as database:
+        for table in _tables_to_empty(database):
+            database.execute(f"DELETE FROM {quote(table)}")
+        if _read_restored_tables(database) != initial_rows:
+            for table, rows in initial_rows.items():
+                marks = ", ".join("?" * len(rows[0]))
+                database.execute(f"DELETE FROM {table}")
+                database.executemany(f"INSERT INTO {table} VALUES ({marks})", rows)
+    apps.get_model("contenttypes.ContentType").objects.clear_cache()
+    creation = connections[alias].creation
+    if hasattr(creation, "forget_changes"):
+        creation.forget_changes()
 
 
 @pytest.fixture(scope="session", autouse=True)
-def quick_flush():
-    saved: dict[str, dict[str, list[tuple]]] = {}
-    flush_tables = TransactionTestCase._fixture_teardown
+def quick_flush() -> Iterator[None]:
+    """Run Django's flush after each database's first test, and then reproduce its result."""
+    initial_rows: dict[str, Rows] = {}
+    djangos_teardown = TransactionTestCase._fixture_teardown
 
-    def restore_rows(verbosity, interactive, alias):
-        with connections[alias].cursor() as cursor:
-            if alias not in saved:
-                emit_post_migrate_signal(verbosity, interactive, alias)
-                saved[alias] = {t: cursor.execute(f"SELECT * FROM {t}").fetchall() for t in TABLES}
-                return
-            apps.get_model("contenttypes.ContentType").objects.clear_cache()
-            for table, rows in saved[alias].items():
-                marks = ", ".join([f"({', '.join(['%s'] * len(rows[0]))})"] * len(rows))
-                cursor.execute(f"INSERT INTO {table} VALUES {marks}", [v for r in rows for v in r])
-
-    def teardown(test):
-        with mock.patch(
-            "django.core.management.commands.flush.emit_post_migrate_signal", restore_rows
-        ):
-            flush_tables(test)
+    def teardown(test: TransactionTestCase) -> None:
+        aliases = test._databases_names(include_mirrors=False)
+        if test.available_apps is not None or test.serialized_rollback:
+            djangos_teardown(test)
+        elif set(aliases) <= initial_rows.keys():
+            for alias in aliases:
+                _flush(alias, initial_rows[alias])
+        else:
+            djangos_teardown(test)
+            for alias in aliases:
+                with _unreplicated(alias) as database:
+                    initial_rows[alias] = _read_restored_tables(database)
 
     with mock.patch.object(TransactionTestCase, "_fixture_teardown", teardown):
         yield

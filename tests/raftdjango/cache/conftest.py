@@ -1,9 +1,9 @@
 import pytest
 from django.core.cache import caches
-from django.db import connections
 
 from raftdjango.cache import tables
 from raftdjango.system_tables.cache import CACHE_TABLES
+from tests.support.flushing import drop_tables
 
 BACKEND = "raftdjango.cache.ReplicatedCache"
 
@@ -25,9 +25,7 @@ def cache(settings):
 @pytest.fixture
 def leave_no_tables(transactional_db):
     yield
-    with connections["other"].cursor() as cursor:
-        for table in CACHE_TABLES:
-            cursor.execute(f"DROP TABLE IF EXISTS {table}")
+    drop_tables(*CACHE_TABLES, using="other")
 
 
 class Clock:

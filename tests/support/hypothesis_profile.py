@@ -1,6 +1,7 @@
 """The Hypothesis settings for all tests."""
 
 import hypothesis
+import pytest
 
 
 def load() -> None:
@@ -12,3 +13,10 @@ def load() -> None:
         suppress_health_check=[hypothesis.HealthCheck.too_slow],
     )
     hypothesis.settings.load_profile("raftdjango")
+
+
+def sweep_examples(count: int, *, quick: int) -> pytest.MarkDecorator:
+    """Parametrize `max_examples` with `quick` for CI, and with `count` for `make test-slow`."""
+    return pytest.mark.parametrize(
+        "max_examples", [quick, pytest.param(count, marks=pytest.mark.slow)]
+    )

@@ -34,6 +34,7 @@ from raftdjango.entries import (
     row_digest,
 )
 from tests.raftdjango.applier.replica import PINS, Replica, sql
+from tests.support.hypothesis_profile import sweep_examples
 
 pytestmark = pytest.mark.extended
 
@@ -208,13 +209,17 @@ def _replay(
     return done
 
 
-@settings(max_examples=150)
-@given(
-    st.lists(envelopes, min_size=5, max_size=30),
-    st.lists(st.integers(1, 30), max_size=6),
-)
-def test_results_do_not_depend_on_batch_boundaries(plan, borders):
-    _compare(plan, borders)
+@sweep_examples(150, quick=60)
+def test_results_do_not_depend_on_batch_boundaries(max_examples):
+    @settings(max_examples=max_examples)
+    @given(
+        st.lists(envelopes, min_size=5, max_size=30),
+        st.lists(st.integers(1, 30), max_size=6),
+    )
+    def compare(plan, borders):
+        _compare(plan, borders)
+
+    compare()
 
 
 competitors = st.tuples(
@@ -226,17 +231,21 @@ competitors = st.tuples(
 )
 
 
-@settings(max_examples=150)
-@given(
-    st.lists(
-        st.tuples(competitors, st.just("new"), st.just("fresh"), st.just(1)),
-        min_size=8,
-        max_size=25,
-    ),
-    st.lists(st.integers(1, 25), max_size=6),
-)
-def test_serializable_results_do_not_depend_on_batch_boundaries(plan, borders):
-    _compare(plan, borders)
+@sweep_examples(150, quick=60)
+def test_serializable_results_do_not_depend_on_batch_boundaries(max_examples):
+    @settings(max_examples=max_examples)
+    @given(
+        st.lists(
+            st.tuples(competitors, st.just("new"), st.just("fresh"), st.just(1)),
+            min_size=8,
+            max_size=25,
+        ),
+        st.lists(st.integers(1, 25), max_size=6),
+    )
+    def compare(plan, borders):
+        _compare(plan, borders)
+
+    compare()
 
 
 def _compare(plan: list[tuple[object, ...]], borders: list[int]) -> None:

@@ -115,15 +115,21 @@ def modules(package: str) -> dict[str, Path]:
 
 
 @functools.cache
+def import_statements(path: Path) -> list[ast.Import | ast.ImportFrom]:
+    nodes = ast.walk(ast.parse(path.read_text()))
+    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+
+
+@functools.cache
 def imports(package: str) -> dict[str, set[str]]:
     """Map each module to the modules of the same package that it imports anywhere in its code."""
     known = modules(package)
     found: dict[str, set[str]] = {name: set() for name in known}
     for name, path in known.items():
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in import_statements(path):
             if isinstance(node, ast.Import):
                 found[name].update(alias.name for alias in node.names)
-            elif isinstance(node, ast.ImportFrom):
+            else:
                 assert not node.level or name.startswith(REMOTE), f"{name} has a relative import"
                 module = resolve_name("." * node.level + (node.module or ""), REMOTE)
                 for alias in node.names:

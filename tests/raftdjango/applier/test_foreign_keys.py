@@ -367,7 +367,8 @@ def test_restrict_is_checked_as_each_row_is_deleted(replica, on_delete, keys, re
 
 def test_long_chain_of_cascades_is_deleted(replica):
     node = replica(
-        f"CREATE TABLE t (id integer PRIMARY KEY, r int REFERENCES t ON DELETE CASCADE {DEFERRED})"
+        f"CREATE TABLE t (id integer PRIMARY KEY, r int REFERENCES t ON DELETE CASCADE {DEFERRED})",
+        "CREATE INDEX t_r ON t (r)",
     )
     chain = Table("t", ("id", "r"), (0,))
     node.apply(*(Insert(chain, (n, n - 1 or None)) for n in range(1, 3001)))

@@ -283,6 +283,10 @@ CASCADE = (
     " v CHECK (v <> 7))",
 )
 UP = Table("up", ("id", "v"), (0,))
+PARENTS = (
+    "INSERT INTO up WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 399)"
+    " SELECT i, i FROM n"
+)
 numbers = st.integers(1, 12)
 steps = st.lists(
     st.one_of(
@@ -316,10 +320,8 @@ def test_keys_do_not_depend_on_the_appliers_cache(
     todo: list[tuple[str, int]], together: int
 ) -> None:
     """One replica keeps its applier, and the other gets a new applier for each entry."""
-    one, other = (Replica(*CASCADE) for _ in range(2))
+    one, other = (Replica(*CASCADE, PARENTS) for _ in range(2))
     with closing(one.connection), closing(other.connection):
-        for node in (one, other):
-            node.apply(*(Insert(UP, (number, number)) for number in range(1, 400)))
         commands = []
         for what, number in todo:
             other.applier = Applier(other.connection)

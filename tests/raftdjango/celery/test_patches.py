@@ -9,6 +9,7 @@ import ast
 import re
 import sys
 from collections.abc import Iterator
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import FunctionType
@@ -23,7 +24,7 @@ from raftdjango.celery import patches
 from raftdjango.celery.checks import check_celery
 from raftdjango.celery.patches import FEATURES, NEWEST_TESTED
 from tests import ROOT
-from tests.raftdjango.patches.product_source import is_self, last_part, module_of, sources
+from tests.raftdjango.patches.product_source import PRODUCT, is_self, last_part, module_of
 
 pytestmark = pytest.mark.extended
 
@@ -35,8 +36,12 @@ OF_OTHERS = {"_meta", "_state"}
 KNOWN = {last_part(name) for feature in FEATURES for name in feature.names}
 
 
+@cache
 def modules() -> dict[str, ast.Module]:
-    return {module_of(file): tree for file, tree in sources().items() if file.startswith("celery/")}
+    return {
+        module_of(str(path.relative_to(PRODUCT))): ast.parse(path.read_text())
+        for path in (PRODUCT / "celery").rglob("*.py")
+    }
 
 
 def private_names(*paths: Path) -> set[str]:

@@ -19,6 +19,7 @@ from raftdjango.management import migration_lease
 from raftdjango.management.migration_lease import MigrationLease
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account, Booking
+from tests.support.flushing import drop_tables
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
@@ -49,9 +50,8 @@ class TestFence(TransactionTestCase):
         self.enterContext(mock.patch.multiple(migration_lease, LEASE_MS=0, POLL_INTERVAL_S=0.01))
 
     def tearDown(self) -> None:
-        raw("DROP TABLE IF EXISTS made")
-        call_command("migrate", "sessions", "zero", fake=True, verbosity=0)
-        raw("DROP TABLE IF EXISTS django_session")
+        drop_tables("made", "django_session")
+        raw("DELETE FROM django_migrations WHERE app = 'sessions'")
         call_command("migrate", "sessions", verbosity=0)
 
     @contextmanager

@@ -14,6 +14,7 @@ from raftdjango.backends.sqlite3.capture import packing
 from tests.support.backend.blind_support import committed
 from tests.support.backend.helpers import elsewhere, entries, only, raw
 from tests.support.backend.models import Account, Booking
+from tests.support.flushing import drop_tables
 
 
 @pytest.fixture
@@ -111,8 +112,7 @@ def test_a_block_among_orphans_commits_if_it_does_on_stock_sqlite(statements):
         with outcome, transaction.atomic():
             list(map(raw, statements))
     finally:
-        with connection.constraint_checks_disabled(), transaction.atomic():
-            list(map(raw, ["DROP TABLE c", "DROP TABLE p"]))
+        drop_tables("c", "p")
 
 
 @committed
@@ -131,7 +131,7 @@ class TestDeferred(TransactionTestCase):
     def setUp(self) -> None:
         raw("CREATE TABLE parent (id INTEGER PRIMARY KEY)")
         raw("CREATE TABLE child (id INTEGER PRIMARY KEY, p INTEGER REFERENCES parent (id))")
-        self.addCleanup(lambda: [raw(f"DROP TABLE {name}") for name in ("child", "parent")])
+        self.addCleanup(drop_tables, "child", "parent")
 
     def write(self) -> None:
         raw("INSERT INTO child VALUES (1, 1)")

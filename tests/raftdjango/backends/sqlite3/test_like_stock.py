@@ -12,9 +12,10 @@ from django.db.models import TextField
 from django.db.models.functions import Cast
 
 from raftdjango.exceptions import NotReplicable
-from tests.raftdjango.backends.sqlite3.capture.project_triggers import ProjectTriggers, unverified
+from tests.raftdjango.backends.sqlite3.capture.project_triggers import unverified
 from tests.support.backend.helpers import elsewhere, entries, kinds, raw
 from tests.support.backend.models import Account, Booking, Reading
+from tests.support.flushing import dropping_new_objects
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -144,14 +145,15 @@ def replayed(statements: tuple[str, ...], execute: Callable[[str], object]) -> N
 
 @pytest.fixture
 def own_tables(transactional_db: None) -> Iterator[None]:
-    case = ProjectTriggers()
-    case.setUp()
-    yield
-    with connection.constraint_checks_disabled():
-        case.tearDown()
+    with dropping_new_objects():
+        yield
 
 
-def compare(case: str, way: Any, read: Callable[[str], object]) -> None:
+def contents() -> dict[str, object]:
+    return {query: raw(query) for query in CONTENTS}
+
+
+def compare(case: str, way: Any, read: Callable[[], object]) -> None:
     (table, *rest), statements = CASES[case]
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as stock:
         stock.execute("PRAGMA foreign_keys = ON")
@@ -159,32 +161,30 @@ def compare(case: str, way: Any, read: Callable[[str], object]) -> None:
         def execute(sql: str) -> None:
             assert (raw(sql) or []) == stock.execute(sql).fetchall(), sql
 
-        for sql in (table, *SCHEMA, *rest):
-            execute(sql)
+        in_a_block((table, *SCHEMA, *rest), execute)
         way(statements, execute)
-        for query in CONTENTS:
-            assert read(query) == stock.execute(query).fetchall(), query
+        assert read() == {query: stock.execute(query).fetchall() for query in CONTENTS}
 
 
 @pytest.mark.usefixtures("own_tables")
 @pytest.mark.parametrize("way", [alone, in_a_block, replayed])
 @pytest.mark.parametrize("case", CASES)
 def test_nodes_have_the_rows_of_stock_sqlite(case: str, way: Any) -> None:
-    compare(case, way, lambda query: elsewhere(lambda: raw(query)))
+    compare(case, way, lambda: elsewhere(contents))
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("way", [alone, in_a_block])
 @pytest.mark.parametrize("case", CASES)
 def test_test_case_has_the_rows_of_stock_sqlite(case: str, way: Any) -> None:
-    compare(case, way, raw)
+    compare(case, way, contents)
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("case", CASES)
 def test_unverified_test_case_has_the_rows_of_stock_sqlite(case: str) -> None:
     with unverified():
-        compare(case, alone, raw)
+        compare(case, alone, contents)
 
 
 @pytest.mark.usefixtures("own_tables")

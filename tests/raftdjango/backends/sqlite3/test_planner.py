@@ -16,6 +16,7 @@ from django.db.models.sql.compiler import SQLCompiler, SQLInsertCompiler
 from tests.support.backend.blind_models import NamedKey
 from tests.support.backend.blind_support import committed
 from tests.support.backend.helpers import elsewhere, entries, raw
+from tests.support.flushing import drop_tables
 
 pytestmark = [pytest.mark.extended, committed]
 VERBS = ["INSERT", "UPDATE", "UPDATE", "UPDATE", "DELETE"]
@@ -89,9 +90,7 @@ def test_debug_mode_logs_every_write_and_keeps_blind_writes(settings, proposed):
 def make():
     """Yield a function that executes SQL to create tables `t` and `u`. Drop both afterwards."""
     yield lambda script: [raw(sql) for sql in script.split(";")]
-    with connection.constraint_checks_disabled():
-        raw("DROP TABLE IF EXISTS u")
-        raw("DROP TABLE IF EXISTS t")
+    drop_tables("t", "u")
 
 
 KEY = "id integer PRIMARY KEY AUTOINCREMENT"

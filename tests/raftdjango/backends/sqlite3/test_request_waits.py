@@ -15,7 +15,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.core.cache import cache
 from django.core.files.base import ContentFile
 from django.core.management import call_command
-from django.db import connection, connections, transaction
+from django.db import connections, transaction
 from django.http import FileResponse, HttpResponse, StreamingHttpResponse
 from django.test import AsyncClient, Client, RequestFactory
 from django.test.client import AsyncClientHandler
@@ -34,6 +34,7 @@ from raftdjango.transaction.positions import current_positions
 from tests.support.backend.consistency_support import balance, clock, node
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account
+from tests.support.flushing import drop_tables
 from tests.support.waiting import TIMEOUT_S
 
 __all__ = ["clock", "node"]
@@ -390,9 +391,7 @@ def test_an_unsafe_request_waits_out_an_outage_only_once(node, monkeypatch):
 @pytest.fixture
 def _drop_tables():
     yield
-    with connection.cursor() as cursor:
-        for table in [*CACHE_TABLES, FILE_TABLE, CHUNK_TABLE, UNUSED_TABLE, "django_cache"]:
-            cursor.execute(f"DROP TABLE IF EXISTS {table}")
+    drop_tables(*CACHE_TABLES, FILE_TABLE, CHUNK_TABLE, UNUSED_TABLE, "django_cache")
 
 
 @pytest.fixture(

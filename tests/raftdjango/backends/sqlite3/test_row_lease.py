@@ -35,10 +35,16 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 LOST = "has lost its row locks"
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _frequent_heartbeats():
+    """The renewal thread outlives a test, and would begin a long wait between two tests."""
+    with mock.patch.object(row_lease, "HEARTBEAT_INTERVAL_S", 0.02):
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _one_job(settings, monkeypatch):
     settings.RAFTDJANGO = {"KEEP_LOCK": True}
-    monkeypatch.setattr(row_lease, "HEARTBEAT_INTERVAL_S", 0.02)
     monkeypatch.setattr(row_lease, "REQUEST_INTERVAL_S", 0)
     create("ada")
 

@@ -13,6 +13,7 @@ from django.db.models import F
 from raftdjango.backends.sqlite3 import row_locks
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction import transaction_mode
+from raftdjango.write_lock import leader
 from tests.support.backend.block_support import (
     balance,
     beside,
@@ -38,7 +39,8 @@ ROUNDS = 6
 
 
 @pytest.fixture(autouse=True)
-def _two_accounts(settings: Any) -> Iterator[None]:
+def _two_accounts(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(leader, "HOLD_BACK_TIMEOUT_S", 0.05)
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}  # The machine may be busy.
     create("ada")
     create("bob")

@@ -20,6 +20,7 @@ from raftdjango.exceptions import NotReplicable, TransactionConflict
 from tests.support.backend.blind_support import overtake
 from tests.support.backend.helpers import elsewhere, entries, far_key, kinds, raw
 from tests.support.backend.models import Account
+from tests.support.flushing import drop_tables
 
 
 def test_a_check_warns_if_sqlite_renames_columns_in_the_wrong_table() -> None:
@@ -75,8 +76,7 @@ def make_another() -> None:
 
 class TestMigration(TransactionTestCase):
     def tearDown(self) -> None:
-        raw("DROP TABLE IF EXISTS backend_thing")
-        raw("DROP TABLE IF EXISTS another")
+        drop_tables("backend_thing", "another")
         raw("DELETE FROM django_migrations WHERE app = 'backend'")
         super().tearDown()
 

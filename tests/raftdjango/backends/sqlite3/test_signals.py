@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from functools import partial
 from itertools import count
 
 import pytest
@@ -34,10 +35,11 @@ def interrupt(files: tuple[str, ...], calls: int, handler=fail) -> list[str]:
     numbers = count()
 
     def watch(frame, event, _):
-        belongs_to_this_process = "raftdjango" in (
-            path := frame.f_code.co_filename
-        ) and path.endswith(files)
-        if belongs_to_this_process and event in {"call", "return"} and next(numbers) == calls:
+        if event not in {"call", "return"}:
+            return
+        path = frame.f_code.co_filename
+        if path.endswith(files) and "raftdjango" in path and next(numbers) == calls:
+            sys.setprofile(None)
             met.append(frame.f_code.co_name)
             handler()
 
@@ -67,7 +69,7 @@ class TestSignals(TransactionTestCase):
         found = set()
 
         def attempt(calls: int) -> bool:
-            before = Account.objects.get().balance
+            connection.ensure_connection()
             armed = []
             try:
                 with suppress(Interrupted, ValueError):
@@ -76,12 +78,15 @@ class TestSignals(TransactionTestCase):
                 sys.setprofile(None)
             assert not connection.connection.in_transaction, armed
             assert keeper().holder is None, armed
-            connection.close()
-            found.add(Account.objects.get().balance - before)
             return bool(armed[0])
 
+        before = Account.objects.get().balance
         for calls in count():
-            if not elsewhere(lambda: attempt(calls)):  # noqa: B023 - called at once
+            was_interrupted = elsewhere(partial(attempt, calls))
+            after = Account.objects.get().balance
+            found.add(after - before)
+            before = after
+            if not was_interrupted:
                 return found
         raise AssertionError
 

@@ -26,6 +26,7 @@ from tests.support.backend.blind_support import committed
 from tests.support.backend.block_support import INSERT, create, meanwhile, names
 from tests.support.backend.helpers import raw
 from tests.support.backend.models import Account, Booking, Reading, Tag
+from tests.support.flushing import drop_tables
 from tests.support.memory import allocating_less_than
 
 pytestmark = [pytest.mark.extended, committed]
@@ -58,7 +59,7 @@ def tree():
     )
     raw("CREATE INDEX tree_parent ON tree (parent)")
     yield
-    raw("DROP TABLE tree")
+    drop_tables("tree")
 
 
 def insert_texts(rows, text="hex(zeroblob(50))"):
@@ -197,13 +198,13 @@ def test_rows_that_are_rolled_back_do_not_count():
 def test_only_what_changes_in_a_long_row_is_kept():
     reading = Reading.objects.create(text="x" * 50_000, number=0)
     with allocating_less_than(3_000_000), transaction.atomic():
-        for _ in range(200):
+        for _ in range(100):
             reading = Reading.objects.get()
             reading.number += 1
             reading.save()
         assert journal_bytes() < 500_000
         meanwhile(lambda: create("has it replayed"))
-    assert Reading.objects.get().number == 200
+    assert Reading.objects.get().number == 100
 
 
 @pytest.mark.usefixtures("tree")

@@ -19,6 +19,7 @@ from tests.support.backend.block_support import (
 )
 from tests.support.backend.helpers import entries, kinds, raw
 from tests.support.backend.models import Account, Tag
+from tests.support.flushing import drop_tables
 
 
 class Replayed(TransactionTestCase):
@@ -233,8 +234,7 @@ class TestForeignKeys(Replayed):
         )
         raw("INSERT INTO parent VALUES (1, 'a'), (2, 'b'), (3, 'c')")
         raw("INSERT INTO child VALUES (10, 1, 2), (20, 2, 3), (30, 3, 1)")
-        self.addCleanup(raw, "DROP TABLE parent")
-        self.addCleanup(raw, "DROP TABLE child")
+        self.addCleanup(drop_tables, "parent", "child")
 
     def test_a_failure_for_a_missing_parent_is_confirmed(self) -> None:
         with transaction.atomic():
@@ -281,7 +281,7 @@ class TestSchema(Replayed):
 
     def setUp(self) -> None:
         super().setUp()
-        self.addCleanup(raw, "DROP TABLE IF EXISTS fresh")
+        self.addCleanup(drop_tables, "fresh")
 
     def test_failures_in_a_table_created_by_the_transaction_are_confirmed(self) -> None:
         with transaction.atomic():

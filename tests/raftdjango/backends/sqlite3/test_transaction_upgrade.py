@@ -5,13 +5,14 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
-from raftdjango.backends.sqlite3 import history
+from raftdjango.backends.sqlite3 import executor, history, lock_queue
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.transaction import transaction_mode
 from tests.support.backend.block_support import (
@@ -56,6 +57,7 @@ class TestUpgrade(TransactionTestCase):
         assert Account.objects.get(name="ada").balance == 5
 
     def test_file_locked_by_another_program_aborts_the_transaction(self) -> None:
+        self.enterContext(mock.patch.object(executor, "SQLITE_LOCK_TIMEOUT_S", 0.01))
         with closing(sqlite3.connect(connection.settings_dict["NAME"])) as program:
             program.execute("BEGIN IMMEDIATE")
             with (
@@ -70,6 +72,8 @@ class TestUpgrade(TransactionTestCase):
         assert Account.objects.get(name="ada").balance == 1
 
     def test_schema_change_just_before_locking_is_picked_up(self) -> None:
+        # The other thread queues behind this thread's request, which waits for that thread.
+        self.enterContext(mock.patch.object(lock_queue, "LONG_SLEEP_S", 0.01))
         client = connection.replication.client
 
         def late(*args: object, **kwargs: object) -> object:

@@ -16,11 +16,12 @@ from django.db import connection, connections, models, transaction
 from django.db.models import Count, F, Max
 from django.test.utils import isolate_apps
 
-from raftdjango.backends.sqlite3 import history, modes, write_lock
+from raftdjango.backends.sqlite3 import history, lock_hold, modes, write_lock
 from raftdjango.backends.sqlite3.lock_hold import HoldPhase
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable, TransactionConflict
 from raftdjango.transaction import atomic_retry, transaction_mode
 from raftdjango.wire.application_pb2 import LockState
+from raftdjango.write_lock import leader
 from tests.support.backend.block_support import (
     INSERT,
     balance,
@@ -61,6 +62,14 @@ def ada() -> Iterator[Account]:
 def long_timeouts(settings: Any) -> None:
     """Prevent lock holders from being treated as idle, however busy the machine is."""
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
+
+
+@pytest.fixture
+def reader_limit_s(monkeypatch: pytest.MonkeyPatch) -> float:
+    """Shorten the time for which a transaction that has only read may keep others waiting."""
+    for module in (lock_hold, write_lock):
+        monkeypatch.setattr(module, "READER_HOLD_LIMIT_S", 0.1)
+    return 0.1
 
 
 @contextmanager
@@ -133,20 +142,21 @@ def add_one() -> None:
 
 
 @pytest.mark.parametrize("mode", [None, "DEFERRED"])
-def test_a_writer_that_pauses_keeps_the_others_waiting(mode):
+def test_a_writer_that_pauses_keeps_the_others_waiting(mode, reader_limit_s):
     with options(transaction_mode=mode, timeout=600), ThreadPoolExecutor() as threads:
         with transaction.atomic():
             create("bob")
             ada = Account.objects.get(name="ada")
             other = threads.submit(elsewhere, add_one)
             wait_until(lambda: len(keeper()) > 1, "the other to wait")
-            time.sleep(modes.READER_HOLD_LIMIT_S + 0.3)
+            time.sleep(reader_limit_s + 0.3)
             ada.balance *= 10
             ada.save()
         other.result()
     assert Account.objects.get(name="ada").balance == 11
 
 
+@pytest.mark.usefixtures("reader_limit_s")
 @pytest.mark.parametrize("is_one_query", [False, True], ids=["many queries", "one query"])
 def test_busy_reader_yields_to_a_writer_and_keeps_its_snapshot(is_one_query):
     with options(timeout=600), ThreadPoolExecutor() as threads, transaction.atomic():
@@ -549,6 +559,7 @@ def test_a_statement_that_needs_longer_than_the_limit_fails_while_others_wait():
 
 @pytest.mark.usefixtures("long_timeouts")
 def test_lock_timeout_error_names_the_holder(monkeypatch):
+    monkeypatch.setattr(leader, "HOLD_BACK_TIMEOUT_S", 0.05)
     who = r"Nothing was written: The database is locked: process \d+ .* on test has held the write lock for"
     monkeypatch.setattr(write_lock, "ACQUIRE_TIMEOUT_S", 0)
     with options(timeout=0.1), kept_open(names):

@@ -28,6 +28,7 @@ from raftdjango.management import migration_lease
 from raftdjango.management.migration_lease import MigrationLease
 from tests.support.backend.helpers import elsewhere, raw, together
 from tests.support.backend.models import Tag
+from tests.support.flushing import drop_tables
 from tests.support.waiting import wait_until
 
 
@@ -37,7 +38,12 @@ def lock_row() -> list[tuple[object, ...]]:
     )
 
 
-class TestLock(TransactionTestCase):
+class MigrationTestCase(TransactionTestCase):
+    # Each `migrate` renders the models of all available apps.
+    available_apps = ("django.contrib.sessions", "raftdjango", "tests.support.backend")
+
+
+class TestLock(MigrationTestCase):
     def test_lock_has_one_holder_at_a_time(self) -> None:
         mine = MigrationLease(connection.replication)
         other = MigrationLease(connection.replication)
@@ -128,10 +134,10 @@ class TestLock(TransactionTestCase):
             other.release()
 
         with (
-            pytest.MonkeyPatch.context() as patch,
+            mock.patch.object(migration_lease, "POLL_INTERVAL_S", 0.01),
             migration_lease.migration_lock(connection.replication, on_wait=on_wait),
         ):
-            patch.setattr(migration_lease, "POLL_INTERVAL_S", 0.01)
+            pass
         assert told == [f"n1 (process {os.getpid()})"]
 
     def test_migrate_does_not_wait_for_its_own_lock_after_uncertain_commit(self) -> None:
@@ -180,15 +186,15 @@ class TestLock(TransactionTestCase):
         assert Command().database_migration is None
 
 
-class TestSchemaConflict(TransactionTestCase):
+class TestSchemaConflict(MigrationTestCase):
     """Another process changes the schema before a migration commits."""
 
     def setUp(self) -> None:
         call_command("migrate", "sessions", "zero", verbosity=0)
 
     def tearDown(self) -> None:
-        raw("DROP TABLE IF EXISTS another")
-        call_command("migrate", "sessions", "zero", fake=True, verbosity=0)
+        drop_tables("another")
+        raw("DELETE FROM django_migrations WHERE app = 'sessions'")
         call_command("migrate", "sessions", verbosity=0)
 
     @contextmanager
@@ -213,6 +219,7 @@ class TestSchemaConflict(TransactionTestCase):
         finally:
             del client.propose
 
+    @transaction.atomic
     def change_schema(self) -> None:
         raw("DROP TABLE IF EXISTS another")
         raw("CREATE TABLE another (id INTEGER PRIMARY KEY)")

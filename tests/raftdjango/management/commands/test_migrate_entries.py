@@ -19,6 +19,7 @@ from raftdjango.backends.sqlite3 import backfills
 from raftdjango.entries import Statement, WriteSet
 from tests.support.backend.helpers import raw
 from tests.support.backend.models import Account, Booking
+from tests.support.flushing import drop_tables
 
 pytestmark = pytest.mark.extended
 
@@ -39,7 +40,7 @@ class MigrationTestCase(TransactionTestCase):
 
     def tearDown(self) -> None:
         raw("DELETE FROM django_migrations WHERE app = 'sessions'")
-        raw("DROP TABLE IF EXISTS django_session")
+        drop_tables("django_session")
         call_command("migrate", "sessions", verbosity=0)
 
     @contextmanager

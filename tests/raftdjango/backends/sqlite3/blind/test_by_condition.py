@@ -38,20 +38,23 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftdjango.applier import ApplyGate
-from raftdjango.backends.sqlite3.planner import DELETED_ROWS_MIN
+from raftdjango.backends.sqlite3 import planner
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.node.raft.stuck.rejection import OPERATOR_REJECTION_REASON
 from raftdjango.testing.cluster import InProcessCluster
 from tests.support.backend.blind_models import Everything, NamedKey, Place, Visit
 from tests.support.backend.blind_support import both_ways, committed, never_blind, overtake
 from tests.support.backend.helpers import elsewhere, raw
+from tests.support.flushing import drop_tables
 from tests.support.sweeps import sweep_seeds
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
 ALL = Everything.objects
 NOW = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
+DELETED_ROWS_MIN = 20
+"""Replaces the planner's threshold, so that a large delete needs fewer rows."""
 
 TRAVELS: dict[str, Callable[[], int]] = {
     "all": lambda: ALL.update(char="x"),
@@ -98,6 +101,12 @@ EXECUTED: dict[str, Callable[[], Any]] = {
 }
 
 
+@pytest.fixture(autouse=True)
+def _low_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(planner, "DELETED_ROWS_MIN", DELETED_ROWS_MIN)
+
+
+@atomic
 def fill() -> None:
     """Create a few rows of each model."""
     for name in "ab":
@@ -109,9 +118,8 @@ def fill() -> None:
         ALL.create(char=char, text="t", integer=n, big=3 - n, number=n / 10, amount=amount, at=at)
 
 
-def contents() -> list[Any]:
+def contents(tables: Iterable[str] = ("everything", "visit", "place", "namedkey")) -> list[Any]:
     """All rows, as SQLite stores them."""
-    tables = ["everything", "visit", "place", "namedkey"]
     with connection.cursor() as cursor:
         rows = []
         for table in tables:
@@ -183,9 +191,7 @@ def test_a_replicated_condition_equals_executing_the_statement(
     proposed: list[list[str]], rows: list[dict[str, Any]], where: Q, changes: dict[str, Any]
 ) -> None:
     ALL.all().delete()
-    for row in rows:
-        for text in "ab":
-            ALL.create(**row, text=text)
+    ALL.bulk_create(Everything(**row, text=text) for row in rows for text in "ab")
     proposed.clear()
     changes = changes | {"level": F("level") + 1}
     count = ALL.filter(text="a").filter(where).update(**changes)
@@ -259,15 +265,17 @@ def test_random_expression_sent_as_condition_matches_local_execution(proposed, s
         for pk in range(1, 9)
     ]
     for _ in range(250):
-        ALL.all().delete()
-        ALL.bulk_create(rows)
+        with atomic():
+            ALL.all().delete()
+            ALL.bulk_create(rows)
         where = expressions.condition(2) if rng.random() < 0.6 else Q()
         changes = {"level": 1} if where else {expressions.column(): expressions.any(2)}
         with atomic(), never_blind():
-            executed = ALL.filter(where).update(**changes), contents()
+            executed = ALL.filter(where).update(**changes), contents(["everything"])
             set_rollback(True)
         proposed.clear()
-        assert (ALL.filter(where).update(**changes), contents()) == executed, (where, changes)
+        replicated = ALL.filter(where).update(**changes), contents(["everything"])
+        assert replicated == executed, (where, changes)
         travelled += proposed == [["ChangeWhere"]]
     assert travelled > 50
 
@@ -436,7 +444,7 @@ def model_of(transactional_db):
             return type("Odd", (Model,), {**fields, "Meta": meta, "__module__": __name__})
 
     yield make
-    raw("DROP TABLE odd")
+    drop_tables("odd")
 
 
 def test_large_delete_can_cascade_within_its_table(model_of):

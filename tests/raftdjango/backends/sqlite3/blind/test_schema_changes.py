@@ -10,6 +10,7 @@ from django.db import connection, transaction
 from raftdjango.backends.sqlite3.local_transaction import STATE_SQL
 from tests.support.backend.blind_models import Stamped
 from tests.support.backend.helpers import elsewhere, entries, kinds, raw
+from tests.support.flushing import drop_tables
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -22,8 +23,7 @@ def known() -> Iterator[Stamped]:
     """Write a row, so that this connection caches its table. Recreate the table afterwards."""
     ((sql,),) = raw("SELECT sql FROM sqlite_master WHERE name = 'backend_stamped'")
     yield Stamped.objects.create(name="known")
-    raw("DROP TABLE IF EXISTS backend_stranger")
-    raw("DROP TABLE backend_stamped")
+    drop_tables("backend_stranger", "backend_stamped")
     raw(sql)
 
 

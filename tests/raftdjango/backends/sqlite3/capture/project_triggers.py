@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from django.db import connection
+from django.db import connection, transaction
 from django.test import TransactionTestCase
 
 from tests.support.backend.helpers import elsewhere, raw
+from tests.support.flushing import dropping_new_objects
 
 
 def rows_elsewhere(sql: str) -> list[tuple[object, ...]]:
@@ -34,15 +35,7 @@ class ProjectTriggers(TransactionTestCase):
     schema: tuple[str, ...] = ()
 
     def setUp(self) -> None:
-        self.names = {row[0] for row in raw("SELECT name FROM sqlite_master")}
-        for sql in self.schema:
-            raw(sql)
-
-    def tearDown(self) -> None:
-        for kind in ("trigger", "view", "table"):
-            for name, sql in raw(f"SELECT name, sql FROM sqlite_master WHERE type = '{kind}'"):
-                if name not in self.names and (kind != "table" or "VIRTUAL" in sql):
-                    raw(f'DROP {kind} "{name}"')
-        for (name,) in raw("SELECT name FROM sqlite_master WHERE type = 'table'"):
-            if name not in self.names and not name.startswith("sqlite_"):
-                raw(f'DROP TABLE "{name}"')
+        self.enterContext(dropping_new_objects())
+        with transaction.atomic():
+            for sql in self.schema:
+                raw(sql)

@@ -21,6 +21,7 @@ from tests.raftdjango.backends.sqlite3.capture.project_triggers import (
 )
 from tests.support.backend.helpers import elsewhere, entries, far_key, raw, together
 from tests.support.backend.models import Account, Booking
+from tests.support.flushing import dropping_new_objects
 
 AUDIT = (
     "CREATE TABLE audit (id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT, at TEXT)",
@@ -418,15 +419,18 @@ class TestAsStockSqlite(ProjectTriggers):
     def test_all_kinds_of_triggers_match_stock_sqlite(self) -> None:
         for seed in range(12):
             rng = random.Random(seed)
-            with closing(sqlite3.connect(":memory:", isolation_level=None)) as stock:
+            with (
+                dropping_new_objects(),
+                closing(sqlite3.connect(":memory:", isolation_level=None)) as stock,
+            ):
                 stock.execute("PRAGMA foreign_keys = ON")
                 chosen = some_triggers(rng)
                 triggers = (f"CREATE TRIGGER trig{n} {sql}" for n, sql in enumerate(chosen))
-                for sql in (*TABLES, *triggers):
-                    stock.execute(sql)
-                    raw(sql)
+                with transaction.atomic():
+                    for sql in (*TABLES, *triggers):
+                        stock.execute(sql)
+                        raw(sql)
                 self.compare(rng, stock, chosen)
-            self.tearDown()
 
     def compare(self, rng: random.Random, stock: sqlite3.Connection, triggers: list[str]) -> None:
         for _ in range(12):
@@ -439,9 +443,8 @@ class TestAsStockSqlite(ProjectTriggers):
                     for sql in changes:
                         self.both(stock, sql, triggers)
                 stock.execute("COMMIT")
-            for query in CONTENTS:
-                expected = stock.execute(query).fetchall()
-                assert rows_elsewhere(query) == expected, (changes, triggers)
+            expected = [stock.execute(query).fetchall() for query in CONTENTS]
+            assert elsewhere(lambda: list(map(raw, CONTENTS))) == expected, (changes, triggers)
 
     def both(self, stock: sqlite3.Connection, sql: str, triggers: list[str]) -> None:
         in_block = stock.in_transaction

@@ -8,11 +8,12 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from django.db import IntegrityError, connection, transaction
+from django.db import IntegrityError, transaction
 from django.test import TestCase, TransactionTestCase
 
 from raftdjango.backends.sqlite3.capture import packing, triggers
 from tests.support.backend.helpers import elsewhere, entries, kinds, raw
+from tests.support.flushing import drop_tables
 from tests.support.sweeps import sweep_seeds
 
 pytestmark = pytest.mark.extended
@@ -26,15 +27,14 @@ ACTIONS = ["CASCADE", "SET NULL", "SET DEFAULT"]
 TABLES = 3
 
 
+@transaction.atomic
 def make(*ddl: str) -> None:
     for statement in ddl:
         raw(statement)
 
 
 def drop() -> None:
-    with connection.constraint_checks_disabled():
-        for number in range(TABLES):
-            raw(f"DROP TABLE IF EXISTS own{number}")
+    drop_tables(*(f"own{number}" for number in range(TABLES)))
 
 
 @pytest.fixture(autouse=True)
@@ -189,9 +189,10 @@ def test_foreign_key_actions_match_stock_sqlite(seed: int, request: pytest.Fixtu
         count = rng.randrange(1, TABLES + 1)
         with closing(sqlite3.connect(":memory:", isolation_level=None)) as stock:
             stock.execute("PRAGMA foreign_keys = ON")
-            for statement in schema(rng, count):
-                stock.execute(statement)
-                raw(statement)
+            with transaction.atomic():
+                for statement in schema(rng, count):
+                    stock.execute(statement)
+                    raw(statement)
             for _ in range(25):
                 sql = change(rng, count)
                 expected = failure(lambda sql=sql: stock.execute(sql))

@@ -16,6 +16,7 @@ from raftdjango.backends.sqlite3.capture.triggers import KEPT_TABLES_MAX, WIDTH_
 from raftdjango.entries import Delete, Insert, Update, Value
 from tests.support.backend.helpers import elsewhere, entries, kinds, only, raw
 from tests.support.backend.models import Account, Booking, Reading, Tag
+from tests.support.flushing import drop_tables
 
 # All tests run in verify mode, in which the applier compares its tables with the local
 # transaction's tables.
@@ -44,8 +45,7 @@ class TestRows(TransactionTestCase):
             raw("DELETE FROM parent")
         assert sorted(kinds(*found)) == ["Delete", "Delete", "Delete", "Update"]
         assert elsewhere(lambda: raw("SELECT * FROM loose")) == [(1, None)]
-        for name in ("loose", "child", "parent"):
-            raw(f"DROP TABLE {name}")
+        drop_tables("loose", "child", "parent")
 
     def make(self, *statements: str) -> None:
         for statement in statements:
@@ -189,15 +189,16 @@ class TestTables(TransactionTestCase):
     def test_capture_works_beyond_the_limit_of_cached_tables(self) -> None:
         count = KEPT_TABLES_MAX + 3
         names = [f"many_{n}" for n in range(count)]
-        for name in names:
-            raw(f"CREATE TABLE {name} (id INTEGER PRIMARY KEY, a)")
+        self.addCleanup(drop_tables, *names)
+        with transaction.atomic():
+            for name in names:
+                raw(f"CREATE TABLE {name} (id INTEGER PRIMARY KEY, a)")
         for turn in range(3):
             with transaction.atomic():
                 for name in names:
                     raw(f"INSERT INTO {name} VALUES ({turn}, 0)")
-        for name in names:
-            assert elsewhere(lambda name=name: raw(f"SELECT count(*) FROM {name}")) == [(3,)]
-            raw(f"DROP TABLE {name}")
+        counts = elsewhere(lambda: [raw(f"SELECT count(*) FROM {name}") for name in names])
+        assert counts == [[(3,)]] * count
 
     def test_a_table_without_rowid_and_with_odd_names_is_captured(self) -> None:
         raw('CREATE TABLE "odd ""name" ("the key" TEXT PRIMARY KEY, "select" TEXT) WITHOUT ROWID')

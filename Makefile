@@ -5,8 +5,14 @@ SEEDS ?= 10000
 SEED ?= 1
 PY := $(VENV)/bin/python
 DEV := $(VENV)/.dev
-INSTALL := $(PY) -m pip install --disable-pip-version-check --constraint constraints.txt
+DOCS := $(VENV)/.docs
+# INSTALLER='uv pip' is a minute faster, but it ignores pip's configuration, such as a mirror.
+INSTALLER ?= pip
+INSTALL := install --disable-pip-version-check --constraint constraints.txt
 TOX := TOX_UV_PATH=$(abspath $(VENV))/bin/uv $(PY) -m tox run
+RUN_STAGES = $(PY) -m tests.support.runner $(1) --seed $(SEED) --stages $(STAGES)
+# SAMPLE=8 runs every eighth test. A second process would spend most of its time on imports.
+SAMPLE_OPTIONS = $(if $(SAMPLE),--sample=$(SAMPLE) -n 0)
 OLD_SQLITE := .cache/sqlite-3.34
 EVERY_KIND_OF_WRITE := \
 	tests/system/cluster/test_everyday.py::test_every_kind_of_write_is_replicated_from_every_node
@@ -41,8 +47,8 @@ $(VENV)/.demo: PIP_QUIET :=
 $(VENV)/.demo $(VENV)/.dev $(VENV)/.dist $(VENV)/.docs: $(VENV)/.%: pyproject.toml constraints.txt
 	@echo "Installing raftdjango[$*] into $(VENV) ..."
 	@test -x $(PY) || $(PYTHON) -m venv $(VENV)
-	@$(INSTALL) --quiet pip
-	@$(INSTALL) $(PIP_QUIET) --build-constraint constraints.txt --editable '.[$*]'
+	@$(PY) -m pip $(INSTALL) --quiet $(sort pip $(INSTALLER))
+	@$(PY) -m $(INSTALLER) $(INSTALL) $(PIP_QUIET) --build-constraint constraints.txt --editable '.[$*]'
 	@touch $@
 
 $(OLD_SQLITE):
@@ -57,23 +63,25 @@ demo-clean: ## Stop the demo and delete its data
 	rm -rf .demo
 
 test: $(DEV) ## Run the linter, type checker and quick tests in about three minutes (SEED=1)
-	$(PY) -m tests.support.runner basic --seed $(SEED)
-test-all: $(DEV) ## Run the CI test suite; reports any services or browser that you need to install
-	$(PY) -m tests.support.runner basic further --seed $(SEED)
-test-rest: $(DEV) ### Run only the tests that test-all runs in addition to test
-	$(PY) -m tests.support.runner further --seed $(SEED)
+	$(call RUN_STAGES,basic)
+test-all: $(DEV) $(DOCS) ## Run the CI test suite; reports any services or browser that you need to install (STAGES=...)
+	$(call RUN_STAGES,basic further)
+test-rest: $(DEV) $(DOCS) ### Run only the tests that test-all runs in addition to test
+	$(call RUN_STAGES,further)
+test-release: $(DEV) ### Run the checks that a release needs in addition to test-all (STAGES=...; requires root)
+	$(call RUN_STAGES,release)
 test-slow: $(DEV) ## Run the long tests and the full sweeps, which test-all excludes
-	$(PY) -m pytest -m slow $(ARGS)
-test-lowest: $(DEV) ### Run the Celery tests and a short suite with the oldest supported dependencies
-	$(TOX) -e lowest -- $(ARGS)
-test-newest: $(DEV) ### Run the version-dependent tests with Python 3.14 and the newest packages
-	$(TOX) -e newest -- $(ARGS)
-test-old-sqlite: $(DEV) $(OLD_SQLITE) ### Run the backend tests on the oldest supported SQLite version
+	$(PY) -m pytest -m slow -n 2 --dist loadfile $(ARGS)
+test-lowest: $(DEV) ### Run the Celery tests and a short suite with the oldest supported dependencies (SAMPLE=8)
+	$(TOX) -e lowest$(if $(SAMPLE),-sample) -- $(SAMPLE_OPTIONS) $(ARGS)
+test-newest: $(DEV) ### Run the version-dependent tests with Python 3.14 and the newest packages (SAMPLE=8)
+	$(TOX) -e newest$(if $(SAMPLE),-sample) -- $(SAMPLE_OPTIONS) $(ARGS)
+test-old-sqlite: $(DEV) $(OLD_SQLITE) ### Run the backend tests on the oldest supported SQLite version (SAMPLE=8)
 	$(PY) -m tests.support.old_sqlite $(OLD_SQLITE)/lib/libsqlite3.so.0 -n 2 --dist loadfile \
 		-m 'not (needs or slow)' $(addprefix tests/raftdjango/,$(USE_SQLITE_FEATURES)) \
 		--ignore-glob='*/test_consistent_reads*' --ignore-glob='*/test_client.py' \
 		--ignore-glob='*/test_users_tests.py' --ignore-glob='*/test_scratch.py' \
-		$(EVERY_KIND_OF_WRITE) $(ARGS)
+		$(EVERY_KIND_OF_WRITE) $(SAMPLE_OPTIONS) $(ARGS)
 test-django: $(DEV) ### Run the tests from Django's test suite that write to the database (LABELS=...)
 	$(PY) -m tests.system.django_suite $(LABELS)
 test-django-live: $(DEV) ### Run Django's test suite on three nodes (LABELS=...)
@@ -124,7 +132,7 @@ lock: ### Update constraints.txt after a change to pyproject.toml (ARGS=--upgrad
 		--custom-compile-command 'make lock' --output-file constraints.txt pyproject.toml $(ARGS)
 proto: $(DEV) ### Generate the protobuf modules
 	$(PY) -m tests.support.protobuf
-docs: $(VENV)/.docs ## Build the manual in docs/_build; warnings and broken links are errors
+docs: $(DOCS) ## Build the manual in docs/_build; warnings and broken links are errors
 	$(PY) -m sphinx -q -W --keep-going docs docs/_build
 pictures: $(DEV) ### Record the animation and the admin screenshot in docs/images from the real demo (requires chromium)
 	$(PY) -m tests.system.browser.pictures $(ARGS)

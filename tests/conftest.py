@@ -19,9 +19,10 @@ from raftdjango.backends.sqlite3.capture import written_tables
 from tests.support import hypothesis_profile
 from tests.support.flushing import quick_flush
 from tests.support.needs import find
-from tests.support.sweeps import pytest_itemcollected
 
-__all__ = ["pytest_itemcollected", "quick_flush"]
+__all__ = ["quick_flush"]
+
+pytest_plugins = ["tests.support.quick_modules", "tests.support.sweeps"]
 
 # pytest shows the values in a failed assertion of a helper module only if it is registered.
 pytest.register_assert_rewrite(
@@ -71,17 +72,6 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(GC_THRESHOLD)
         gc.enable()
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Reject a smoke test that no stage would run, before `-m` deselects it."""
-    for item in items:
-        is_cluster_smoke = item.get_closest_marker("smoke") and item.get_closest_marker("cluster")
-        if is_cluster_smoke and not item.nodeid.startswith("tests/system/"):
-            raise pytest.UsageError(
-                f"Move {item.nodeid} to tests/system, where smoke tests of clusters are run."
-            )
 
 
 @pytest.hookimpl(tryfirst=True)

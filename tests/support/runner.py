@@ -1,4 +1,4 @@
-"""Run the stages of `make test`, or the extra stages of `make test-all`, two at a time.
+"""Run the stages of `make test`, `make test-all` or `make test-release`, two at a time.
 
 Each stage writes to a file in `artifacts/logs`, which is printed when the stage ends. All stages
 run even if one fails. A failure or a skipped test fails the run.
@@ -24,6 +24,8 @@ from tests.support import needs, stages
 LANES_AT_ONCE = 2
 """Two stages run at once, because tests of real clusters spend much time waiting for timers."""
 
+PARTS = {"basic": stages.basic, "further": stages.further, "release": stages.release}
+
 
 class Run:
     """One run, which prints each stage's output and collects the results."""
@@ -48,6 +50,7 @@ class Run:
 
     async def _stage(self, name: str, command: str, environment: dict[str, str]) -> None:
         began = self.seconds()
+        idle_before_s = _idle_s()
         log = LOGS / f"{name}.log"
         print(f"== {name} begins at {began} s", flush=True)
         code = await _execute(shlex.split(command), log, environment)
@@ -55,9 +58,20 @@ class Run:
         seconds = self.seconds() - began
         print(f"\n== {name} {result} after {seconds} s\n$ {command}")
         print(log.read_text(errors="replace"), flush=True)
-        self.summary.append(f"{name:24}{began:>8}{seconds:>9}  {result}")
+        idle = (_idle_s() - idle_before_s) / stages.PROCESSORS / max(seconds, 1)
+        self.summary.append(f"{name:24}{began:>8}{seconds:>9}{idle:>7.0%}  {result}")
         if code:
             self.failed.append(name)
+
+
+def _idle_s() -> float:
+    """Return the total time for which the machine's processors have been idle."""
+    return float(Path("/proc/uptime").read_text().split()[1])
+
+
+def _select(lanes: list[stages.Lane], names: list[str]) -> list[stages.Lane]:
+    """Return the lanes with only the named stages, or with all stages if none is named."""
+    return [{name: lane[name] for name in lane if name in names or not names} for lane in lanes]
 
 
 def _reasons(log: Path) -> list[str]:
@@ -80,32 +94,41 @@ async def _execute(command: list[str], log: Path, environment: dict[str, str]) -
         raise
 
 
-def main() -> int:
+def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.support.runner", description=__doc__)
-    parser.add_argument("parts", nargs="+", choices=["basic", "further"])
+    parser.add_argument("parts", nargs="+", choices=list(PARTS))
     parser.add_argument(
         "--seed",
         type=int,
         default=1,
         help="decides the tests' order, Hypothesis' examples and the simulated elections",
     )
+    parser.add_argument(
+        "--stages", nargs="*", default=[], metavar="NAME", help="run only these stages"
+    )
     options = parser.parse_args()
-    if "further" in options.parts and (advice := needs.all_advice()):
-        print(
-            "`make test-all` needs programs that are not installed. Run:\n", *advice, sep="\n    "
-        )
+    names = [name for part in options.parts for lane in PARTS[part](options.seed) for name in lane]
+    if unknown := [name for name in options.stages if name not in names]:
+        parser.error(f"There is no stage {unknown[0]}. Choose from {', '.join(names)}.")
+    return options
+
+
+def main() -> int:
+    options = _parse_arguments()
+    if options.parts != ["basic"] and (advice := needs.all_advice()):
+        print("These tests need programs that are not installed. Run:\n", *advice, sep="\n    ")
         return 2
     LOGS.mkdir(parents=True, exist_ok=True)
     print(f"The seed is {options.seed}. The stages write to {LOGS}.")
     run = Run()
-    environment = {"RAFTDJANGO_SKIP_NOTHING": "1", "RAFTDJANGO_SEED": str(options.seed)}
-    if "basic" in options.parts:
-        asyncio.run(run.run(stages.basic(options.seed), environment | {needs.ONLY_PYTHON: "1"}))
-    if "further" in options.parts:
-        asyncio.run(run.run(stages.further(options.seed), environment))
+    for part in options.parts:
+        environment = {"RAFTDJANGO_SKIP_NOTHING": "1", "RAFTDJANGO_SEED": str(options.seed)}
+        if part == "basic":
+            environment[needs.ONLY_PYTHON] = "1"
+        asyncio.run(run.run(_select(PARTS[part](options.seed), options.stages), environment))
     for name in run.failed:
         print(f"\n== Why {name} failed", *_reasons(LOGS / f"{name}.log"), sep="\n")
-    print(f"{'stage':24}{'began':>8}{'seconds':>9}", *run.summary, sep="\n")
+    print(f"{'stage':24}{'began':>8}{'seconds':>9}{'idle':>7}", *run.summary, sep="\n")
     result = f"Failed: {', '.join(run.failed)}" if run.failed else "All stages passed"
     print(f"{result}. The run took {run.seconds()} s.")
     return 1 if run.failed else 0

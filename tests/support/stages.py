@@ -1,4 +1,4 @@
-"""The stages of `make test` and `make test-all`, which `runner.py` runs."""
+"""The stages of `make test`, `make test-all` and `make test-release`, which `runner.py` runs."""
 
 from __future__ import annotations
 
@@ -10,6 +10,10 @@ from tests import LOGS
 
 PROCESSORS = os.cpu_count() or 1
 PYTHON = shlex.quote(sys.executable)
+CLUSTERS_AT_ONCE = 4
+"""A test of a real cluster mostly waits for timers, and uses about a quarter of a processor."""
+SAMPLE = 8
+"""With other versions, CI runs one test in this many. The checks of a release run all."""
 
 Lane = dict[str, str]
 """The names and commands of stages that run one after the other."""
@@ -19,11 +23,23 @@ def _seeds(seed: int) -> str:
     return f"--randomly-seed={seed} --hypothesis-seed={seed}"
 
 
+def _report(stage: str) -> str:
+    """Return the option that logs each test's duration."""
+    return f"--junitxml={shlex.quote(str(LOGS / f'{stage}.xml'))}"
+
+
 def _selection(stage: str, seed: int, markers: str, options: str) -> Lane:
-    """Return a stage that runs the tests with these markers, and logs each test's duration."""
-    report = shlex.quote(str(LOGS / f"{stage}.xml"))
-    pytest = f"{PYTHON} -m pytest --durations=15 {_seeds(seed)}"
-    return {stage: f"{pytest} --junitxml={report} -m '({markers}) and not slow' {options}"}
+    """Return a stage that runs the tests with these markers."""
+    pytest = f"{PYTHON} -m pytest --durations=15 {_seeds(seed)} {_report(stage)}"
+    return {stage: f"{pytest} -m '({markers}) and not slow' {options}"}
+
+
+def _other_versions(seed: int, variables: str = "") -> Lane:
+    return {
+        "newest-versions": f"make test-newest {variables} ARGS='{_seeds(seed)}'",
+        "lowest-versions": f"make test-lowest {variables} ARGS=--hypothesis-seed={seed}",
+        "old-sqlite": f"make test-old-sqlite {variables} ARGS='{_seeds(seed)}'",
+    }
 
 
 def basic(seed: int) -> list[Lane]:
@@ -31,9 +47,11 @@ def basic(seed: int) -> list[Lane]:
     in_process = "(smoke or not extended) and not (cluster or needs)"
     smoke = "cluster and smoke and not needs"
     return [
-        _selection("in-process", seed, in_process, f"-n {PROCESSORS}"),
+        _selection("in-process", seed, in_process, f"--quick-modules -n {PROCESSORS}"),
+        _selection(
+            "clusters-smoke", seed, smoke, "--quick-modules -n 2 --dist loadfile tests/system"
+        ),
         {"check": "make check"},
-        _selection("clusters-smoke", seed, smoke, "-n 2 --dist loadfile tests/system"),
         {"django": f"{PYTHON} -m tests.system.django_suite quick"},
     ]
 
@@ -42,25 +60,32 @@ def further(seed: int) -> list[Lane]:
     """Return the stages that are slow, or need services, other projects or other versions."""
     clusters = "needs or (cluster and not smoke)"
     extended = "extended and not (smoke or cluster or needs)"
+    return [
+        # The hosts would leave the clusters too little processor time, so they share a lane.
+        _selection("clusters", seed, clusters, f"-n {CLUSTERS_AT_ONCE} --dist loadfile")
+        | {"hosts": f"{PYTHON} -m tests.system.hosts --brief"},
+        _selection("in-process-extended", seed, extended, f"-n {PROCESSORS}"),
+        {"django-rest": f"{PYTHON} -m tests.system.django_suite rest"},
+        {"sites": f"{PYTHON} -m tests.system.sites brief"},
+        {"third-party": f"{PYTHON} -m tests.system.third_party brief"},
+        {"django-live": f"{PYTHON} -m tests.system.django_suite --live brief"},
+        *({name: command} for name, command in _other_versions(seed, f"SAMPLE={SAMPLE}").items()),
+        {"celery": f"{PYTHON} -m tests.system.celery_suite brief"},
+        {"two-hours": f"{PYTHON} -m tests.system.celery.two_hours --minutes 25 --between-s 4"},
+        {"docs": "make docs"},
+        {"django-unverified": f"{PYTHON} -m tests.system.django_suite --unverified basic"},
+    ]
+
+
+def release(seed: int) -> list[Lane]:
+    """Return the stages that a release needs besides those of CI. Each uses the whole machine."""
     unverified = "backends basic bulk_create get_or_create transactions update"
     return [
-        _selection("clusters", seed, clusters, "-n 3 --dist loadfile"),
-        _selection("in-process-extended", seed, extended, f"-n {PROCESSORS}"),
-        {"hosts": f"{PYTHON} -m tests.system.hosts --brief"},
-        {"newest-versions": f"make test-newest ARGS='{_seeds(seed)}'"},
-        # These stages spend much time waiting. They share a lane, so that they never run together
-        # and leave the processors idle.
         {
-            "celery": f"{PYTHON} -m tests.system.celery_suite brief",
-            "two-hours": f"{PYTHON} -m tests.system.celery.two_hours --minutes 25 --between-s 4",
-        },
-        {
-            "sites": f"{PYTHON} -m tests.system.sites brief",
-            "django-live": f"{PYTHON} -m tests.system.django_suite --live brief",
-            "third-party": f"{PYTHON} -m tests.system.third_party brief",
-        },
-        {"django-rest": f"{PYTHON} -m tests.system.django_suite rest"},
-        {"lowest-versions": f"make test-lowest ARGS=--hypothesis-seed={seed}"},
-        {"old-sqlite": f"make test-old-sqlite ARGS='{_seeds(seed)}'"},
-        {"django-unverified": f"{PYTHON} -m tests.system.django_suite --unverified {unverified}"},
+            "dist": "make dist",
+            **_other_versions(seed),
+            "django-unverified": f"{PYTHON} -m tests.system.django_suite --unverified {unverified}",
+            "slow": f"make test-slow {shlex.quote(f'ARGS={_seeds(seed)} ' + _report('slow'))}",
+            "hosts": "make test-hosts",
+        }
     ]

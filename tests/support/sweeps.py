@@ -1,4 +1,4 @@
-"""Divides a sweep over seeds or steps: CI runs a sample, and `make test-slow` runs the rest."""
+"""Divides many similar tests into a sample, which CI runs, and the rest, which is marked slow."""
 
 from collections import Counter
 
@@ -18,11 +18,26 @@ def with_strides(*values: object, quick: int) -> list[object]:
     return [(*values, quick), pytest.param(*values, 1, marks=pytest.mark.slow)]
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--sample",
+        type=int,
+        default=1,
+        metavar="N",
+        help="mark all but every Nth test of each module as slow",
+    )
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Apply the `sampled` marker. This hook gets the cases before their order is shuffled."""
+    """Apply `sampled` and `--sample`. This hook gets the tests before their order is shuffled."""
     if marker := item.get_closest_marker("sampled"):
-        counts = item.config.stash.setdefault(_CASE_COUNTS, Counter())
-        test = item.nodeid.partition("[")[0]
-        if counts[test] % marker.kwargs["every"]:
-            item.add_marker(pytest.mark.slow)
-        counts[test] += 1
+        _sample(item, item.nodeid.partition("[")[0], marker.kwargs["every"])
+    if not item.get_closest_marker("slow"):
+        _sample(item, str(item.path), item.config.option.sample)
+
+
+def _sample(item: pytest.Item, group: str, every: int) -> None:
+    counts = item.config.stash.setdefault(_CASE_COUNTS, Counter())
+    if counts[group] % every:
+        item.add_marker(pytest.mark.slow)
+    counts[group] += 1

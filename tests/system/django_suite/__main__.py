@@ -74,6 +74,10 @@ QUICK = ["basic", "bulk_create", "delete_regress", "transaction_hooks", "update"
 """The labels that `make test` runs."""
 GROUPS = {"quick": QUICK, "rest": [label for label in LABELS if label not in QUICK]}
 LONGEST = ["cache", "migrations", "serializers", "servers", "schema", "delete"]
+FLUSHING = ["backends", "fixtures", "test_utils", "transaction_hooks", "transactions"]
+"""Labels that often flush the database, which is much slower with the tables of other labels."""
+BATCH_SIZE = 6
+"""The other labels share processes, because most take less time than starting one."""
 PROCESSES = {"cache": 6}
 """The number of processes for labels whose tests mostly wait, for example for a cache timeout."""
 
@@ -85,9 +89,9 @@ def fetch() -> Path:
 
 @dataclass(frozen=True)
 class Run:
-    """The result of running one label."""
+    """The result of running some labels in one process."""
 
-    label: str
+    labels: list[str]
     code: int
     output: str
     seconds: float
@@ -117,12 +121,19 @@ def environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": path}
 
 
-def run_label(directory: Path, label: str, options: list[str]) -> Run:
-    """Run one label separately, because flushing the tables of all labels is much slower."""
-    options = [f"--parallel={PROCESSES.get(label, 1)}", *options]
+def batches(labels: list[str]) -> list[list[str]]:
+    """Divide the labels among processes, slowest first."""
+    alone = [label for label in LONGEST + FLUSHING if label in labels]
+    short = [label for label in labels if label not in alone]
+    starts = range(0, len(short), BATCH_SIZE)
+    return [[label] for label in alone] + [short[start : start + BATCH_SIZE] for start in starts]
+
+
+def run_batch(directory: Path, labels: list[str], options: list[str]) -> Run:
+    options = [f"--parallel={PROCESSES.get(labels[0], 1)}", *options]
     began = time.monotonic()
     done = subprocess.run(
-        command([label], options),
+        command(labels, options),
         cwd=directory,
         env=environment(),
         stdout=subprocess.PIPE,
@@ -130,29 +141,28 @@ def run_label(directory: Path, label: str, options: list[str]) -> Run:
         text=True,
         check=False,
     )
-    return Run(label, done.returncode, done.stdout, time.monotonic() - began)
+    return Run(labels, done.returncode, done.stdout, time.monotonic() - began)
 
 
 def run_labels(directory: Path, labels: list[str], options: list[str]) -> int:
-    """Run the labels in parallel, slowest first, and return the exit code."""
-    ordered = sorted(labels, key=lambda label: LONGEST.index(label) if label in LONGEST else 99)
+    """Run the labels in parallel, and return the exit code."""
     # Use one more thread than there are processors, because some tests mostly wait.
     with ThreadPoolExecutor((os.cpu_count() or 1) + 1) as pool:
         runs = []
         for future in as_completed(
-            pool.submit(run_label, directory, label, options) for label in ordered
+            pool.submit(run_batch, directory, batch, options) for batch in batches(labels)
         ):
             run = future.result()
             runs.append(run)
             status = "failed" if run.code else "passed"
-            line = f"{run.label:24} {status}: {run.tests} tests, {run.skipped} skipped"
+            line = f"{' '.join(run.labels):24} {status}: {run.tests} tests, {run.skipped} skipped"
             print(f"{line}, {run.seconds:.1f} s", flush=True)
             if run.code:
                 print(run.output, flush=True)
-    failed = [run.label for run in runs if run.code or not run.tests]
+    failed = [" ".join(run.labels) for run in runs if run.code or not run.tests]
     tests = sum(run.tests for run in runs)
     skipped = sum(run.skipped for run in runs)
-    print(f"Django's own suite: {len(runs)} labels, {tests} tests, {skipped} skipped.")
+    print(f"Django's own suite: {len(labels)} labels, {tests} tests, {skipped} skipped.")
     print(f"Failed: {', '.join(failed)}." if failed else "All passed.")
     return 1 if failed else 0
 

@@ -75,7 +75,6 @@ HOSTING_LAYERS = [
     "deploy",
 ]
 SHARED = {
-    "raftdjango.hosting.deploy.remote.inspection": ("raftdjango.ops.health.logins",),
     "raftdjango.hosting.deploy.remote.paths": ("raftdjango.",),
     "raftdjango.hosting.deploy.remote.site": ("raftdjango.ops.health.",),
     "raftdjango.management.migration_lease": ("raftdjango.hosting.cutover.",),

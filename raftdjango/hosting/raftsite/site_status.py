@@ -8,7 +8,7 @@ from raftdjango.hosting.deploy.remote import commands
 from raftdjango.hosting.deploy.remote.releases import parse_json
 from raftdjango.hosting.deploy.remote.system import quote_output
 from raftdjango.hosting.raftsite.relay import advice_variables
-from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.node.problems import Problem
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.wire.status import Health, MemberState
 
@@ -31,11 +31,10 @@ class Answer(NamedTuple):
     def raftnode_states(self) -> dict[str, str]:
         return {row["id"]: row["state"] for row in reversed(self.summary["machines"])}
 
-    def kinds_of(self, node: str) -> set[ProblemKind]:
-        """Return the kinds of the problems that this answer reports for a machine."""
+    def problems_of(self, node: str) -> list[Problem]:
+        """Return the problems that this answer reports for a machine."""
         problems = map(Problem.from_health_json, self.summary["problems"])
-        kinds = {problem.kind for problem in problems if problem.machine == node}
-        return kinds | {ProblemKind.DOWN} if self.reports_down(node) else kinds
+        return [problem for problem in problems if problem.machine == node]
 
     def reports_down(self, node: str) -> bool:
         """Return whether a problem in this answer says that a machine's raftnode is down."""

@@ -10,9 +10,8 @@ from raftdjango.hosting.deploy.remote import inspection
 from raftdjango.hosting.raftsite.site_status import Answer, ask
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.checks import check_logins
-from raftdjango.ops.health.logins import Login
 from raftdjango.ops.health.overview import Overview
+from raftdjango.ops.health.services import describe_stopped_unit
 from raftdjango.ops.health.site_view import UNKNOWN_HEALTH, build_site_view
 from raftdjango.ops.health.verdict import add_problems, from_json, to_json
 from raftdjango.ops.subcommands.formatting import UNKNOWN, format_table
@@ -48,11 +47,14 @@ def show_status(session: Session, dialog: Dialog) -> Outcome:
     session.warns_of_failures = False
     reports: dict[str, Report] = {}
     answer = _no_answer()
+    unreported: list[Problem] = []
     # The session raises an error if every machine has failed, but it records each failure.
     with session.console.working("Checking the site"), suppress(OperationAborted):
         reports = session.ask_all(lambda machine: machine.call(inspection.get_report))
         answer = _ask_best_machine(session, reports)
-    site = _combine(session, reports, answer)
+        for machine in session.machines():
+            unreported += _find_unreported(machine, reports[machine.node], answer)
+    site = _combine(session, reports, answer, unreported)
     result = to_json(site) | {
         "survives": answer.summary["survives"],
         "reported_by": answer.node,
@@ -100,25 +102,57 @@ def _no_answer() -> Answer:
     return Answer(node=None, summary=to_json(build_site_view([overview])))
 
 
-def _combine(session: Session, reports: dict[str, Report], answer: Answer) -> SiteView:
+def _find_unreported(machine: Machine, report: Report, answer: Answer) -> list[Problem]:
+    """Return the problems of a machine that is not working, if the answer has none for it.
+
+    The answer has the other machines' recorded results, which can be a minute old, so the machine
+    runs its checks now. Those ignore a disabled unit, and a web server that runs but doesn't serve.
+    """
+    node = machine.node
+    if _is_working(report) or answer.problems_of(node) or answer.reports_down(node):
+        return []
+    with suppress(OperationAborted):
+        if node != answer.node and (problems := ask(machine).problems_of(node)):
+            return problems
+    if stopped := report["stopped_units"]:
+        return [describe_stopped_unit(unit, node) for unit in stopped]
+    if _should_serve(report) and not report["is_raftnode_ready"]:
+        return []  # The state of the cluster explains that.
+    problem = describe_stopped_unit(machine.site.web_unit, node)
+    text = f"The web server on {node} is not serving visitors."
+    return [replace(problem, code=ProblemKind.WEB_SERVER.code, text=text)]
+
+
+def _combine(
+    session: Session, reports: dict[str, Report], answer: Answer, unreported: list[Problem]
+) -> SiteView:
     problems = [
         Problem.create(ProblemKind.UNAVAILABLE_MACHINE, machine=node)
         for node in session.failures
         if answer.node and not answer.reports_down(node)
     ]
-    logins = [
-        Login(session.config.site(node), report, answer.kinds_of(node))
-        for node, report in reports.items()
-    ]
-    return check_logins(add_problems(from_json(answer.summary), problems), logins)
+    problems += unreported
+    if _has_mixed_releases(reports):
+        advice = f"Unless a deploy is in progress, run '{site_command('deploy')}'."
+        problems.append(Problem.create(ProblemKind.DIFFERENT_RELEASES, advice))
+    return add_problems(from_json(answer.summary), problems)
+
+
+def _should_serve(report: Report) -> bool:
+    return report["maintenance"] is None and not report["has_missed_deploy"]
+
+
+def _is_working(report: Report) -> bool:
+    return _should_serve(report) and report["is_in_service"] and not report["stopped_units"]
+
+
+def _has_mixed_releases(reports: dict[str, Report]) -> bool:
+    return len({report["release"] for report in reports.values() if _should_serve(report)}) > 1
 
 
 def _are_in_service(reports: dict[str, Report]) -> bool:
-    return len({report["release"] for report in reports.values()}) <= 1 and all(
-        report["is_in_service"]
-        and report["maintenance"] is None
-        and not (report["stopped_units"] or report["failed_runs"] or report["has_missed_deploy"])
-        for report in reports.values()
+    return not _has_mixed_releases(reports) and all(
+        _is_working(report) and not report["failed_runs"] for report in reports.values()
     )
 
 

@@ -7,7 +7,6 @@ The status, its JSON, the admin, the metrics and the emails then report those pr
 * The status and the admin run the checks that they can afford, and take the remaining results,
   including those of the other machines, from the raftnode (see `check_site()`).
 * The metrics show the recorded results (see `node/status/site_checks.py`).
-* `raftdjango status` also repeats the checks that have `at_login` (see `check_logins()`).
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ from raftdjango.conf import get_settings
 from raftdjango.consistency import local
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.site_checks import problems_by_check
-from raftdjango.ops.health import backup_age, logins, proxies, services
+from raftdjango.ops.health import backup_age, proxies, services
 from raftdjango.ops.health.verdict import add_problems
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping
 
     from raftdjango.ops.health.services import Findings
     from raftdjango.ops.health.site_view import SiteView
@@ -68,8 +67,6 @@ class Check:
     recovery: str = ""
     affects_exit_status: bool = False
     """Whether `status --check` fails. Scripts wait on it, so never set this for a new check."""
-    at_login: Callable[[Sequence[logins.Login]], Iterable[Problem]] | None = None
-    """Repeats the check with what a command has seen by logging in to the machines."""
     targets: Callable[[], Iterable[str]] | None = None
     target: str = ""
     """The machine or job to inspect. `list_checks()` sets this field."""
@@ -108,7 +105,6 @@ CHECKS = (
         },
         recovery="The web server has recovered on {}",
         affects_exit_status=True,
-        at_login=logins.check_web_servers,
     ),
     Check(
         "proxy",
@@ -133,7 +129,6 @@ CHECKS = (
             ProblemKind.OUTDATED_RELEASE: "{} has missed a deploy",
         },
         recovery="The release on {} fits the data again",
-        at_login=logins.check_releases,
     ),
     Check(
         "unit",
@@ -142,7 +137,6 @@ CHECKS = (
         Scope.THIS_MACHINE,
         alerts={ProblemKind.STOPPED_UNIT: "A service is not running on {}"},
         recovery="The services have recovered on {}",
-        at_login=logins.check_units,
     ),
     Check(
         "task",
@@ -212,23 +206,6 @@ def check_site(site: SiteView, results: Results | None = None) -> SiteView:
     if results is None:
         results = run_checks(site, Cost.QUICK)
     return add_problems(site, merge_results(site, results))
-
-
-def check_logins(site: SiteView, machines: Sequence[logins.Login]) -> SiteView:
-    """Return the site's health, with the problems that only the logins to its machines reveal."""
-    known_texts = {problem.text for problem in site.problems}
-    # Such a problem explains everything else that is wrong with its machine.
-    explained = {
-        login.site.node for login in machines if login.known_kinds & logins.OUT_OF_SERVICE_KINDS
-    }
-    found = [
-        problem
-        for check in CHECKS
-        if check.at_login
-        for problem in check.at_login(machines)
-        if problem.text not in known_texts and problem.machine not in explained
-    ]
-    return add_problems(site, sorted(found, key=lambda problem: problem.kind.value))
 
 
 def merge_results(site: SiteView, results: Results) -> list[Problem]:

@@ -7,7 +7,7 @@ from django.core.management import CommandError
 from raftdjango.management.commands import raftsite
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health.overview import Overview
-from raftdjango.ops.health.services import describe_stopped_unit
+from raftdjango.ops.health.services import describe_maintenance, describe_stopped_unit
 from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.ops.health.verdict import add_problems, to_json
 from tests.raftdjango.admin.statuses import member, status
@@ -73,9 +73,9 @@ def test_raftsite_keeps_its_reasons_to_fail(hosts, exit_status, backup):
 
 
 def test_a_stopped_service_is_listed_once_whether_or_not_it_was_recorded(hosts):
-    web_server = Problem.create(ProblemKind.WEB_SERVER, machine="n1")
-    answer(hosts[0], web_server, describe_stopped_unit("shop-celery.service", "n1"))
-    for host in hosts:
+    for host, node in zip(hosts, ["n1", "n2"], strict=True):
+        web_server = Problem.create(ProblemKind.WEB_SERVER, machine=node)
+        answer(host, web_server, describe_stopped_unit("shop-celery.service", node))
         host.write("states/shop-web.service", "failed")
         host.write("states/shop-celery.service", "inactive")
     hosts[1].install(NEW)
@@ -85,9 +85,26 @@ def test_a_stopped_service_is_listed_once_whether_or_not_it_was_recorded(hosts):
     ]
 
 
+@pytest.mark.parametrize(
+    ("file", "text", "code"),
+    [
+        ("states/shop-celery.service", "inactive", "stopped_unit"),
+        ("var/lib/shop.maintenance", "", "web_server"),
+    ],
+)
+def test_a_machine_that_is_not_working_fails_the_command_although_no_check_says_why(
+    hosts, file, text, code
+):
+    answer(hosts[0])
+    hosts[1].on_manage("exit 1")
+    hosts[1].write(file, text)
+    assert read_problems() == [(code, "n2")]
+
+
 def test_a_lost_machine_and_a_maintenance_page_are_one_problem_each(hosts):
     hosts[1].go_down()
-    answer(hosts[0], cluster=status(member("n2", state="down")))
+    maintenance = describe_maintenance("A migration failed.", "n1")
+    answer(hosts[0], maintenance, cluster=status(member("n2", state="down")))
     hosts[0].write("states/shop-celery.service", "inactive")
     hosts[0].write("var/lib/shop.maintenance", "A migration failed.\n")
     assert read_problems() == [("down", "n2"), ("maintenance", "n1")]

@@ -1,11 +1,17 @@
 """Machines that `raftsite` reaches with the real `ssh`. Each is a directory, without systemd."""
 
+import io
 import json
 import os
+import py_compile
 import re
 import shlex
 import sys
+import zipfile
 from contextlib import closing
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import paramiko
 from django.core.management import call_command
@@ -13,12 +19,14 @@ from django.core.management import call_command
 from raftdjango import __version__
 from raftdjango.hosting.deploy import machine
 from raftdjango.hosting.deploy.config import Config
+from raftdjango.hosting.deploy.remote import bundle
 from raftdjango.hosting.raftsite import manage
 from raftdjango.management.commands import raftsite
 from tests.raftdjango.hosting.deploy.ssh_server import REMOTE_PYTHON, Server, configure_client
 
 OLD = "a" * 12
 NEW = "b" * 12
+UNCHECKED = py_compile.PycInvalidationMode.UNCHECKED_HASH
 CONFINE = """
 import os, pathlib, pwd, shutil, subprocess
 from remote import paths, site, system
@@ -35,7 +43,6 @@ commands.process_options = lambda user, cwd, environment: {"env": os.environ | e
 inspection.PAGE_SIZE = 2
 probes.web_status = lambda site: "ok"
 probes.is_serving = lambda site: True
-probes.web_status = lambda site: "ok"
 probes.raftnode_problem = lambda site: system.read_text(root / "states/shop-raftnode.service")
 survey.get_state = lambda site, packages: {"env_file": system.read_text(site.env_file)}
 """
@@ -130,6 +137,17 @@ class Host:
         return list(self.root.glob("var/lib/shop.transfers/*"))
 
 
+@cache
+def compiled_bundle(pack=bundle.pack):
+    """Return the `remote` package with bytecode, because compiling it is most of a login's cost."""
+    buffer = io.BytesIO(pack())
+    with zipfile.ZipFile(buffer, "a") as archive, TemporaryDirectory() as directory:
+        for source in Path(bundle.__file__).parent.glob("*.py"):
+            bytecode = py_compile.compile(source, f"{directory}/pyc", invalidation_mode=UNCHECKED)
+            archive.write(bytecode, f"remote/{source.name}c")
+    return buffer.getvalue()
+
+
 def start_hosts(directory, monkeypatch, cleanup, count=2):
     client = configure_client(directory, monkeypatch)
     (client / "trust.conf").write_text("StrictHostKeyChecking accept-new\n")
@@ -145,8 +163,10 @@ def start_hosts(directory, monkeypatch, cleanup, count=2):
     monkeypatch.setattr(raftsite, "read_config", lambda: config)
     monkeypatch.setattr("raftdjango.cli.context.read_config", lambda: config)
     monkeypatch.setattr(machine.Machine, "check_system", lambda self: True)
-    monkeypatch.setattr(machine, "PYTHON", REMOTE_PYTHON)
-    monkeypatch.setattr(manage, "PYTHON", sys.executable)
+    # The interpreter starts faster outside the virtual environment.
+    for module in (machine, manage):
+        monkeypatch.setattr(module, "PYTHON", os.path.realpath(REMOTE_PYTHON))
+    monkeypatch.setattr(bundle, "pack", compiled_bundle)
     bootstrap = machine.BOOTSTRAP.replace("from remote", f"exec({CONFINE!r}); from remote")
     monkeypatch.setattr(machine, "BOOTSTRAP", bootstrap)
     relocate = '[1])); command[0] = os.environ["MACHINE"] + command[0];'

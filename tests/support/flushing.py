@@ -45,9 +45,19 @@ def _unreplicated(alias: str) -> Iterator[sqlite3.Connection]:
     with closing(sqlite3.connect(path, uri=True)) as database, database:
         database.execute("PRAGMA synchronous = OFF")
         database.execute("BEGIN IMMEDIATE")
+        schema_version = database.execute("PRAGMA schema_version").fetchone()
         yield database
-    if is_replicated:
+        has_new_schema = database.execute("PRAGMA schema_version").fetchone() != schema_version
+        has_changed = has_new_schema or database.total_changes > 0
+    if is_replicated and has_changed:
         InProcessCluster.of(path).notify_connections()
+
+
+def create_tables(*statements: str, using: str = DEFAULT_DB_ALIAS) -> None:
+    """Execute these CREATE statements outside the log."""
+    with _unreplicated(using) as database:
+        for sql in statements:
+            database.execute(sql)
 
 
 def drop_tables(*names: str, using: str = DEFAULT_DB_ALIAS) -> None:

@@ -11,8 +11,14 @@ from django.urls import re_path
 from raftdjango.checks import check_public_files
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.storage import tables
+from tests.raftdjango.storage.conftest import file_tables
 
-pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["default", "other"])]
+__all__ = ["file_tables"]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.django_db(databases=["default", "other"]),
+    pytest.mark.usefixtures("file_tables"),
+]
 MIDDLEWARE = "raftdjango.middleware.PublicFilesMiddleware"
 NAMES = ["pub/a.txt", "pub/b/ü %41?.txt", "public/a.txt", "pub.txt", "invoices/1.txt"]
 

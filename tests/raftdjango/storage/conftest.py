@@ -2,6 +2,8 @@ import pytest
 from django.core.files.storage import storages
 
 from raftdjango.storage import bucket
+from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, SCHEMA, UNUSED_TABLE
+from tests.support.flushing import create_tables, drop_tables
 
 
 @pytest.fixture
@@ -15,3 +17,11 @@ def storage(settings, monkeypatch):
     config = {"BACKEND": "raftdjango.storage.ReplicatedStorage", "OPTIONS": {"database": "other"}}
     settings.STORAGES = {**settings.STORAGES, "default": config}
     return storages["default"]
+
+
+@pytest.fixture(scope="module")
+def file_tables(django_db_setup):
+    """Create the storage's tables once, since the rollback after each test would remove them."""
+    create_tables(*SCHEMA, using="other")
+    yield
+    drop_tables(FILE_TABLE, CHUNK_TABLE, UNUSED_TABLE, using="other")

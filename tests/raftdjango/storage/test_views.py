@@ -10,7 +10,11 @@ from rest_framework.request import Request
 
 from raftdjango.storage import serve, views
 
-pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["default", "other"])]
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.django_db(databases=["default", "other"]),
+    pytest.mark.usefixtures("file_tables"),
+]
 DATA = b"0123456789abcdefghij"
 
 

@@ -39,6 +39,7 @@ from tests.support.fake_status import (
     raftnode_says,
     with_health,
 )
+from tests.support.harness.forked_python import run_python_text
 
 pytestmark = [
     pytest.mark.extended,
@@ -342,14 +343,10 @@ def test_verbosity_is_parsed_before_or_after_the_subcommand(arguments: list[str]
 def test_shell_sees_exit_code_2(arguments: list[str], tmp_path: Path) -> None:
     """A usage error and a missing raftnode both cause exit status 2, without a traceback."""
     environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "demo_site.settings"}
-    done = subprocess.run(
-        [sys.executable, "manage.py", "raftctl", *arguments],
+    done = run_python_text(
+        ["manage.py", "raftctl", *arguments],
         env={**environment, "DEMO_FOLDER": str(tmp_path), "DEMO_ENGINE": ""},
         cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
     )
     assert done.returncode == 2, done.stderr
     assert done.stdout == ""

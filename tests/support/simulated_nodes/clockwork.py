@@ -29,6 +29,26 @@ class Violation(Exception):
     """An invariant was violated."""
 
 
+class Callback:
+    """A scheduled call. It replaces `asyncio.Handle`, whose support for debugging is expensive."""
+
+    __slots__ = ("arguments", "context", "function", "is_cancelled", "process")
+
+    def __init__(self, function, arguments: tuple, context: contextvars.Context | None) -> None:
+        self.function = function
+        self.arguments = arguments
+        self.context = contextvars.copy_context() if context is None else context
+        self.process = self.context.get(PROCESS)
+        self.is_cancelled = False
+
+    def cancel(self) -> None:
+        self.is_cancelled = True
+        self.function = self.arguments = None
+
+    def cancelled(self) -> bool:
+        return self.is_cancelled
+
+
 class Process:
     """A simulated process. None of its callbacks or threads run after it has exited."""
 
@@ -36,13 +56,13 @@ class Process:
         self.name = name
         self.alive = True
         self.paused = False
-        self.held: list[asyncio.Handle] = []
+        self.held: list[Callback] = []
         """The callbacks that became due during a pause."""
         self.threads: dict[Thread, None] = {}
         self.connections: list = []
         """The SQLite and network connections to close when the process exits."""
         self._loop = loop
-        self._rate = rate
+        self.rate = rate
         """The speed of the process's clock."""
         self.context = contextvars.copy_context()
         self.context.run(PROCESS.set, self)
@@ -51,15 +71,11 @@ class Process:
         """Call a function in this process's context."""
         return self.context.copy().run(function, *arguments)
 
-    def clock_s(self, now_s: float) -> float:
-        return now_s * self._rate
-
-    def world_s(self, clock_s: float) -> float:
-        return clock_s / self._rate
-
     def after(self, delay_s: float, function, *arguments) -> None:
         """Schedule a call in this process."""
-        self.run(self._loop.call_later, delay_s, function, *arguments)
+        loop = self._loop
+        callback = Callback(function, arguments, self.context.copy())
+        loop.schedule(loop.now_s * self.rate + delay_s, callback)
 
     def resume(self) -> None:
         """Resume after a pause."""
@@ -89,7 +105,7 @@ class Loop(asyncio.AbstractEventLoop):
     def __init__(self, seed: object) -> None:
         self.rng = random.Random(f"loop {seed}")
         self.now_s = START_S
-        self.ready: deque[asyncio.Handle] = deque()
+        self.ready: deque[Callback] = deque()
         self.events = 0
         self.wakes_s = 0.001
         """The average delay before a thread starts or wakes."""
@@ -100,7 +116,7 @@ class Loop(asyncio.AbstractEventLoop):
         """The threads that belong to no process."""
         self._tasks: list[asyncio.Task] = []
         """Keeps all tasks alive, because collecting a task would run its `finally` clauses."""
-        self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
+        self._timers: list[tuple[float, int, Callback]] = []
         self._order = itertools.count()
 
     def __enter__(self) -> Self:
@@ -121,32 +137,38 @@ class Loop(asyncio.AbstractEventLoop):
         at_once = 0
         while not condition():
             if self.ready:
-                self._run_one(self.ready.popleft())
-                at_once += 1
-                if at_once > EVENTS_AT_ONCE_MAX:
-                    raise Violation("events keep occurring while time does not advance")
+                callback = self.ready.popleft()
             elif self._timers and self._timers[0][0] <= end_s:
-                due_s, _, handle = heapq.heappop(self._timers)
+                due_s, _, callback = heapq.heappop(self._timers)
                 if due_s > self.now_s:
                     self.now_s = due_s
                     at_once = 0
-                self.ready.append(handle)
             else:
                 self.now_s = end_s
                 return bool(condition())
+            if not callback.is_cancelled:
+                self._run_one(callback)
+            at_once += 1
+            if at_once > EVENTS_AT_ONCE_MAX:
+                raise Violation("events keep occurring while time does not advance")
         return True
 
-    def _run_one(self, handle: asyncio.Handle) -> None:
-        process = handle._context.get(PROCESS)
-        if handle.cancelled() or (process is not None and not process.alive):
-            return
-        if process is not None and process.paused:
-            process.held.append(handle)
-            return
+    def _run_one(self, callback: Callback) -> None:
+        process = callback.process
+        if process is not None:
+            if not process.alive:
+                return
+            if process.paused:
+                process.held.append(callback)
+                return
         self.events += 1
         self.is_in_event = True
         try:
-            handle._run()
+            callback.context.run(callback.function, *callback.arguments)
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as error:
+            self.call_exception_handler({"exception": error})
         finally:
             self.is_in_event = False
         if self.error is not None:
@@ -155,35 +177,35 @@ class Loop(asyncio.AbstractEventLoop):
 
     def time(self) -> float:
         process = PROCESS.get()
-        return self.now_s if process is None else process.clock_s(self.now_s)
+        return self.now_s if process is None else self.now_s * process.rate
 
     def call_soon(self, callback, *arguments, context=None):
-        handle = asyncio.Handle(callback, arguments, self, context)
-        self.ready.append(handle)
-        return handle
+        scheduled = Callback(callback, arguments, context)
+        self.ready.append(scheduled)
+        return scheduled
 
-    def call_soon_threadsafe(self, callback, *arguments, context=None):
-        return self.call_soon(callback, *arguments, context=context)
+    call_soon_threadsafe = call_soon
 
     def call_later(self, delay, callback, *arguments, context=None):
-        return self.call_at(self.time() + delay, callback, *arguments, context=context)
+        return self.schedule(self.time() + delay, Callback(callback, arguments, context))
 
     def call_at(self, when, callback, *arguments, context=None):
-        handle = asyncio.TimerHandle(when, callback, arguments, self, context)
-        process = handle._context.get(PROCESS)
-        due_s = when if process is None else process.world_s(when)
-        if due_s <= self.now_s and when > self.time():
+        return self.schedule(when, Callback(callback, arguments, context))
+
+    def schedule(self, when: float, callback: Callback) -> Callback:
+        """Schedule a callback for the time `when` on the clock of its process."""
+        rate = 1.0 if callback.process is None else callback.process.rate
+        due_s = when / rate
+        if due_s <= self.now_s:
             # Rounding could otherwise keep the process's clock from ever reaching `when`.
-            due_s = math.nextafter(self.now_s, math.inf)
-        heapq.heappush(self._timers, (max(due_s, self.now_s), next(self._order), handle))
-        return handle
+            is_ahead = when > self.now_s * rate
+            due_s = math.nextafter(self.now_s, math.inf) if is_ahead else self.now_s
+        heapq.heappush(self._timers, (due_s, next(self._order), callback))
+        return callback
 
     def in_the_world(self, delay_s: float, function, *arguments) -> None:
         """Schedule a call outside any process."""
-        contextvars.Context().run(self.call_at, self.now_s + delay_s, function, *arguments)
-
-    def _timer_handle_cancelled(self, handle) -> None:
-        pass
+        self.schedule(self.now_s + delay_s, Callback(function, arguments, contextvars.Context()))
 
     def create_future(self):
         return asyncio.Future(loop=self)
@@ -274,7 +296,7 @@ class Waiter:
     def __init__(self, thread: greenlet) -> None:
         self._thread = thread
         self._is_over = False
-        self.timer: asyncio.TimerHandle | None = None
+        self.timer: Callback | None = None
 
     def wait(self) -> None:
         """Run other threads and callbacks until this waiter is woken."""

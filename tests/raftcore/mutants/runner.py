@@ -126,7 +126,7 @@ def failing_tests(
         shutil.copy(ROOT / "tests/__init__.py", copy_root / "tests")
         (copy_root / "tests/conftest.py").write_text(_CONFTEST)
         # Use none of the project's pytest or Django settings. A mutant may make a test hang.
-        configuration = "[pytest]\ntimeout = 180\nmarkers =\n extended\n slow\n"
+        configuration = "[pytest]\ntimeout = 180\nmarkers =\n extended\n sampled\n slow\n"
         (copy_root / "pytest.ini").write_text(configuration)
         done = subprocess.run(
             [

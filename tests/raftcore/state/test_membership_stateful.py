@@ -6,7 +6,14 @@ from itertools import chain, combinations
 
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from raftcore import (
     AddLearner,
@@ -21,6 +28,7 @@ from raftcore import (
 )
 from raftcore.changes import after_joint, apply_changes
 from raftcore.codec import decode_membership, encode_membership
+from tests.support.hypothesis_profile import sweep_examples
 
 NAMES = "abcdefg"
 names = st.sampled_from(NAMES)
@@ -158,5 +166,7 @@ class MembershipMachine(RuleBasedStateMachine):
         assert decode_membership(encode_membership(self.membership)) == self.membership
 
 
-TestMembership = MembershipMachine.TestCase
-TestMembership.settings = settings(max_examples=150, stateful_step_count=20)
+@sweep_examples(150, quick=60)
+def test_membership_changes_follow_the_model(max_examples: int) -> None:
+    limits = settings(max_examples=max_examples, stateful_step_count=20)
+    run_state_machine_as_test(MembershipMachine, settings=limits)

@@ -90,11 +90,13 @@ class Story:
 
     def states(self) -> Iterator[State]:
         """Yield the valid states: after the acknowledged steps, and after the step in progress."""
-        for count in (self.acknowledged, self.acknowledged + 1):
-            twin = MemoryLog()
-            for step in self.steps[:count]:
-                step(twin)
-            yield state(twin)
+        twin = MemoryLog()
+        for step in self.steps[: self.acknowledged]:
+            step(twin)
+        yield state(twin)
+        if self.acknowledged < len(self.steps):
+            self.steps[self.acknowledged](twin)
+        yield state(twin)
 
     def check_and_resume(self, log: LogStore) -> None:
         """Assert that the log is in a valid state, and count the step in progress if it
@@ -123,12 +125,14 @@ def run_until_the_cut(directory: Path, story: Story, disk: PowerCutDisk) -> bool
     return False
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_power_cut_at_any_operation_loses_nothing_acknowledged(tmp_path: Path, seed: int) -> None:
+    steps = Story.drawn(random.Random(seed), snapshots=seed > 1).steps
     operations = 0
     while True:
         rng = random.Random(f"{seed} {operations}")
-        story = Story.drawn(random.Random(seed), snapshots=seed > 1)
+        story = Story(steps)
         directory = tmp_path / str(operations)
         disk = PowerCutDisk(operations)
         cut = run_until_the_cut(directory, story, disk)
@@ -143,7 +147,7 @@ def test_a_power_cut_at_any_operation_loses_nothing_acknowledged(tmp_path: Path,
     assert operations > 3 * len(story.steps)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@sweep_seeds(60, quick=30)
 def test_a_log_survives_one_power_cut_after_another(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     story = Story.drawn(rng)
@@ -161,10 +165,11 @@ def killed_at_each_operation(
     tmp_path: Path, seed: int
 ) -> Iterator[tuple[random.Random, Story, Path, PowerCutDisk]]:
     """Yield a log killed at each operation in turn, with its unsynced writes still cached."""
+    steps = Story.drawn(random.Random(seed), snapshots=seed > 1).steps
     operations = 0
     cut = True
     while cut:
-        story = Story.drawn(random.Random(seed), snapshots=seed > 1)
+        story = Story(steps)
         directory = tmp_path / str(operations)
         disk = PowerCutDisk(operations)
         cut = run_until_the_cut(directory, story, disk)

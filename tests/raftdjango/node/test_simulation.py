@@ -14,33 +14,24 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftdjango.backends.sqlite3 import watchdog
+from tests import ROOT
+from tests.support.harness.forked_python import run_python_text
 from tests.support.node.notes import form_with_notes
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.mistakes import MISTAKES, edited, noticed
 
+SIMULATOR = ("-m", "tests.support.simulated_nodes")
 
-def simulate(seeds: int, first: int = 0, *options: str, **environment: str) -> str:
-    """Run the simulator, assert that it succeeds, and return its output."""
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "tests.support.simulated_nodes",
-            str(seeds),
-            "--first",
-            str(first),
-            *options,
-        ],
-        env=os.environ | environment,
-        check=False,
-        capture_output=True,
-        text=True,
-    )
+
+def simulate(seeds: int, first: int = 0, *options: str) -> str:
+    """Run the simulator in one forked process, assert that it succeeds, and return its output."""
+    arguments = [*SIMULATOR, str(seeds), f"--first={first}", "--jobs=1", *options]
+    done = run_python_text(arguments, cwd=ROOT)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
-@pytest.mark.parametrize(("seeds", "first"), [(2, 0), pytest.param(6, 2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("seeds", "first"), [(2, 0), pytest.param(4, 4, marks=pytest.mark.slow)])
 def test_guarantees_hold_under_random_faults(seeds, first):
     assert "writes acknowledged" in simulate(seeds, first)
 
@@ -97,9 +88,20 @@ def test_no_raftnode_reads_the_real_clock():
 
 @pytest.mark.slow
 def test_a_seed_can_be_repeated():
-    # The runs must be identical, regardless of the iteration order of sets of strings.
-    first, again = (simulate(1, 2, PYTHONHASHSEED=hashes) for hashes in "12")
-    assert first.splitlines()[1:] == again.splitlines()[1:]
+    def coverage(hash_seed: str, jobs: int) -> list[str]:
+        done = subprocess.run(
+            [sys.executable, *SIMULATOR, "2", "--first=2", f"--jobs={jobs}"],
+            env=os.environ | {"PYTHONHASHSEED": hash_seed},
+            check=False,
+            capture_output=True,
+            text=True,
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return sorted(done.stdout.splitlines()[1:])
+
+    # The runs must be identical, regardless of the iteration order of sets of strings, and of the
+    # seeds that a process has run before.
+    assert coverage("1", jobs=1) == coverage("2", jobs=2)
 
 
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.name)

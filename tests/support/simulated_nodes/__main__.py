@@ -10,10 +10,15 @@ import os
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable, Generator
+from contextlib import closing
 from functools import partial
 from multiprocessing import get_context
 
-from tests.support.simulated_nodes.one_seed import run_one
+from tests.support.simulated_nodes.one_seed import Result, run_one
+
+SEEDS_PER_PROCESS = 50
+"""Processes are replaced regularly to free the resources that killed nodes leave open."""
 
 
 def main() -> int:
@@ -32,12 +37,10 @@ def main() -> int:
     failures = 0
     seeds = range(options.first, options.first + options.seeds)
     jobs = min(options.jobs or os.cpu_count() or 1, options.seeds)
-    # Replace pool processes regularly to free the resources that killed nodes leave open.
-    pool = get_context("spawn").Pool(jobs, maxtasksperchild=50)
     done = 0
     run = partial(run_one, log=options.log, accidents=options.accidents)
-    with pool:
-        for failure, happened in pool.imap_unordered(run, seeds):
+    with closing(results_of(run, seeds, jobs)) as results:
+        for failure, happened in results:
             coverage.update(happened)
             if failure:
                 failures += 1
@@ -45,14 +48,22 @@ def main() -> int:
             done += 1
             if options.minutes and time.monotonic() - began > 60 * options.minutes:
                 break
-        else:
-            # Leaving the block sends SIGTERM, which an idle process can miss under coverage.py.
-            pool.close()
-            pool.join()
     tell(f"{done} seeds in {time.monotonic() - began:.0f} s, {failures} failed")
     for what, count in coverage.most_common():
         tell(f"{count:10,} {what}")
     return int(failures > 0)
+
+
+def results_of(run: Callable[[int], Result], seeds: range, jobs: int) -> Generator[Result]:
+    """Yield the result of each seed. A short run with a single job needs no further process."""
+    if jobs == 1 and len(seeds) <= SEEDS_PER_PROCESS:
+        yield from map(run, seeds)
+        return
+    with get_context("spawn").Pool(jobs, maxtasksperchild=SEEDS_PER_PROCESS) as pool:
+        yield from pool.imap_unordered(run, seeds)
+        # Leaving the block sends SIGTERM, which an idle process can miss under coverage.py.
+        pool.close()
+        pool.join()
 
 
 def tell(line: str) -> None:

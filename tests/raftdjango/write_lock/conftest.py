@@ -13,7 +13,7 @@ from tests.support.simulated_nodes.cluster import Cluster
 @pytest.fixture
 def cluster():
     with Cluster(3) as cluster:
-        cluster.version = make_table(cluster.form().client("n1"))
+        cluster.version = make_table(cluster.start().await_newest_format().client("n1"))
         cluster.proposed = set()
         if cluster.leader() != "n1":
             elect(cluster, "n1")

@@ -73,7 +73,7 @@ def test_buyer_and_waiter_survive_a_restart(cluster, n3, home, stopped, keys):
 @pytest.mark.parametrize(("size", "home"), [(1, "n1"), (3, "n2"), (3, "r1")])
 def test_buyer_can_use_another_database_while_its_node_stops(size, home):
     with Cluster(size, groups=["default", "cache"]) as cluster:
-        cluster.version = make_table(cluster.form().client("n1"))
+        cluster.version = make_table(cluster.start().await_newest_format().client("n1"))
         cluster.proposed = set()
         shop = workers_on(cluster, home)
         cluster.settle()

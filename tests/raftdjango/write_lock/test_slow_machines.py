@@ -38,7 +38,7 @@ def cluster(monkeypatch):
     """Three nodes with the default timeouts, led by `n1`."""
     keep_logs_off_the_loop(monkeypatch)
     with Cluster(3, election_timeout_ms=1000, heartbeat_ms=250) as cluster:
-        cluster.version = make_table(cluster.form().client("n1"))
+        cluster.version = make_table(cluster.start().await_newest_format().client("n1"))
         if cluster.leader() != "n1":
             elect(cluster, "n1")
         cluster.settle()

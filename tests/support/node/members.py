@@ -19,7 +19,7 @@ from tests.support.waiting import wait_until, wait_while
 def formed(size, **settings):
     """Yield a settled cluster of this size, with the table `note`."""
     with Cluster(size, **settings) as cluster:
-        cluster.version = make_table(cluster.form().client("n1"))
+        cluster.version = make_table(cluster.start().await_newest_format().client("n1"))
         cluster.settle()
         yield cluster
 

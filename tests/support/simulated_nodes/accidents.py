@@ -25,7 +25,7 @@ from raftdjango.node.raft import compaction
 from tests.support.node.members import ask
 from tests.support.node.nodes import command, insert, make_table
 from tests.support.simulated_nodes.clockwork import Violation
-from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.cluster import RANDOM_RUN_HEARTBEAT_MS, Cluster
 from tests.support.simulated_nodes.world import Failed
 
 MEMBERS = "n1", "n2", "n3"
@@ -45,7 +45,7 @@ class Accidents(Cluster):
     """A production cluster, together with the machines of a staging site."""
 
     def __init__(self, seed: int) -> None:
-        super().__init__(3, seed=seed)
+        super().__init__(3, seed=seed, heartbeat_ms=RANDOM_RUN_HEARTBEAT_MS)
         self.rng = self.rng_of("operator")
         self.plan: list[str] = []
         """The steps so far."""

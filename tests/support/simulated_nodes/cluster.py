@@ -35,7 +35,7 @@ from raftdjango.conf import Settings
 from raftdjango.entries import FORMAT_VERSION
 from tests.support.harness.databases import Replicas
 from tests.support.simulated_nodes.clockwork import PROCESS, Call, Loop, Process, sleep
-from tests.support.simulated_nodes.machine import GROUP, Machine, descriptors_in
+from tests.support.simulated_nodes.machine import GROUP, Machine, open_files
 from tests.support.simulated_nodes.network import Network
 from tests.support.simulated_nodes.stand_ins import installed
 from tests.support.waiting import wait_until, wait_while, why_unsettled
@@ -45,6 +45,12 @@ SEED = int(os.environ.get("RAFTDJANGO_SEED", "0"))
 STATUS_TIMEOUT_S = 0.01
 REPORT_POLL_S = 0.25
 """The polling interval for conditions that depend on the members' once-a-second reports."""
+LEADER_POLL_S = 0.1
+"""The polling interval during an election. Each poll costs more than the time that it waits."""
+HEARTBEAT_MS = 100
+"""Heartbeats are most of an idle cluster's cost, so scripted tests send few of them."""
+RANDOM_RUN_HEARTBEAT_MS = 50
+"""The interval in runs with random faults. Changing it would invalidate their recorded seeds."""
 
 
 def running_on() -> str:
@@ -71,7 +77,7 @@ class Cluster:
         self.network = self.loop.network = Network(self.rng_of("network"))
         self.coverage: Counter[str] = Counter()
         """How often each notable event has occurred."""
-        self._settings = {"election_timeout_ms": 300, "heartbeat_ms": 50, **settings}
+        self._settings = {"election_timeout_ms": 300, "heartbeat_ms": HEARTBEAT_MS, **settings}
         self._machines: dict[str, Machine] = {}
         self._logs = Logs()
         self._status_clients: dict[tuple[Process, str], SocketClient] = {}
@@ -96,11 +102,11 @@ class Cluster:
 
     def _remove_files(self) -> None:
         """Close the files that killed processes left open, and delete all machine directories."""
-        left = set(descriptors_in(self.directory))
+        left = self._open_descriptors()
         for file in [obj for obj in gc.get_objects() if type(obj) is io.FileIO]:
             if not file.closed and file.fileno() in left:
                 file.close()
-        for descriptor in descriptors_in(self.directory):
+        for descriptor in self._open_descriptors():
             if (
                 os.path.sameopenfile(descriptor, self.closed_file)
                 and descriptor != self.closed_file
@@ -108,6 +114,10 @@ class Cluster:
                 os.close(descriptor)
         os.close(self.closed_file)
         shutil.rmtree(self.directory)
+
+    def _open_descriptors(self) -> set[int]:
+        prefix = f"{self.directory}/"
+        return {descriptor for descriptor, name in open_files().items() if name.startswith(prefix)}
 
     def rng_of(self, what: str) -> random.Random:
         return random.Random(f"{what} {self.seed}")
@@ -207,14 +217,17 @@ class Cluster:
 
     def form(self) -> Self:
         """Start all machines, and wait for a settled cluster with the newest format version."""
-        self.start()
+        self.start().await_newest_format().settle()
+        return self
+
+    def await_newest_format(self) -> Self:
+        """Wait until the first machine uses the newest format version, and so accepts any write."""
         for group in self.groups:
             wait_until(
                 lambda g=group: self.status(self.names[0], g)["level"] == FORMAT_VERSION,
                 "the newest format version",
                 pause_s_min=REPORT_POLL_S,
             )
-        self.settle()
         return self
 
     def stop(self, name: str) -> None:
@@ -295,7 +308,7 @@ class Cluster:
             leading = [name for name, status in statuses.items() if status.get("role") == "leader"]
             return leading[0] if all(leaders) and len(leaders) == len(leading) == 1 else None
 
-        return wait_until(agreed, "a leader")
+        return wait_until(agreed, "a leader", pause_s_min=LEADER_POLL_S)
 
     def followers(self) -> list[str]:
         """Wait for a leader, and return the names of the other running members."""

@@ -10,7 +10,7 @@ import sqlite3
 import struct
 import tempfile
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -34,15 +34,14 @@ CHECKPOINT_INFO = 96
 """The offset in SQLite's `-shm` file of the number of checkpointed frames."""
 
 
-def descriptors_in(directory: Path, end: str = "") -> Iterator[int]:
-    """Yield the real process's descriptors of files in `directory` whose names end with `end`."""
-    prefix = f"{directory}/"
+def open_files() -> dict[int, str]:
+    """Return the path of each file that the real process has open, by descriptor."""
+    found = {}
     # This runs for each kill, and `pathlib` would take most of its time.
     for descriptor in os.listdir("/proc/self/fd"):  # noqa: PTH208
         with suppress(FileNotFoundError):  # The listing's own descriptor is closed by now.
-            name = os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115
-            if name.startswith(prefix) and name.endswith(end):
-                yield int(descriptor)
+            found[int(descriptor)] = os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115
+    return found
 
 
 class Disk(PowerCutDisk):
@@ -290,12 +289,11 @@ class Machine:
         """Free the threads, connections and file locks of a process that has exited."""
         self._ended_nodes.append(self.node)
         self.process.end()
-        held = list(descriptors_in(self.settings.data_dir))
-        for lock in map(lock_path, self.databases.values()):
-            held += descriptors_in(lock.parent, f"/{lock.name}")
-        for descriptor in held:
-            # Keep the descriptor number in use, since the process's objects may still close it.
-            os.dup2(self.cluster.closed_file, descriptor)
+        locks = {str(lock_path(database)) for database in self.databases.values()}
+        for descriptor, name in open_files().items():
+            if name in locks or name.startswith(f"{self.settings.data_dir}/"):
+                # Keep the descriptor number in use, since the process's objects may still close it.
+                os.dup2(self.cluster.closed_file, descriptor)
 
     # -- database durability across power cuts
 
@@ -306,8 +304,9 @@ class Machine:
         elif path.name in self.databases and not (path / layout.PROGRESS).exists():
             self._synced_marks.pop(path / layout.PROGRESS, None)
         elif path.name.endswith("-wal"):
-            content = path.read_bytes()
-            self._synced[path] = content[16:24], len(content)
+            with path.open("rb", buffering=0) as log:
+                salt = log.read(WAL_HEADER_BYTES)[16:24]
+                self._synced[path] = salt, log.seek(0, os.SEEK_END)
 
     def _note_checkpoint(self, path: Path, log: bytes, shared: bytes) -> None:
         """Record checkpointed frames as synced, although SQLite forgets them on a restart."""

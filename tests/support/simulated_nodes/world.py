@@ -38,7 +38,7 @@ from tests.support.simulated_nodes import (
     stuck_entries,
 )
 from tests.support.simulated_nodes.clockwork import PROCESS, Event, Thread, Violation, sleep
-from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.cluster import RANDOM_RUN_HEARTBEAT_MS, Cluster
 from tests.support.simulated_nodes.corruption import COMPARE_S
 from tests.support.simulated_nodes.machine import Machine
 from tests.support.simulated_nodes.transactions import COUNTERS
@@ -95,7 +95,13 @@ class World(Cluster):
     """A cluster whose workload and faults are generated from a seed."""
 
     def __init__(self, seed: int) -> None:
-        super().__init__(0, seed=seed, verify_hours=COMPARE_S / 3600, auto_resync=True)
+        super().__init__(
+            0,
+            seed=seed,
+            heartbeat_ms=RANDOM_RUN_HEARTBEAT_MS,
+            verify_hours=COMPARE_S / 3600,
+            auto_resync=True,
+        )
         self.plan = plan = Plan.draw(self.rng_of("plan"))
         self.loop.wakes_s = plan.wakes_s
         self.network.latency_s = plan.latency_s

@@ -20,7 +20,7 @@ OVERHEAD_S = 0.002
 @pytest.fixture
 def cluster():
     with Cluster(3, election_timeout_ms=1000, heartbeat_ms=150) as cluster:
-        cluster.version = make_table(cluster.client(cluster.form().leader()))
+        cluster.version = make_table(cluster.start().await_newest_format().client("n1"))
         cluster.settle()
         cluster.network.delay_s = lambda: ROUND_TRIP_S / 2
         yield cluster

@@ -37,7 +37,7 @@ pytestmark = pytest.mark.extended
 def cluster():
     """Three members, of which `left` and `right` are the followers."""
     with Cluster(3) as cluster:
-        cluster.version = make_table(cluster.form().client("n1"))
+        cluster.version = make_table(cluster.start().await_newest_format().client("n1"))
         cluster.settle()
         cluster.left, cluster.right = cluster.followers()
         yield cluster

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import shutil
 import sqlite3
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -21,16 +22,8 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("git")
 
-OLD_NODE = describe_old_release("This machine's raftnode")
-OLD_PEER = describe_old_release("Node 'n1'")
-# CI upgrades only from the oldest and the newest supported release.
-RELEASES = [
-    pytest.param(release, marks=pytest.mark.slow if release in releases.SUPPORTED[1:-1] else ())
-    for release in releases.SUPPORTED
-]
 
-
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=releases.SUPPORTED)
 def previous(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The source tree of a supported release, with the current workload scripts."""
     root = releases.unpack(request.param, tmp_path_factory.mktemp("previous"))
@@ -41,16 +34,26 @@ def previous(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 class Load:
     """Runs `upgrading.work_until` in one application process per machine."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, reader: Worker) -> None:
         self._cluster = cluster
-        self._reader = cluster.worker("n1")
+        self._reader = reader
+        self._pause_file = cluster.directory / "pause"
         self._running: dict[str, tuple[str, Worker]] = {}
         self.keys: dict[str, list[int]] = {}
 
     def start(self, machine: str, age: str) -> None:
         name = f"{age} {machine}"
         stop = str(self._cluster.directory / name)
-        self._running[machine] = name, self._cluster.worker(machine).begin("work_until", stop, name)
+        with self._reduced():
+            worker = self._cluster.worker(machine)
+        self._running[machine] = name, worker.begin("work_until", stop, str(self._pause_file), name)
+
+    @contextmanager
+    def _reduced(self) -> Iterator[None]:
+        """Write only occasionally, because the full load would starve a starting process."""
+        self._pause_file.touch()
+        yield
+        self._pause_file.unlink()
 
     def stop(self, machine: str) -> None:
         name, worker = self._running.pop(machine)
@@ -66,7 +69,11 @@ class Load:
                 self.stop(machine)
                 self.start(machine, "new")
             else:
-                cluster.restart_with(machine, ROOT)
+                assert cluster.stop(machine) == 0
+                with self._reduced():
+                    cluster.start(machine)
+                    cluster.await_status(machine)
+                cluster.leader()
                 cluster.await_ready(machine)
             self.progress()
 
@@ -80,7 +87,7 @@ class Load:
                 assert not worker.has_answered, worker.result()
             return all(len(self._reader.call("work_of", name)) >= n for name, n in goals.items())
 
-        wait_until(reached, "progress of all workers")
+        wait_until(reached, "progress of all workers", pause_s_min=0.2)
 
 
 def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path) -> None:
@@ -89,9 +96,9 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
     cluster.files.append("ledger.sqlite3")
     cluster.add_replica("r1", follow="n1", start=False)
     cluster.add_replica("r2", follow="n2", start=False)
-    # Start the harness's fork server now. Under load, its imports could delay the first upgraded
-    # raftnode for longer than a write waits.
-    assert cluster.manage("n1", "version").returncode == 0
+    # This also starts the harness's fork server. Under load, its imports could delay the first
+    # upgraded raftnode for longer than a write waits.
+    reader = cluster.worker("n1")
     cluster.roots = dict.fromkeys(cluster.machines, previous)
     cluster.start(*cluster.machines)
     cluster.await_level("n1")
@@ -101,7 +108,7 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
     first.call("create_item", "shared")
     first.call("make_accounts", ["shared"], 0)
     cluster.settle()
-    load = Load(cluster)
+    load = Load(cluster, reader)
     for name in cluster.machines:
         load.start(name, "old")
     load.progress()
@@ -123,7 +130,6 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
         load.stop(name)
     cluster.settle()
     cluster.assert_equal(*cluster.machines)
-    reader = cluster.worker("n1")
     rounds = sum(map(len, load.keys.values()))
     for name, keys in load.keys.items():
         assert reader.call("work_of", name) == sorted(keys)
@@ -136,7 +142,6 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
     cluster.assert_quiet_logs()
 
 
-@pytest.mark.sampled(every=len(RELEASES))
 def test_both_releases_send_and_receive_files_of_many_chunks(
     bare_cluster: Cluster, previous: Path
 ) -> None:
@@ -207,13 +212,16 @@ def rejection_message(worker: Worker, *script: object) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("release", "advice"), [("0.1", stop_all), ("0.4", go_through_the_oldest_supported_release)]
+    ("release", "advice"), [("0.1", stop_all), ("0.6", go_through_the_oldest_supported_release)]
 )
 @pytest.mark.parametrize("previous", [OLDEST_SUPPORTED], indirect=True)
 def test_older_releases_are_rejected_and_the_advice_works(
     bare_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, previous: Path, release, advice
 ) -> None:
     cluster = bare_cluster
+    version = "" if release in releases.UNNUMBERED else f"{release}.0"
+    old_node = describe_old_release("This machine's raftnode", version)
+    old_peer = describe_old_release("Node 'n1'", version)
     old = releases.unpack(release, tmp_path_factory.mktemp("old"))
     cluster.roots = dict.fromkeys(cluster.names, old)
     cluster.start()
@@ -225,34 +233,34 @@ def test_older_releases_are_rejected_and_the_advice_works(
 
     # The new release is installed, but the raftnode has not been restarted yet.
     cluster.roots["n3"] = ROOT
-    assert OLD_NODE in rejection_message(cluster.worker("n3"), "create_item", "rejected")
-    assert OLD_NODE in cluster.manage("n3", "raftctl", "status").stderr
+    assert old_node in rejection_message(cluster.worker("n3"), "create_item", "rejected")
+    assert old_node in cluster.manage("n3", "raftctl", "status").stderr
     can_add_machines = release != "0.1"  # Release 0.1 supported neither `--join` nor replicas.
     if can_add_machines:
-        ask_to_join(cluster, "n4", ROOT, OLD_PEER)
-        ask_to_follow(cluster, "r1", ROOT, describe_old_release("Node 'source'"))
+        ask_to_join(cluster, "n4", ROOT, old_peer)
+        ask_to_follow(cluster, "r1", ROOT, describe_old_release("Node 'source'", version))
 
     def upgrade(name: str) -> None:
         assert cluster.stop(name) == 0
         cluster.roots[name] = ROOT
         cluster.start(name)
         wait_until(
-            lambda: OLD_PEER in cluster.await_status(name)["peer_faults"].get("n1", ""),
+            lambda: old_peer in cluster.await_status(name)["peer_faults"].get("n1", ""),
             f"{name} to reject n1",
         )
-        assert OLD_PEER in cluster.log_of(name)
+        assert old_peer in cluster.log_of(name)
 
     # The old cluster continues without the node that has skipped a release.
     upgrade("n3")
     last_index = cluster.await_status("n3")["last_index"]
     at_n1.call("create_item", "kept 2")
-    assert OLD_PEER in cluster.raftctl("n3", "status")
+    assert old_peer in cluster.raftctl("n3", "status")
     status = cluster.await_status("n3")
     assert (status["leader"], status["last_index"]) == (None, last_index)
 
     # A majority of upgraded nodes continues without the old node, and rejects old application
     # processes.
-    old_worker = describe_old_app_release("" if release in releases.UNNUMBERED else f"{release}.0")
+    old_worker = describe_old_app_release(version)
     upgrade("n2")
     cluster.await_ready("n2")
     assert old_worker in rejection_message(at_n2, "create_item", "rejected")
@@ -267,9 +275,8 @@ def test_older_releases_are_rejected_and_the_advice_works(
         cluster.await_level(name)
     cluster.settle()
     if can_add_machines:
-        ask_to_follow(cluster, "r2", old, describe_old_release("Node 'replica'"))
-        # Release 0.4 logs the message without its final period.
-        ask_to_join(cluster, "n5", old, describe_old_release("Node 'n5'").removesuffix("."))
+        ask_to_follow(cluster, "r2", old, describe_old_release("Node 'replica'", version))
+        ask_to_join(cluster, "n5", old, describe_old_release("Node 'n5'", version))
     worker = cluster.worker("n1")
     worker.call("create_item", "kept 4")
     assert sorted(worker.call("items", "kept")) == [f"kept {n}" for n in (1, 2, 3, 4)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 from django.db import transaction
@@ -10,6 +11,9 @@ from django.db.models import F
 from raftdjango.consistency import linearizable
 from raftdjango.transaction import atomic_retry
 from tests.support.project.models import Account, Item, Note
+
+PAUSE_STEPS = 40
+PAUSE_STEP_S = 0.05
 
 
 @atomic_retry(attempts=50)
@@ -25,7 +29,15 @@ def _add_note(name: str) -> int:
     return Note.objects.create(account=account, text=name).pk
 
 
-def work_until(stop_file: str, name: str) -> list[int]:
+def _pause(pause_file: Path) -> None:
+    """Wait for a short time, or until `pause_file` is deleted."""
+    for _ in range(PAUSE_STEPS):
+        if not pause_file.exists():
+            return
+        time.sleep(PAUSE_STEP_S)
+
+
+def work_until(stop_file: str, pause_file: str, name: str) -> list[int]:
     """Repeat each kind of write until `stop_file` exists. Return the key of each round's note."""
     mine = Account.objects.create(name=name)
     keys: list[int] = []
@@ -40,6 +52,7 @@ def work_until(stop_file: str, name: str) -> list[int]:
         keys.append(_add_note(name))
         with linearizable():
             assert Account.objects.get(name="shared").balance >= len(keys)
+        _pause(Path(pause_file))
     return keys
 
 

@@ -86,11 +86,10 @@ def cluster(tmp_path):
         yield cluster
 
 
-def assert_takes_writes(cluster, rows):
-    """Insert on each machine, and assert that old rows remain and no key is reused."""
+def assert_takes_writes(cluster, workers, rows):
+    """Insert with each machine's worker. Assert that old rows remain and no key is reused."""
     before = dump(cluster.database("n1"))
     highest = dict(before["sqlite_sequence"])
-    workers = {name: cluster.worker(name) for name in cluster.machines}
     for name, worker in workers.items():
         for keys in worker.call("insert", name):
             for table, key in keys.items():
@@ -108,21 +107,29 @@ def assert_takes_writes(cluster, rows):
 def test_nodes_start_from_stored_files_and_accept_writes(release, cluster):
     if has(release, "0.3"):
         cluster.add_replica("r1", "n2", start=False)
+    if has(release, "0.4"):
+        cluster.django_settings = BROKER_SETTINGS
     metadata = unpack(release, cluster.directory)
     cluster.start(*cluster.machines)
     cluster.await_level("n1")
     cluster.settle(*cluster.machines)
 
-    for name in cluster.machines:
-        assert cluster.worker(name).call("read_all") == metadata["rows"], name
+    workers = {name: cluster.worker(name) for name in cluster.machines}
+    for name, worker in workers.items():
+        assert worker.call("read_all") == metadata["rows"], name
         # A node that downloaded a snapshot would show the rows without having opened its own files.
         assert not re.search("Download(ed|ing) a snapshot", cluster.log_of(name))
     wait_until(lambda: cluster.await_status("n3")["health"]["state"] == "healthy", "health")
-    assert_takes_writes(cluster, metadata["rows"])
+    assert_takes_writes(cluster, workers, metadata["rows"])
     migrated = cluster.manage("n2", "migrate", "--skip-checks")
     assert migrated.returncode == 0, migrated.stderr
+    cluster.assert_equal()
+    if has(release, "0.4"):
+        assert_tasks_are_delivered(cluster, workers["n3"], metadata)
     if has(release, "0.5"):
-        assert_cache_entries_channel_messages_and_job_runs_are_used(cluster, metadata)
+        assert_cache_entries_channel_messages_and_job_runs_are_used(
+            cluster, workers["n3"], metadata
+        )
     if has(release, "0.6"):
         retired = metadata["retired_release"]
         assert retired in cluster.worker("n3", RAFTDJANGO_RELEASE=retired).call("try_to_write")
@@ -154,48 +161,32 @@ def test_subscription_and_archive_continue_after_upgrade(release, cluster):
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize(
-    ("release", "source"),
-    [
-        *((release, "backup") for release in releases_since("0.2")),
-        *((release, "archive") for release in releases_since("0.3")),
-    ],
-)
-def test_new_cluster_restores_data_of_an_earlier_release(release, source, tmp_path):
+@pytest.mark.parametrize("release", releases_since("0.2"))
+def test_new_cluster_restores_the_archive_and_the_backup_of_an_earlier_release(release, tmp_path):
     metadata = unpack(release, tmp_path / "old")
-    if source == "backup":
-        rows = metadata["earlier_rows"]
-        arguments = [tmp_path / "old/backup.sqlite3"]
-    else:
-        rows = metadata["rows"]
-        arguments = ["--archive", tmp_path / "old/archive", "--as-of", metadata["index"]]
     with Cluster(tmp_path, 1, django_settings=SETTINGS, COMMIT_TIMEOUT_S=30) as cluster:
         cluster.start()
         cluster.await_level("n1")
-        cluster.raftctl("n1", "restore", *map(str, arguments), "--yes")
-        assert cluster.worker("n1").call("read_all") == rows
-        assert_takes_writes(cluster, rows)
+        worker = cluster.worker("n1")
+
+        def assert_restores(rows, *arguments):
+            cluster.raftctl("n1", "restore", *map(str, arguments), "--yes")
+            assert worker.call("read_all") == rows
+            assert_takes_writes(cluster, {"n1": worker}, rows)
+
+        if has(release, "0.3"):
+            archive = tmp_path / "old/archive"
+            assert_restores(metadata["rows"], "--archive", archive, "--as-of", metadata["index"])
+        assert_restores(metadata["earlier_rows"], tmp_path / "old/backup.sqlite3")
 
 
-@pytest.mark.cluster
-@pytest.mark.parametrize("release", releases_since("0.4"))
-def test_stored_tasks_are_delivered(release, cluster):
-    metadata = unpack(release, cluster.directory)
-    cluster.django_settings = BROKER_SETTINGS
-    cluster.start()
-    cluster.settle()
-    migrated = cluster.manage("n1", "migrate", "--skip-checks")
-    assert migrated.returncode == 0, migrated.stderr
+def assert_tasks_are_delivered(cluster, worker, metadata):
     assert len(dump(cluster.database("n3"))["raft_queued_task"]) == 3
-    worker = cluster.worker("n3")
     for queue, tasks in metadata["tasks"].items():
         assert worker.call("receive_tasks", queue, len(tasks)) == tasks
 
 
-def assert_cache_entries_channel_messages_and_job_runs_are_used(cluster, metadata):
-    cluster.assert_equal()
-    worker = cluster.worker("n3")
-
+def assert_cache_entries_channel_messages_and_job_runs_are_used(cluster, worker, metadata):
     assert worker.call("read_cache", ["counter", "offer", "page"]) == metadata["cache"]
     assert len(metadata["cache"]) == 3
     assert worker.call("increment_cached_counter") == 42

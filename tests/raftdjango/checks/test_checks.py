@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -24,6 +21,7 @@ from raftdjango.middleware import RetryMiddleware
 from raftdjango.models import ReplicatedModel
 from tests import ROOT
 from tests.raftdjango.ops.databases import stock_database
+from tests.support.harness.forked_python import run_python_text
 
 DOCS = ROOT / "docs/ref/checks.md"
 SOURCES = [
@@ -409,20 +407,7 @@ def test_check_reports_bad_settings_without_a_traceback(
         "from tests.settings import *\n"
         "RAFTDJANGO = {'NODES': {'n2': 'nowhere'}, 'COLOUR': 'red', 'HEARTBEAT_MS': 'often'}\n"
     )
-    environment = {
-        **os.environ,
-        "DJANGO_SETTINGS_MODULE": "bad_settings",
-        "PYTHONPATH": os.pathsep.join([str(tmp_path), str(ROOT)]),
-    }
-    done = subprocess.run(
-        [sys.executable, "-m", "django", *arguments],
-        env=environment,
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-    )
+    done = run_python_text(["-m", "django", *arguments, "--settings=bad_settings"], cwd=tmp_path)
     assert done.returncode == 1
     assert "Traceback" not in done.stderr
     for identity in ("E002", "E003", "E004", "E005"):

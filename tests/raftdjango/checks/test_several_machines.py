@@ -2,8 +2,6 @@
 
 import os
 import re
-import subprocess
-import sys
 
 import celery
 import pytest
@@ -14,6 +12,7 @@ from raftdjango.checks import local_state
 from raftdjango.conf import ENGINE
 from raftdjango.settings import configure
 from tests import ROOT
+from tests.support.harness.forked_python import run_python_text
 
 pytestmark = [
     pytest.mark.extended,
@@ -218,12 +217,10 @@ def test_settings_helpers_resolve_every_message(tmp_path_factory):
             "RAFTDJANGO_SECRET": "s" * 32,
             "MONITORING_TOKEN": "t" * 32,
         }
-        result = subprocess.run(
-            [sys.executable, "-m", "django", "check", "--deploy", "--settings=mysite.settings"],
+        result = run_python_text(
+            ["-m", "django", "check", "--deploy", "--settings=mysite.settings"],
             cwd=directory,
             env={**os.environ, **variables, "SECRET_KEY": secret_key},
-            capture_output=True,
-            text=True,
         )
         assert "Traceback" not in result.stderr, result.stderr
         return result.returncode, " ".join(re.findall(r"\(raftdjango\.(\w+)\)", result.stderr))

@@ -393,6 +393,7 @@ def test_a_versioned_bucket_keeps_what_is_deleted(storage_backend: Any, shop: Sh
     assert any(version.size for version in versions)
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 @pytest.mark.needs("weed")
 def test_concurrent_backups_from_three_machines_give_one_file_per_name(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import gc
 import re
 from functools import cache
 
@@ -18,7 +19,13 @@ def last_part(name: str) -> str:
 @cache
 def sources() -> dict[str, ast.Module]:
     paths = [p for p in PRODUCT.rglob("*.py") if not p.stem.endswith("_pb2")]
-    return {str(path.relative_to(PRODUCT)): ast.parse(path.read_text()) for path in paths}
+    # The garbage collector would scan the growing trees again and again.
+    gc.disable()
+    try:
+        return {str(path.relative_to(PRODUCT)): ast.parse(path.read_text()) for path in paths}
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def is_self(node: ast.expr) -> bool:

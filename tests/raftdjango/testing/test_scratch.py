@@ -72,11 +72,17 @@ def test_django_creates_no_test_database(project: Path) -> None:
     run_pytest(project, "reserved", "gallery/functions.py::test_unmarked")
 
 
-@pytest.mark.parametrize("module", ["reserved", pytest.param("by_hand", marks=pytest.mark.slow)])
-def test_parallel_workers_with_kept_databases(project: Path, module: str) -> None:
+@pytest.mark.parametrize(
+    ("module", "labels"),
+    [
+        ("reserved", "gallery.listed.Committing gallery.unlisted.InTransaction"),
+        pytest.param("reserved", "gallery.listed gallery.unlisted", marks=pytest.mark.slow),
+        pytest.param("by_hand", "gallery.listed gallery.unlisted", marks=pytest.mark.slow),
+    ],
+)
+def test_parallel_workers_with_kept_databases(project: Path, module: str, labels: str) -> None:
     for method in ("fork", "spawn"):
-        labels = ("gallery.listed", "gallery.unlisted")
-        run(project, module, *PARALLEL, "--keepdb", *labels, START_METHOD=method)
+        run(project, module, *PARALLEL, "--keepdb", *labels.split(), START_METHOD=method)
 
 
 def test_pytest(project: Path) -> None:
@@ -97,7 +103,7 @@ django.setup()
 from django.test.runner import DiscoverRunner
 from raftdjango.conf import database_path
 
-assert not DiscoverRunner().run_tests(["gallery.listed", "gallery.unlisted.Simple"])
+assert not DiscoverRunner().run_tests(["gallery.listed.Committing", "gallery.unlisted.Simple"])
 assert database_path("files").parent.name == "data"
 """
 

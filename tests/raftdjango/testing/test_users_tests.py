@@ -198,13 +198,18 @@ def project(tmp_path: Path) -> Iterator[Path]:
         path = tmp_path / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(dedent(text).strip() + "\n")
-    command = ["manage.py", "makemigrations", "shop", "--settings=settings"]
-    made = run_python_text(command, cwd=tmp_path)
-    assert made.returncode == 0, made.stderr
+    manage(tmp_path, "makemigrations", "shop")
     yield tmp_path
     kept = hashlib.blake2b(bytes(tmp_path), digest_size=6).hexdigest()
     for root in (directories.SHARED_MEMORY_DIR, tmp_path):
         shutil.rmtree(root / f"{directories.PREFIX}-kept-{kept}", ignore_errors=True)
+
+
+def manage(project: Path, *arguments: str) -> str:
+    """Run a command in a fork, which suffices unless the command uses `multiprocessing`."""
+    done = run_python_text(["manage.py", *arguments, "--settings=settings"], cwd=project)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
 
 
 def run(project: Path, *arguments: str, code: int = 0) -> str:
@@ -233,7 +238,7 @@ def test_a_projects_tests_pass_under_djangos_runner(project: Path) -> None:
     # Each process's preserved test database must get the new migration.
     with (project / "shop/models.py").open("a") as models:
         models.write("    paid = models.BooleanField(default=False)\n")
-    run(project, "manage.py", "makemigrations", "shop")
+    manage(project, "makemigrations", "shop")
     run_tests(project, "--parallel", "2", "--keepdb")
 
 
@@ -277,12 +282,12 @@ def test_spawned_processes_write_to_a_named_test_database(project: Path) -> None
 def test_a_replica_runs_the_tests_too(project: Path) -> None:
     with (project / "settings.py").open("a") as settings:
         settings.write('RAFTDJANGO = {"NODE_ID": "r1", "NODES": {"n1": "http://127.0.0.1:7001"}}\n')
-    assert "Ran 2 tests" in run(project, "manage.py", "test", "shop.tests.InOneTransaction")
+    assert "Ran 2 tests" in manage(project, "test", "shop.tests.InOneTransaction")
 
 
 def test_a_projects_tests_pass_under_pytest(project: Path) -> None:
-    for _ in range(2):
-        said = run(project, *NESTED_PYTEST, "-p", "no:cacheprovider", "-n", "2", "--reuse-db")
+    for workers in ("-n2", "-n1"):  # The second run reuses the database of the first worker.
+        said = run(project, *NESTED_PYTEST, "-p", "no:cacheprovider", workers, "--reuse-db")
         assert f"{ALL} passed" in said
 
 

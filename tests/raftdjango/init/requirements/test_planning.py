@@ -2,6 +2,8 @@
 
 import codecs
 import zipfile
+from functools import cache
+from importlib import metadata
 from importlib.metadata import version
 
 import pytest
@@ -13,6 +15,14 @@ from tests.support.package_versions import pretend_installed
 pytestmark = pytest.mark.extended
 
 WHEEL = wheels.RAFTDJANGO.path
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _read_metadata_once():
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        for name in ("version", "requires"):
+            monkeypatch.setattr(metadata, name, cache(getattr(metadata, name)))
+        yield
 
 
 def write(project, files):

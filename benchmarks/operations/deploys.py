@@ -1,4 +1,4 @@
-"""Compare the deploys of release 0.6 and the current code: a one-line change, and a cutover.
+"""Compare the oldest supported release with the current code: a one-line deploy, and a cutover.
 
     sudo --preserve-env=PATH .venv/bin/python -m benchmarks deploys
 
@@ -18,14 +18,12 @@ from pathlib import Path
 from benchmarks.common.tables import comparison
 from tests import LOGS
 from tests.system.hosts import image, sandbox
-from tests.system.hosts.deployment import EarlierSite
+from tests.system.hosts.earlier_sites import UpgradedSite
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.plugin import reported_hold_s, slowest_request_s
 
-EARLIER_RELEASE = "0.6"
 
-
-def measure_deploy(site: EarlierSite, label: str) -> dict[str, str]:
+def measure_deploy(site: UpgradedSite, label: str) -> dict[str, str]:
     site.commit_new_version()
     term = site.status()["term"]
     site.deploy()
@@ -43,7 +41,7 @@ def measure_deploy(site: EarlierSite, label: str) -> dict[str, str]:
     return {f"{label}: {name}": value for name, value in figures.items()}
 
 
-def measure_release(site: EarlierSite) -> dict[str, str]:
+def measure_release(site: UpgradedSite) -> dict[str, str]:
     figures = measure_deploy(site, "One line")
     field = f"    flag_{site.version} = models.BooleanField(default=False)"
     site.checkout.append("notes/models.py", field)
@@ -51,17 +49,14 @@ def measure_release(site: EarlierSite) -> dict[str, str]:
     return figures | measure_deploy(site, "Cutover")
 
 
-def measure(site: EarlierSite) -> dict[str, dict[str, str]]:
-    checkout = site.checkout
+def measure(site: UpgradedSite) -> dict[str, dict[str, str]]:
     site.install()
-    checkout.run("git restore --source=earlier .")
-    checkout.earlier_sources = checkout.laptop.home / EARLIER_RELEASE
+    site.use_raftdjango(site.release)
     earlier = measure_release(site)
 
-    checkout.earlier_sources = None
-    checkout.run("git restore --source=earlier~ requirements.txt")
+    site.use_raftdjango(None)
     measure_deploy(site, "Upgrade")
-    return {EARLIER_RELEASE: earlier, "current": measure_release(site)}
+    return {site.release: earlier, "current": measure_release(site)}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -75,5 +70,5 @@ def main(options: argparse.Namespace) -> None:
     os.umask(0o022)
     LOGS.mkdir(parents=True, exist_ok=True)
     logs = Path(tempfile.mkdtemp(prefix="deploys-", dir=LOGS))
-    with closing(Lab(logs)) as lab, closing(EarlierSite(lab, EARLIER_RELEASE)) as site:
+    with closing(Lab(logs)) as lab, closing(UpgradedSite(lab)) as site:
         print(comparison("Deploy", measure(site)))

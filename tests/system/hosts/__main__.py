@@ -5,36 +5,24 @@
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import signal
 import subprocess
 import sys
-import tempfile
-from contextlib import closing, suppress
-from datetime import datetime
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, redirect_stdout
+from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from tests import LOGS, ROOT
+from tests import LOGS
 from tests.support import needs
-from tests.support.harness import releases
-from tests.system.hosts import image, sandbox, scenarios
-from tests.system.hosts.deployment import (
-    RELEASE_WITHOUT_PROXY,
-    BalancedSite,
-    DnsSite,
-    EarlierSite,
-    Site,
-)
-from tests.system.hosts.growing_shop import GrowingShop
-from tests.system.hosts.host import QUICK_SERVER, SMALL_SERVER, Server
-from tests.system.hosts.lab import Lab
-from tests.system.hosts.plugin import SitePlugin
-from tests.system.hosts.procedures import ManualSite
-from tests.system.hosts.quiet_shop import QuietShop
-from tests.system.hosts.services import WRITABLE_PATH
-from tests.system.hosts.shop import ShopSite
+from tests.system.hosts import image, results, sandbox, scenarios
+from tests.system.hosts.runner import Runner, create_log_directory
+from tests.system.hosts.sandboxed import PYTEST_OPTIONS, choose_server
 
 PROGRAMS = [
     "chromium",
@@ -45,22 +33,12 @@ PROGRAMS = [
     "mkfs.ext4",
     "pebble",
     "python3.14",
+    "sqlite3",
     "ssh",
     "weed",
     needs.CURRENT_CADDY,
 ]
-SITES = {
-    "dns": DnsSite,
-    "balancer": BalancedSite,
-    "migrations": ShopSite,
-    "growth": GrowingShop,
-    "commands": QuietShop,
-    "procedures": ManualSite,
-}
-ALL_SCENARIOS = [
-    *(f"--scenario={name}" for name in SITES),
-    *(f"--upgrade={release}" for release in releases.SUPPORTED),
-]
+SANDBOXED = [sys.executable, "-u", "-m", "tests.system.hosts.sandboxed"]
 
 
 def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
@@ -71,90 +49,103 @@ def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
         allow_abbrev=False,
     )
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--brief", action="store_true", help="run only the tests that CI runs")
-    mode.add_argument("--scenario", choices=list(SITES), help="run only this scenario")
+    mode.add_argument("--brief", action="store_true", help="run only the steps that CI runs")
     mode.add_argument(
-        "--upgrade", choices=releases.SUPPORTED, help="start with an earlier release's site"
+        "--scenario",
+        action="append",
+        choices=list(scenarios.SCENARIOS),
+        help="run only this scenario (can be repeated)",
     )
     mode.add_argument("--shell", action="store_true", help="open a shell instead of running tests")
     mode.add_argument("--up", action="store_true", help="only boot the hosts, and wait for Ctrl-C")
-    parser.add_argument("--keep", action="store_true", help="wait for Ctrl-C after the tests")
-    return parser.parse_known_args()
+    parser.add_argument("--collect-only", action="store_true", help="only list the selected steps")
+    parser.add_argument("--jobs", type=int, default=1, help="run this many scenarios at a time")
+    parser.add_argument(
+        "--keep", action="store_true", help="wait for Ctrl-C after a scenario or a failed step"
+    )
+    options, pytest_options = parser.parse_known_args()
+    if options.jobs < 1:
+        parser.error("--jobs must be at least 1.")
+    if options.keep and options.jobs > 1:
+        parser.error("--keep cannot be combined with --jobs.")
+    return options, pytest_options
 
 
-def choose_server(options: argparse.Namespace) -> Server:
-    return QUICK_SERVER if options.brief else SMALL_SERVER
+class Collector:
+    """A pytest plugin that notes which steps the options select."""
+
+    def __init__(self) -> None:
+        self.steps: list[str] = []
+
+    def pytest_collection_finish(self, session: pytest.Session) -> None:
+        self.steps = [results.step_name(item.nodeid) for item in session.items]
 
 
-def start_sandboxes(options: argparse.Namespace) -> int:
-    """Download what is missing, and run this program again in a sandbox for each scenario."""
+def make_plan(options: argparse.Namespace, pytest_options: list[str]) -> dict[str, list[str]]:
+    """Return the selected steps of each scenario that has any."""
+    collector = Collector()
+    files = map(str, sorted(scenarios.STEPS.glob("[a-z]*.py")))
+    # Loading the tests' Django settings changes variables, which the sandboxes must not inherit.
+    with mock.patch.dict(os.environ), redirect_stdout(io.StringIO()) as output:
+        arguments = [*PYTEST_OPTIONS, "--collect-only", *files, *pytest_options]
+        status = pytest.main(arguments, plugins=[collector])
+    if status not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+        sys.exit(f"{output.getvalue()}The steps could not be collected.")
+    names = [scenarios.BRIEF] if options.brief else options.scenario or scenarios.SCENARIOS
+    plan = {name: scenarios.select(name, collector.steps) for name in names}
+    return {name: steps for name, steps in plan.items() if steps}
+
+
+def prepare(scenario: str | None) -> None:
+    """Check this computer, and download what is missing while the internet is reachable."""
     if os.geteuid():
         sys.exit("The test hosts need root. Run this command with `sudo --preserve-env=PATH`.")
     if missing := [program for program in PROGRAMS if not needs.which(program)]:
         sys.exit(f"The test hosts need more programs. Run: {needs.advice(missing)[0]}")
-    image.download(choose_server(options).debian)
-    command = [sys.executable, "-u", "-m", "tests.system.hosts", *sys.argv[1:]]
-    if any([options.brief, options.scenario, options.upgrade, options.shell, options.up]):
-        return sandbox.run(command)
-    return run_all_scenarios(command)
+    image.download(choose_server(scenario).debian)
 
 
-def run_all_scenarios(command: list[str]) -> int:
-    result = pytest.ExitCode.NO_TESTS_COLLECTED
-    for option in ALL_SCENARIOS:
-        status = sandbox.run([*command, option])
-        if status == pytest.ExitCode.OK:
-            result = status
-        elif status != pytest.ExitCode.NO_TESTS_COLLECTED:  # -k may match only other scenarios.
-            return status
-    return result
+@contextmanager
+def start_hosts(
+    options: argparse.Namespace, pytest_options: list[str], name: str, steps: list[str], logs: Path
+) -> Iterator[subprocess.Popen]:
+    command = [*SANDBOXED, f"--logs={logs}", f"--scenario={name}"]
+    if options.keep:
+        command.append("--keep")
+    command += [*(f"{scenarios.STEPS}/{step}" for step in steps), *pytest_options]
+    with ExitStack() as stack:
+        output = None
+        if options.jobs > 1:
+            output = stack.enter_context((logs / "output.log").open("w"))
+        yield stack.enter_context(sandbox.start(command, output))
 
 
-def choose_scenario(lab: Lab, options: argparse.Namespace) -> tuple[Site, list[str]]:
-    """Return the site, and the arguments with which pytest selects the steps."""
-    if options.brief:
-        return DnsSite(lab), [*scenarios.files("dns"), "-k", scenarios.BRIEF]
-    if options.upgrade:
-        scenario = "takeover" if options.upgrade == RELEASE_WITHOUT_PROXY else "upgrade"
-        return EarlierSite(lab, options.upgrade), scenarios.files(scenario)
-    return SITES[options.scenario](lab), scenarios.files(options.scenario)
-
-
-def run_in_sandbox(options: argparse.Namespace, pytest_options: list[str]) -> int:
-    os.umask(0o022)
-    # A shell starts background jobs with SIGINT ignored.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    LOGS.mkdir(parents=True, exist_ok=True)
-    logs = Path(tempfile.mkdtemp(prefix=f"hosts-{datetime.now():%H%M%S}-", dir=LOGS))
-    logs.chmod(0o755)
-    # The load balancer of a site without a proxy knows only the ordinary health URL.
-    health_path = "/raft/health" if options.upgrade == RELEASE_WITHOUT_PROXY else WRITABLE_PATH
-    with closing(Lab(logs, health_path, choose_server(options))) as lab:
-        print(lab.describe())
-        if options.shell or options.up:
-            print(f"Add this line to a new site's production settings:\n    {lab.caddy_setting}")
-        if options.shell:
-            return subprocess.run([lab.laptop.shell]).returncode
-        status = 0
-        if not options.up:
-            site, arguments = choose_scenario(lab, options)
-            # The tests share one site, so they run in order and stop at the first failure.
-            arguments += [f"--rootdir={ROOT}", "-p", "no:randomly", "--exitfirst"]
-            arguments += ["--verbose", "--durations=0", "--tb=short", "--timeout=1800"]
-            with closing(site):
-                status = pytest.main([*arguments, *pytest_options], plugins=[SitePlugin(site)])
-        if options.up or options.keep:
-            print("The hosts stay up until you press Ctrl-C or terminate this process.")
-            with suppress(KeyboardInterrupt):
-                signal.pause()
-        return status
+def run_scenarios(options: argparse.Namespace, pytest_options: list[str]) -> int:
+    plan = make_plan(options, pytest_options)
+    if not plan:
+        print("No step matches the options. To list the steps, pass only --collect-only.")
+        return pytest.ExitCode.NO_TESTS_COLLECTED
+    if options.collect_only:
+        for name, steps in plan.items():
+            print(name, *steps, sep="\n  ")
+        return pytest.ExitCode.OK
+    prepare(next(iter(plan)))
+    runner = Runner(partial(start_hosts, options, pytest_options), LOGS)
+    signal.signal(signal.SIGINT, runner.stop)
+    signal.signal(signal.SIGTERM, runner.stop)
+    done = runner.run(plan, options.jobs)
+    print(f"\n{results.summarize(done)}")
+    has_passed = all(scenario.has_passed for scenario in done)
+    return pytest.ExitCode.OK if has_passed else pytest.ExitCode.TESTS_FAILED
 
 
 def main() -> int:
     options, pytest_options = parse_arguments()
-    if sandbox.is_inside():
-        return run_in_sandbox(options, pytest_options)
-    return start_sandboxes(options)
+    if not (options.shell or options.up):
+        return run_scenarios(options, pytest_options)
+    prepare(None)
+    command = [*SANDBOXED, f"--logs={create_log_directory(LOGS, 'manual')}"]
+    return sandbox.run([*command, "--shell"] if options.shell else command)
 
 
 if __name__ == "__main__":

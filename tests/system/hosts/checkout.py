@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Callable
 from contextlib import closing
@@ -13,6 +14,11 @@ from tests.system.hosts.waiting import wait_until
 
 API_KEY = "key-for-a-third-party-service"
 """The value of the variable API_KEY, which only the first laptop has."""
+BUILD_MESSAGE = re.compile(
+    r"Checking n\d|Uploading the code|Installing (the requirements|uv|Python)|These versions differ"
+    r"|Preparing the release|Running manage.py collectstatic|Running check --deploy"
+)
+"""Matches the lines with which a deploy announces work that leaves the running site alone."""
 
 
 class Checkout:
@@ -34,6 +40,13 @@ class Checkout:
     @property
     def settings_file(self) -> str:
         return self.settings.replace(".", "/") + ".py"
+
+    def is_building(self) -> bool:
+        """Return whether a deploy is running, and is only inspecting or building a release."""
+        return any(
+            command.is_running and BUILD_MESSAGE.search(command.last_line)
+            for command in self.commands[-1:]
+        )
 
     def run(self, script: str) -> str:
         return self.laptop.run(f"{self.prelude}; {script}")

@@ -19,6 +19,7 @@ from tests.system.hosts.waiting import wait_until
 
 URL = f"https://{SITE_NAME}"
 CLIENT_COUNT = 3
+CALM_SLOWDOWN = 5
 REUSE_MAX_S = 2.5
 """Half of the proxy's idle timeout, so that no request is sent while a connection is closing."""
 TIMEOUT_S = 80
@@ -81,6 +82,8 @@ class Clients:
         self.maintenance_count = 0
         self.durations: list[tuple[float, float]] = []
         """The monotonic time at which each request began, and the seconds that it took."""
+        self.is_calm: Callable[[], bool] = lambda: False
+        """Whether nothing is disturbing the site, so that a few requests are enough."""
         self._allows_maintenance = False
         self._addresses = addresses
         self._lock = threading.Lock()
@@ -149,7 +152,11 @@ class Clients:
     def _run(self, number: int) -> None:
         with new_session() as session:
             session.mount(URL, RotatingAdapter(lambda: self._addresses, number))
-            while not self._stopping.wait(self.pause_s):
+            for tick in itertools.count(number):
+                if self._stopping.wait(self.pause_s):
+                    return
+                if tick % CALM_SLOWDOWN and self.is_calm():
+                    continue
                 self._run_round(session)
                 self._rounds[number] += 1
 

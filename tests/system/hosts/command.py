@@ -28,6 +28,7 @@ class Command:
     def __init__(self, laptop: Laptop, script: str, log: Path) -> None:
         self.log = log
         self.output = ""
+        self.last_line = ""
         self.started_at = time.monotonic()
         self.duration_s = 0.0
         log.touch()
@@ -69,5 +70,6 @@ class Command:
         with self._process.stdout as lines, self.log.open("w", buffering=1) as log:
             for line in lines:
                 self.output += line
+                self.last_line = line
                 log.write(f"{datetime.now(UTC):%H:%M:%S} {line}")
         self.duration_s = time.monotonic() - self.started_at

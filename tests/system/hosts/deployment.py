@@ -1,4 +1,4 @@
-"""Deploy the sample project in one of three setups, and observe the machines."""
+"""Deploy the sample project with or without a load balancer, and observe the machines."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import requests
 from cryptography import x509
 
 from raftdjango.archive import open_archive
-from tests.system.hosts import image, network
+from tests.system.hosts import network
 from tests.system.hosts.authority import ROOT_CERTIFICATE
 from tests.system.hosts.checkout import Checkout
 from tests.system.hosts.clients import TIMEOUT_S, URL, Clients, new_session
@@ -24,6 +24,7 @@ from tests.system.hosts.command import Result
 from tests.system.hosts.host import NAS, SSH_USER, Host
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.network import SITE_NAME
+from tests.system.hosts.services import WRITABLE_PATH
 from tests.system.hosts.terminal import run_in_terminal
 from tests.system.hosts.waiting import wait_until, wait_while
 
@@ -38,22 +39,15 @@ DNS_SETTINGS = f"""
 ASGI_APPLICATION = "mysite.asgi.application"
 RAFTDJANGO["DEPLOY"]["ACME_URL"] = "https://{network.AUTHORITY_NAME}:14000/dir"
 """
-RELEASE_WITHOUT_PROXY = "0.5"
-SETTINGS_WITHOUT_PROXY = """
-MEDIA_ROOT = "/srv/mysite/data/media"
-
-# The deployment guide of 0.5 recommends these settings for HTTPS.
-SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
-SECURE_SSL_REDIRECT = True
-SESSION_COOKIE_SECURE = True
-CSRF_COOKIE_SECURE = True
-"""
 
 
 class Site(ABC):
     """The sample project on the lab's hosts. Its clients run from the first install onwards."""
 
     application_file = "mysite/wsgi.py"
+    clients_class = Clients
+    health_path = WRITABLE_PATH
+    """The URL that the load balancer checks."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
@@ -100,7 +94,11 @@ class Site(ABC):
         """Deploy for the first time and start the clients, unless that has been done."""
         if self.clients is None:
             self.deploy("--env", "API_KEY")
-            self.clients = Clients(self.addresses(self.hosts))
+            self.start_clients()
+
+    def start_clients(self) -> None:
+        self.clients = self.clients_class(self.addresses(self.hosts))
+        self.clients.wait_for_writes(1)
 
     def type(self, host: Host | None, script: str, *, answer: str = "yes", status: int = 0) -> str:
         """Type commands after logging in to a machine, or in the checkout if `host` is None."""
@@ -200,6 +198,9 @@ class Site(ABC):
         for host in self.hosts:
             wait_while(lambda host=host: missing_notes(host), f"acknowledged notes on {host}")
 
+    def assert_databases_are_identical(self) -> None:
+        self.hosts[0].run("mysite-manage raftctl verify")
+
     def status(self) -> dict:
         return json.loads(self.hosts[0].run("mysite-manage raftctl status --json"))
 
@@ -273,40 +274,6 @@ class BalancedSite(Site):
             url = f"http://{host.address}:8000{path}"
             headers = {"X-Forwarded-Proto": "https"}
             return session.get(url, headers=headers, timeout=TIMEOUT_S, allow_redirects=False)
-
-
-class EarlierSite(BalancedSite):
-    """A site that an earlier raftdjango installs, from the commit with the tag `earlier`.
-
-    Afterwards, the checkout has the current raftdjango and the current settings.
-    """
-
-    def __init__(self, lab: Lab, release: str) -> None:
-        super().__init__(lab)
-        self.release = release
-        self.first_release: str | None = None
-        """The id of the release that the earlier raftdjango has built on the machines."""
-
-    def install(self) -> None:
-        if self.clients:
-            return
-        checkout = self.checkout
-        sources = checkout.laptop.home / self.release
-        wheel = image.build_earlier_wheel(self.release, sources)
-        checkout.run(
-            f"cp {wheel} vendor; cp {sources}/tests/system/hosts/project/mysite/"
-            "{settings,production}.py mysite"
-        )
-        checkout.replace("requirements.txt", self.lab.wheel.name, wheel.name)
-        if self.release == RELEASE_WITHOUT_PROXY:
-            checkout.append("mysite/production.py", SETTINGS_WITHOUT_PROXY)
-            checkout.append("requirements.txt", "whitenoise")
-        checkout.commit(f"Use raftdjango {self.release}")
-        checkout.earlier_sources = sources
-        super().install()
-        self.first_release = current_release(self.hosts[0]).name
-        checkout.earlier_sources = None
-        checkout.run("git tag earlier; git revert --no-edit HEAD")
 
 
 def served_certificate(host: Host) -> x509.Certificate:

@@ -6,15 +6,9 @@ import re
 
 import requests
 
-from tests.support.archive import s3
-from tests.system.hosts import network, sandbox, shop
+from tests.system.hosts import bucket, shop
 from tests.system.hosts.lab import Lab
 
-BUCKET_VARIABLES = {
-    "AWS_ACCESS_KEY_ID": s3.KEY,
-    "AWS_SECRET_ACCESS_KEY": s3.SECRET,
-    "AWS_EC2_METADATA_DISABLED": "true",
-}
 TASK = """
 
 @shared_task
@@ -35,12 +29,11 @@ class BrowsingCustomers(shop.Customers):
 
 
 class GrowingShop(shop.ShopSite):
-    variables = shop.VARIABLES | BUCKET_VARIABLES
+    variables = shop.VARIABLES | bucket.VARIABLES
     clients_class = BrowsingCustomers
 
     def __init__(self, lab: Lab) -> None:
-        self.bucket = s3.S3Server(sandbox.DIRECTORY / "s3", network.ADDRESS)
-        self.bucket.launch()
+        self.bucket = bucket.launch_server()
         super().__init__(lab)
         self.hosts = lab.hosts[:1]
         self.publish_records()
@@ -56,12 +49,26 @@ class GrowingShop(shop.ShopSite):
             self.lab.wheel,
             self.lab.caddy_setting,
             machines=self.hosts[0].address,
-            backups=f"s3://{s3.BUCKET}?endpoint_url={self.bucket.options['endpoint_url']}",
+            backups=bucket.url(self.bucket),
         )
 
     def install(self) -> None:
-        self.bucket.make_bucket()
-        super().install()
+        if self.clients is None:
+            self.bucket.make_bucket()
+            super().install()
+
+    def grow(self) -> None:
+        """Add the other two servers, unless that has been done."""
+        if self.hosts == self.lab.hosts:
+            return
+        checkout = self.checkout
+        machines = '"10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"'
+        checkout.replace(checkout.settings_file, '"10.0.0.1"', machines)
+        checkout.commit("Add two servers")
+        self.hosts = self.lab.hosts
+        result = checkout.deploy()
+        self.publish_records()
+        self.assert_deployed(result)
 
     def add_task(self, name: str) -> None:
         """Make every order send a task that the running workers do not have."""

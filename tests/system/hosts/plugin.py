@@ -69,6 +69,7 @@ class SitePlugin:
             project.wait_until_healthy()
             project.assert_no_write_is_lost()
             return
+        clients.is_calm = project.checkout.is_building
         requests = clients.request_count
         tolerated = len(clients.tolerated)
         maintenance = clients.maintenance_count

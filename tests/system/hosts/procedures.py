@@ -90,6 +90,7 @@ class ManualSite(BalancedSite):
         if not self.orders:
             self.deploy()
             self.add_order()
+            self.wait_until_archived()  # No earlier point can be restored.
 
     def add_order(self, *, survives: bool = True) -> str:
         """Write an order on the first machine, and return its name."""

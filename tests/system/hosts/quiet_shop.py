@@ -73,6 +73,7 @@ class QuietShop(ShopSite):
             self.first_deploy_output = self.type(None, script)
             self.wait_until_healthy()
             self.add_invoice("first.pdf")
+            self.wait_until_archived()  # No earlier point can be restored.
 
     def python(self, code: str) -> str:
         return self.hosts[0].run(f"mysite-manage shell -v 0 -c {shlex.quote(IMPORTS + code)}")

@@ -18,6 +18,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import IO
 
 from tests.support.waiting import wait_until
 
@@ -57,19 +58,29 @@ def enter_command() -> str:
 
 def run(command: list[str]) -> int:
     """Run the command as process 1 of a new sandbox, and return its exit status."""
+    with start(command) as process:
+        # The command receives Ctrl-C from the terminal too, and saves its logs before it exits.
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        signal.signal(signal.SIGTERM, lambda *_: process.kill())
+        status = process.wait()
+    return status if status >= 0 else 128 - status
+
+
+@contextmanager
+def start(command: list[str], output: IO[str] | None = None) -> Iterator[subprocess.Popen]:
+    """Start the command as process 1 of a new sandbox. Wait for it before the block ends."""
     script = f"""
         export {PID_VARIABLE}=$$
         exec setpriv --pdeathsig KILL unshare --net --mount --pid --fork --kill-child --mount-proc \\
             sh -ec 'mount -t tmpfs -o mode=755 tmpfs /run; mkdir {DIRECTORY}; exec "$@"' sh "$@"
     """
     with _temporary_cgroup() as group:
-        environment = os.environ | {CGROUP_VARIABLE: str(group)}
-        process = subprocess.Popen(["sh", "-ec", script, "sh", *command], env=environment)
-        # The command receives Ctrl-C from the terminal too, and saves its logs before it exits.
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
-        signal.signal(signal.SIGTERM, lambda *_: process.kill())
-        status = process.wait()
-    return status if status >= 0 else 128 - status
+        yield subprocess.Popen(
+            ["sh", "-ec", script, "sh", *command],
+            env=os.environ | {CGROUP_VARIABLE: str(group)},
+            stdout=output,
+            stderr=output,
+        )
 
 
 def remove_cgroup(group: Path) -> None:

@@ -154,7 +154,7 @@ class ShopSite(DnsSite):
     def install(self) -> None:
         if self.clients is None:
             self.deploy(*(f"--env={name}" for name in self.variables))
-            self.clients = self.clients_class(self.addresses(self.hosts))
+            self.start_clients()
 
     def migrations(self) -> list[str]:
         """Return the names of the app's migrations in the checkout."""

@@ -12,7 +12,8 @@ from typing import TypeVar
 
 from tests.support import waiting
 
-PAUSE_S = 0.25
+PAUSE_MIN_S = 0.25
+PAUSE_MAX_S = 2.0
 
 T = TypeVar("T")
 
@@ -21,8 +22,9 @@ def wait_until(
     condition: Callable[[], T | None], what: str, timeout_s: float = waiting.TIMEOUT_S
 ) -> T:
     def check() -> T | None:
+        started_at = time.monotonic()
         if not (value := condition()):
-            time.sleep(PAUSE_S)
+            _pause_after_check(started_at)
         return value
 
     return waiting.wait_until(check, what, timeout_s)
@@ -30,8 +32,15 @@ def wait_until(
 
 def wait_while(get_problem: Callable[[], str], what: str) -> None:
     def check() -> str:
+        started_at = time.monotonic()
         if problem := get_problem():
-            time.sleep(PAUSE_S)
+            _pause_after_check(started_at)
         return problem
 
     waiting.wait_while(check, what)
+
+
+def _pause_after_check(started_at: float) -> None:
+    """Pause for as long as the check took, so that a slow check does not occupy a processor."""
+    duration_s = time.monotonic() - started_at
+    time.sleep(min(max(duration_s, PAUSE_MIN_S), PAUSE_MAX_S))

@@ -16,8 +16,12 @@ def raftsite(site: ShopSite, *arguments: str) -> str:
 
 
 def test_status_logs_releases_and_a_management_command(site: ShopSite) -> None:
-    # The recorded results of the health checks may still show the previous step's deploy.
-    wait_until(lambda: "Healthy" in raftsite(site, "status"), "a healthy site")
+    def is_healthy() -> bool:
+        result = site.checkout.raftsite("status")
+        return result.status == 0 and "Healthy" in result.output
+
+    # The recorded results of the health checks may still show an earlier deploy.
+    wait_until(is_healthy, "a healthy site")
     assert current_release(site.hosts[0]).name in raftsite(site, "releases")
     logs = raftsite(site, "logs", "--service=web", "--lines=1000")
     for host in site.hosts:
@@ -53,4 +57,4 @@ def test_backup_is_downloaded_and_imported(site: ShopSite) -> None:
     for host in site.hosts:
         assert list(host.path("/var/lib/mysite.transfers").glob("*")) == []
     site.assert_tasks_run()
-    site.hosts[0].run("mysite-manage raftctl verify")
+    site.assert_databases_are_identical()

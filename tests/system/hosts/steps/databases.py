@@ -16,10 +16,15 @@ AUDIT_QUERY = 'Note.objects.using("audit").create(key=key)\n        '
 
 
 def test_databases_are_added_in_one_deploy_and_removed_in_another(site: Site) -> None:
+    def local_uploads() -> set[str]:
+        return {name for host in site.hosts for name in site.get(host, "/uploads/")["names"]}
+
+    # Only some notes have an upload, and only the first upload creates the directory.
+    for host in site.hosts:
+        host.run("runuser -u mysite -- mkdir -p /srv/mysite/data/media")
     # Uploads are not replicated yet, so the files of a replaced machine are lost.
     earlier_keys = set(site.clients.acknowledged)
-    uploaded = {name for host in site.hosts for name in site.get(host, "/uploads/")["names"]}
-    assert uploaded
+    uploaded = wait_until(local_uploads, "an upload")
     checkout = site.checkout
     checkout.replace("mysite/settings.py", "celery=True", "celery=True, cache=True, uploads=True")
     checkout.append("mysite/production.py", AUDIT_DATABASE)
@@ -43,6 +48,8 @@ def test_databases_are_added_in_one_deploy_and_removed_in_another(site: Site) ->
 
     site.deploy()
 
+    site.assert_databases_are_identical()
+
 
 def test_data_directory_is_moved_as_the_manual_describes(site: Site) -> None:
     manual = (ROOT / "docs/ref/deploy.md").read_text().partition("### Move data")[2]
@@ -58,6 +65,4 @@ def test_data_directory_is_moved_as_the_manual_describes(site: Site) -> None:
 
     site.deploy()
 
-
-def test_databases_are_identical(site: Site) -> None:
-    site.hosts[0].run("mysite-manage raftctl verify")
+    site.assert_databases_are_identical()

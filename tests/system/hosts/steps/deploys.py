@@ -32,7 +32,6 @@ def test_status_finds_no_problem_with_the_generated_units(site: Site) -> None:
 
 def test_migration_and_stylesheet_are_deployed_from_a_second_laptop(site: Site) -> None:
     secrets_before = secrets(site.hosts[0])
-    site.clients.wait_for_writes(1)
     site.assert_no_write_is_lost()
     path = f"/notes/{site.clients.acknowledged[0]}/"
     old_stylesheet = site.get(site.hosts[0], path)["stylesheet"]

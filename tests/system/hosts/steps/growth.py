@@ -32,20 +32,13 @@ def test_one_server_is_updated(site: GrowingShop) -> None:
 
 
 def test_two_servers_are_added(site: GrowingShop) -> None:
-    checkout = site.checkout
-    machines = '"10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"'
-    checkout.replace(checkout.settings_file, '"10.0.0.1"', machines)
-    checkout.commit("Add two servers")
-    site.hosts = site.lab.hosts
+    site.grow()
 
-    result = checkout.deploy()
-    site.publish_records()
-
-    site.assert_deployed(result)
     assert site.status()["health"]["survives"] == 1
 
 
 def test_new_task_is_sent_during_the_rollout(site: GrowingShop) -> None:
+    site.grow()
     site.add_task("pay_by_card")
     site.commit_new_version()
 
@@ -54,6 +47,7 @@ def test_new_task_is_sent_during_the_rollout(site: GrowingShop) -> None:
 
 
 def test_required_field_is_added(site: GrowingShop) -> None:
+    site.grow()
     checkout = site.checkout
     checkout.append("shop/orders/models.py", "    is_gift = models.BooleanField(default=False)")
     checkout.run("python manage.py makemigrations orders")
@@ -66,6 +60,7 @@ def test_required_field_is_added(site: GrowingShop) -> None:
 
 
 def test_hotfix_skips_a_server_that_never_runs_its_old_code_again(site: GrowingShop) -> None:
+    site.grow()
     *running, skipped = site.hosts
     # A task without `acks_late` would be lost with its worker.
     with site.clients.not_ordering():
@@ -95,8 +90,7 @@ def test_hotfix_skips_a_server_that_never_runs_its_old_code_again(site: GrowingS
         site.clients.wait_for_writes(2)
         assert served_version() == site.version
 
-
-def test_next_deploy_brings_the_skipped_server_up_to_date(site: GrowingShop) -> None:
+    # The next deploy brings the skipped server up to date.
     with raftnodes_keep_running(site.hosts):
         site.deploy()
 

@@ -29,6 +29,7 @@ from datetime import UTC, datetime, timedelta
 task_id = tasks.heartbeat.delay("overdue").id
 QueuedTask.objects.filter(task_id=task_id).update(due_at=datetime.now(UTC) - timedelta(hours=1))
 """
+DELETE_DEAD_LETTERS = "QueuedTask.objects.filter(state=QueuedTask.State.ASIDE).delete()"
 LOG_IN = """
 from django.test import Client
 user, _ = User.objects.get_or_create(email="alice@mysite.test", is_staff=True, is_superuser=True)
@@ -65,6 +66,9 @@ def codes_in(text: str) -> set[str]:
 def test_faults_appear_in_every_report_until_they_are_repaired(site: QuietShop) -> None:
     observer, _, broken = site.hosts
     codes = set(TEXT_BY_CODE)
+    # An earlier restore may have held a periodic task, which counts as a dead letter.
+    site.python(DELETE_DEAD_LETTERS)
+    wait_until(lambda: not codes_in_metrics(observer), "a healthy site", DETECTION_TIMEOUT_S)
     earlier_count = len(site.lab.mail_server.alerts())
 
     def emails() -> str:
@@ -89,7 +93,7 @@ def test_faults_appear_in_every_report_until_they_are_repaired(site: QuietShop) 
     broken.run("systemctl restart mysite-web")
     for host in site.hosts:
         host.run("systemctl restart mysite-celery")
-    site.python("QueuedTask.objects.filter(state=QueuedTask.State.ASIDE).delete()")
+    site.python(DELETE_DEAD_LETTERS)
 
     wait_until(lambda: not codes_in_metrics(observer), "the recovery", DETECTION_TIMEOUT_S)
     assert "Healthy" in site.type(None, "raftdjango status")

@@ -1,4 +1,4 @@
-"""Replace, add and remove machines. These tests change the site's addresses, so they run last."""
+"""Replace, add and remove machines. These steps change the site's addresses, so they run last."""
 
 from __future__ import annotations
 

@@ -15,6 +15,7 @@ from tests.system.hosts.host import NAS, Host
 from tests.system.hosts.memory import MB, SIZE_MB
 from tests.system.hosts.network import SITE_NAME
 from tests.system.hosts.shop import PRICE, ShopSite
+from tests.system.hosts.waiting import wait_until
 
 RUSH_BUYERS = 900
 RUSH_ORDERS = 1500
@@ -48,7 +49,11 @@ def test_services_are_sized_for_a_small_server(site: ShopSite) -> None:
     assert shutil.disk_usage(host.path("/tmp")).total == SIZE_MB * MB // 2
     for service, count in {"web": 2, "celery": 1}.items():
         pid = host.run(f"systemctl show --property=MainPID --value mysite-{service}")
-        assert len(host.run(f"pgrep --parent {pid}").split()) == count, service
+        script = f"pgrep --count --parent {pid}"
+        wait_until(
+            lambda script=script, count=count: int(host.run(script, check=False)) == count,
+            f"exactly {count} {service} workers",
+        )
     assert "MiB of memory" not in (site.lab.logs / "deploy-01.log").read_text()
 
 
@@ -72,7 +77,8 @@ def test_access_log_shows_the_requests(site: ShopSite) -> None:
 
 def test_every_buyer_in_a_rush_gets_an_answer(site: ShopSite, record_property) -> None:
     with nothing_restarts(site), site.clients.not_ordering():
-        before = set(site.clients.acknowledged)
+        site.assert_no_write_is_lost()
+        before = set(site.get(site.hosts[0], "/orders/"))
         with ThreadPoolExecutor(RUSH_BUYERS) as pool:
             targets = site.hosts * (RUSH_ORDERS // len(site.hosts))
             served = {key for key in pool.map(try_to_order, targets) if key}

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from tests.system.hosts.deployment import CUTOVER_PLAN, PROXY, Site
+from raftdjango import __version__
+from raftdjango.wire.releases import OLDEST_SUPPORTED
+from tests.system.hosts.deployment import CUTOVER_PLAN, PROXY, nothing_restarts
+from tests.system.hosts.earlier_sites import LEGACY_RELEASE, LegacySite
 
 DATA_MIGRATION = """\
 from django.db import migrations
@@ -18,7 +21,7 @@ class Migration(migrations.Migration):
 """
 
 
-def assert_proxies_serve_the_site(site: Site) -> None:
+def assert_proxies_serve_the_site(site: LegacySite) -> None:
     for host in site.hosts:
         assert site.request(host, "/raft/proxy").text == f"mysite {host.name}"
         assert site.get(host, "/visitor/")["scheme"] == "https"
@@ -26,29 +29,61 @@ def assert_proxies_serve_the_site(site: Site) -> None:
     assert site.lab.authority.orders() == 0
 
 
-def test_site_keeps_its_hosting_with_its_earlier_settings(site: Site) -> None:
-    # The rejected settings in `data_paths.py` ask for the proxy, so their deploy installs Caddy.
+def assert_hosting_is_unchanged(site: LegacySite) -> None:
     for host in site.hosts:
-        host.run("dpkg --purge caddy")
-    checkout = site.checkout
-    checkout.uses_raftctl = True
-    checkout.run("git restore --source=earlier mysite")
-    checkout.append("requirements.txt", "whitenoise")
-    checkout.append("notes/migrations/0002_publish_nothing.py", DATA_MIGRATION)
+        assert not host.path(f"/etc/systemd/system/{PROXY}").exists()
+        assert not host.path("/usr/bin/caddy").exists()
+        assert "gunicorn" in host.run("/srv/mysite/current/.venv/bin/python -m pip list")
+
+
+def upgrade_to_the_oldest_supported_release(site: LegacySite) -> None:
+    """Deploy with that release, unless the site has already left release 0.5."""
+    if site.installed_versions() == {f"{LEGACY_RELEASE}.0"}:
+        site.use_raftdjango(OLDEST_SUPPORTED)
+        site.commit_new_version()
+        site.deploy()
+        site.use_raftdjango(None)
+        site.checkout.commit("Use the current raftdjango")
+
+
+def test_unsupported_release_is_upgraded_as_the_error_advises(site: LegacySite) -> None:
+    with nothing_restarts(site):
+        result = site.checkout.deploy()
+
+    assert result.status == 1, result.output
+    assert f"raftdjango {OLDEST_SUPPORTED}" in result.output
+
+    upgrade_to_the_oldest_supported_release(site)
+
+    (version,) = site.installed_versions()
+    assert version.startswith(f"{OLDEST_SUPPORTED}.")
+    assert_hosting_is_unchanged(site)
+
+
+def test_site_keeps_its_hosting_with_its_earlier_settings(site: LegacySite) -> None:
+    upgrade_to_the_oldest_supported_release(site)
+    site.checkout.append("notes/migrations/0002_publish_nothing.py", DATA_MIGRATION)
     site.commit_new_version()
 
     output = site.deploy()
 
     assert "Applying notes.0002_publish_nothing" in output
     assert CUTOVER_PLAN not in output
-    for host in site.hosts:
-        assert not host.path(f"/etc/systemd/system/{PROXY}").exists()
-        assert not host.path("/usr/bin/caddy").exists()
-        assert "gunicorn" in host.run("/srv/mysite/current/.venv/bin/python -m pip list")
+    assert site.installed_versions() == {__version__}
+    assert_hosting_is_unchanged(site)
     site.assert_tasks_run()
 
+    with nothing_restarts(site):
+        rollback = site.checkout.raftsite("rollback", site.first_release, "--yes")
 
-def test_proxy_takes_over_when_the_settings_ask(site: Site) -> None:
+    assert rollback.status == 1, rollback.output
+    assert f"raftdjango {LEGACY_RELEASE}" in rollback.output
+
+
+def test_proxy_takes_over_when_the_settings_ask(site: LegacySite) -> None:
+    upgrade_to_the_oldest_supported_release(site)
+    if site.installed_versions() != {__version__}:
+        site.deploy()
     checkout = site.checkout
     checkout.uses_raftctl = False
     assert "raftdjango.toml" in checkout.deploy().output
@@ -61,5 +96,12 @@ def test_proxy_takes_over_when_the_settings_ask(site: Site) -> None:
 
     assert_proxies_serve_the_site(site)
     site.assert_tasks_run()
-    checkout.run("git restore --source=earlier~ mysite requirements.txt")
-    checkout.commit("Use configure_production(), and name the balancer")
+    # The current settings call `configure_production()`, and name the load balancer.
+    site.use_current_settings()
+    checkout.replace("requirements.txt", "whitenoise\n", "")
+    site.commit_new_version()
+
+    site.deploy()
+
+    assert_proxies_serve_the_site(site)
+    site.assert_databases_are_identical()

@@ -1,0 +1,91 @@
+"""The sample project behind the load balancer, installed by an earlier raftdjango."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from raftdjango.wire.releases import OLDEST_SUPPORTED
+from tests.system.hosts import image
+from tests.system.hosts.deployment import BalancedSite, current_release
+from tests.system.hosts.lab import Lab
+
+LEGACY_RELEASE = "0.5"
+LEGACY_SETTINGS = """
+MEDIA_ROOT = "/srv/mysite/data/media"
+
+# The deployment guide of 0.5 recommends these settings for HTTPS.
+SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
+SECURE_SSL_REDIRECT = True
+SESSION_COOKIE_SECURE = True
+CSRF_COOKIE_SECURE = True
+"""
+
+
+class UpgradedSite(BalancedSite):
+    """After the installation, the checkout has the earlier settings and the current raftdjango."""
+
+    def __init__(self, lab: Lab, release: str = OLDEST_SUPPORTED) -> None:
+        super().__init__(lab)
+        self.release = release
+        self.first_release: str | None = None
+        """The id of the release that the earlier raftdjango has built on the machines."""
+        self._wheel = lab.wheel
+        self.checkout.run("git tag current-settings")
+
+    def install(self) -> None:
+        if self.clients:
+            return
+        self.use_raftdjango(self.release)
+        self._use_earlier_settings()
+        self.checkout.commit(f"Use raftdjango {self.release}")
+        super().install()
+        self.first_release = current_release(self.hosts[0]).name
+        self.use_raftdjango(None)
+        self.checkout.commit("Use the current raftdjango")
+
+    def use_raftdjango(self, release: str | None) -> None:
+        """Require an earlier release and deploy with it, or return to the current code."""
+        checkout = self.checkout
+        wheel = self.lab.wheel
+        checkout.earlier_sources = None
+        if release:
+            checkout.earlier_sources = checkout.laptop.home / release
+            wheel = _earlier_wheel(release, checkout.earlier_sources)
+        checkout.run(f"rm vendor/{self._wheel.name}; cp {wheel} vendor")
+        checkout.replace("requirements.txt", self._wheel.name, wheel.name)
+        self._wheel = wheel
+
+    def use_current_settings(self) -> None:
+        self.checkout.run("git restore --source=current-settings mysite")
+
+    def installed_versions(self) -> set[str]:
+        """Return the versions of raftdjango in the machines' current releases."""
+        code = "import raftdjango; print(raftdjango.__version__)"
+        script = f"/srv/mysite/current/.venv/bin/python -B -c '{code}'"
+        return {host.run(script) for host in self.hosts}
+
+    def _use_earlier_settings(self) -> None:
+        project = self.checkout.earlier_sources / "tests/system/hosts/project"
+        self.checkout.run(f"cp {project}/mysite/{{settings,production}}.py mysite")
+
+
+class LegacySite(UpgradedSite):
+    """A site that release 0.5 has installed, and that therefore has no proxy."""
+
+    # The load balancer of such a site knows only the ordinary health URL.
+    health_path = "/raft/health"
+
+    def __init__(self, lab: Lab) -> None:
+        super().__init__(lab, LEGACY_RELEASE)
+        self.checkout.uses_raftctl = True
+
+    def _use_earlier_settings(self) -> None:
+        super()._use_earlier_settings()
+        self.checkout.append("mysite/production.py", LEGACY_SETTINGS)
+        self.checkout.append("requirements.txt", "whitenoise")
+
+
+def _earlier_wheel(release: str, sources: Path) -> Path:
+    if sources.exists():
+        return next(sources.glob("raftdjango-*.whl"))
+    return image.build_earlier_wheel(release, sources)

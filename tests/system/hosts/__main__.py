@@ -26,11 +26,11 @@ from tests.system.hosts.sandboxed import PYTEST_OPTIONS, choose_server
 
 PROGRAMS = [
     "chromium",
-    "debootstrap",
     "git",
     "haproxy",
     "ip",
     "mkfs.ext4",
+    "mmdebstrap",
     "pebble",
     "python3.14",
     "sqlite3",

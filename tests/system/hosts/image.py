@@ -88,7 +88,13 @@ def download(release: Debian) -> None:
 
 def debian(release: Debian) -> Path:
     """Return a directory with the hosts' root file system in `tree`, and their packages in `apt`."""
-    inputs = [release.codename, *INSTALLED_PACKAGES, "available:", *AVAILABLE_PACKAGES]
+    inputs = [
+        release.codename,
+        "installed:",
+        *INSTALLED_PACKAGES,
+        "available:",
+        *AVAILABLE_PACKAGES,
+    ]
     return _cached("debian", inputs, lambda directory: _build_debian(directory, release))
 
 
@@ -140,15 +146,14 @@ def _cached(name: str, inputs: list[str], build: Callable[[Path], None]) -> Path
 
 def _build_debian(directory: Path, release: Debian) -> None:
     tree = directory / "tree"
-    # The namespaces ensure that an interrupted debootstrap leaves no mounts or processes behind.
+    # The namespaces ensure that an interrupted mmdebstrap leaves no mounts or processes behind.
     isolated = ["unshare", "--mount", "--pid", "--fork", "--kill-child"]
     options = ["--variant=minbase", f"--include={','.join(INSTALLED_PACKAGES)}"]
-    _run(*isolated, find("debootstrap"), *options, release.codename, tree)
+    _run(*isolated, find("mmdebstrap"), *options, release.codename, tree)
     _build_apt_repository(tree, directory / "apt")
     for pattern in (
         "etc/ssh/ssh_host_*",
         "etc/systemd/system/timers.target.wants/*",
-        "var/cache/apt/archives/*.deb",
         "var/cache/apt/*.bin",
         "var/lib/apt/lists/*_*",
         "var/lib/dbus/machine-id",
@@ -160,7 +165,7 @@ def _build_debian(directory: Path, release: Debian) -> None:
 
 
 def _build_apt_repository(tree: Path, repository: Path) -> None:
-    """Download the available packages from the mirror that debootstrap has configured in `tree`."""
+    """Download the available packages from the mirror that mmdebstrap has configured in `tree`."""
     (repository / "partial").mkdir(parents=True)
     apt_get = [
         "apt-get",

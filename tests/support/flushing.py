@@ -130,7 +130,10 @@ def quick_flush() -> Iterator[None]:
             djangos_teardown(test)
             for alias in aliases:
                 with _unreplicated(alias) as database:
-                    initial_rows[alias] = _read_restored_tables(database)
+                    rows = _read_restored_tables(database)
+                # The flush recreates nothing in a database that the test has made a reserved one.
+                if all(rows.values()):
+                    initial_rows[alias] = rows
 
     with mock.patch.object(TransactionTestCase, "_fixture_teardown", teardown):
         yield

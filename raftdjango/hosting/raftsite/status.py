@@ -20,7 +20,7 @@ from raftdjango.wire.advice import site_command
 from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.remote.inspection import Report
@@ -184,12 +184,18 @@ def _format_machines(result: dict[str, Any]) -> str:
     if result["reported_by"] and result["state"] != Health.HEALTHY:
         lines.append(f"\nThis is the view from machine {result['reported_by']}.")
     for machine in machines:
-        if machine["failed_runs"] and not result["problems"]:
-            units = ", ".join(machine["failed_runs"])
-            lines.append(f"\n{machine['id']}: The last run of these units failed: {units}.")
-        if machine["error"]:
-            lines.append(f"\n{machine['id']}: {machine['error']}")
+        remarks = _machine_remarks(machine, has_problems=bool(result["problems"]))
+        lines += [f"\n{machine['id']}: {remark}" for remark in remarks]
     return "\n".join(lines)
+
+
+def _machine_remarks(machine: dict[str, Any], *, has_problems: bool) -> Iterator[str]:
+    if machine["stopped_units"]:
+        yield f"These units are not running: {', '.join(machine['stopped_units'])}."
+    if machine["failed_runs"] and not has_problems:
+        yield f"The last run of these units failed: {', '.join(machine['failed_runs'])}."
+    if machine["error"]:
+        yield machine["error"]
 
 
 def _machine_cells(machine: dict[str, Any]) -> list[str]:

@@ -101,6 +101,12 @@ def test_a_machine_that_is_not_working_fails_the_command_although_no_check_says_
     assert read_problems() == [(code, "n2")]
 
 
+def test_a_disabled_unit_is_shown_beside_another_problem_of_its_machine(hosts):
+    answer(hosts[0], Problem.create(ProblemKind.INVALID_CERTIFICATE, "Expired.", machine="n2"))
+    hosts[1].write("states/shop-celery.service", "inactive")
+    assert "n2: These units are not running: shop-celery.service." in raftdjango("status").stdout
+
+
 def test_a_lost_machine_and_a_maintenance_page_are_one_problem_each(hosts):
     hosts[1].go_down()
     maintenance = describe_maintenance("A migration failed.", "n1")

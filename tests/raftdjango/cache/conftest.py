@@ -2,8 +2,8 @@ import pytest
 from django.core.cache import caches
 
 from raftdjango.cache import tables
-from raftdjango.system_tables.cache import CACHE_TABLES
-from tests.support.flushing import drop_tables
+from raftdjango.system_tables.cache import CACHE_TABLES, SCHEMA
+from tests.support.flushing import create_tables, drop_tables
 
 BACKEND = "raftdjango.cache.ReplicatedCache"
 
@@ -26,6 +26,12 @@ def cache(settings):
 def leave_no_tables(transactional_db):
     yield
     drop_tables(*CACHE_TABLES, using="other")
+
+
+@pytest.fixture
+def cache_tables(leave_no_tables):
+    """Create the tables, which is quicker than having the cache's first write create them."""
+    create_tables(*SCHEMA, using="other")
 
 
 class Clock:

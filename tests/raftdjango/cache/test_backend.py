@@ -124,6 +124,7 @@ def during_a_yield(function):
     return elsewhere(function)
 
 
+@pytest.mark.usefixtures("cache_tables")
 @pytest.mark.parametrize(
     "write",
     [*STRICT_WRITES.values(), lambda cache: cache.set("key", 2)],
@@ -140,6 +141,7 @@ def test_a_transaction_does_not_conflict_with_writes_to_other_keys(cache, write)
     assert used_bytes() > 0
 
 
+@pytest.mark.usefixtures("cache_tables")
 @pytest.mark.parametrize(
     ("name", "concurrent_write"),
     [
@@ -194,6 +196,7 @@ def test_entries_survive_a_rollback_in_another_database(cache):
     assert cache.get("key") == 1
 
 
+@pytest.mark.usefixtures("cache_tables")
 @pytest.mark.parametrize("write", STRICT_WRITES.values(), ids=STRICT_WRITES)
 @pytest.mark.parametrize(
     ("fault", "error"), [(unavailable, ClusterUnavailable), (uncertain, CommitUncertain)]

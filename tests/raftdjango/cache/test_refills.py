@@ -53,7 +53,7 @@ def catch_up():
 
 
 @pytest.fixture
-def behind(cache):
+def behind(cache, cache_tables):
     """A cache that was cleared at a log position that this machine cannot catch up to."""
     write_at(FAR_AHEAD, cache.clear)
     return cache

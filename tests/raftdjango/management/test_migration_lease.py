@@ -17,6 +17,7 @@ from raftdjango.entries import MigrationLock, WriteSet, decode_command
 from raftdjango.exceptions import MigrationLockLost
 from raftdjango.management import migration_lease
 from raftdjango.management.migration_lease import MigrationLease
+from tests.raftdjango.management.unapplied import sessions_unapplied
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account, Booking
 from tests.support.flushing import drop_tables
@@ -44,15 +45,11 @@ class TestFence(TransactionTestCase):
     available_apps = ("django.contrib.sessions", "raftdjango", "tests.support.backend")
 
     def setUp(self) -> None:
-        call_command("migrate", "sessions", "zero", verbosity=0)
+        self.enterContext(sessions_unapplied())
+        self.addCleanup(drop_tables, "made")
         Account.objects.create(name="a")
         # The lease expires as soon as a process acquires it.
         self.enterContext(mock.patch.multiple(migration_lease, LEASE_MS=0, POLL_INTERVAL_S=0.01))
-
-    def tearDown(self) -> None:
-        drop_tables("made", "django_session")
-        raw("DELETE FROM django_migrations WHERE app = 'sessions'")
-        call_command("migrate", "sessions", verbosity=0)
 
     @contextmanager
     def overtaken(self, *, at: int, by: Callable[[], object]) -> Iterator[None]:

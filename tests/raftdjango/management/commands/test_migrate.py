@@ -26,6 +26,7 @@ from raftdjango.exceptions import (
 )
 from raftdjango.management import migration_lease
 from raftdjango.management.migration_lease import MigrationLease
+from tests.raftdjango.management.unapplied import sessions_unapplied
 from tests.support.backend.helpers import elsewhere, raw, together
 from tests.support.backend.models import Tag
 from tests.support.flushing import drop_tables
@@ -190,12 +191,8 @@ class TestSchemaConflict(MigrationTestCase):
     """Another process changes the schema before a migration commits."""
 
     def setUp(self) -> None:
-        call_command("migrate", "sessions", "zero", verbosity=0)
-
-    def tearDown(self) -> None:
-        drop_tables("another")
-        raw("DELETE FROM django_migrations WHERE app = 'sessions'")
-        call_command("migrate", "sessions", verbosity=0)
+        self.enterContext(sessions_unapplied())
+        self.addCleanup(drop_tables, "another")
 
     @contextmanager
     def losing(self, times: int, *, first: int = 0) -> Iterator[list[int]]:

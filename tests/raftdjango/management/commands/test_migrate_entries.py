@@ -17,9 +17,9 @@ from django.test import TransactionTestCase
 
 from raftdjango.backends.sqlite3 import backfills
 from raftdjango.entries import Statement, WriteSet
+from tests.raftdjango.management.unapplied import sessions_unapplied
 from tests.support.backend.helpers import raw
 from tests.support.backend.models import Account, Booking
-from tests.support.flushing import drop_tables
 
 pytestmark = pytest.mark.extended
 
@@ -36,12 +36,7 @@ class MigrationTestCase(TransactionTestCase):
     available_apps = ("django.contrib.sessions", "raftdjango", "tests.support.backend")
 
     def setUp(self) -> None:
-        call_command("migrate", "sessions", "zero", verbosity=0)
-
-    def tearDown(self) -> None:
-        raw("DELETE FROM django_migrations WHERE app = 'sessions'")
-        drop_tables("django_session")
-        call_command("migrate", "sessions", verbosity=0)
+        self.enterContext(sessions_unapplied())
 
     @contextmanager
     def migration(self, *operations: object, **attributes: object) -> Iterator[None]:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from hypothesis import given, settings
+from hypothesis import settings
 from hypothesis import strategies as st
 
 from raftcore import Entry, EntryKind, Membership, Message, SnapshotMeta
@@ -28,10 +28,10 @@ from raftcore.messages import (
     Snapshot,
     TimeoutNow,
 )
-from tests.support.hypothesis_profile import sweep_examples
 
 EXAMPLES = int(os.environ.get("RAFT_FUZZ_EXAMPLES", "400"))
-"""The number of examples in `make test-slow`. The test run's seed determines the examples."""
+seeded = settings(max_examples=EXAMPLES, database=None)
+"""The test run's seed determines the examples. RAFT_FUZZ_EXAMPLES sets their number."""
 
 T = TypeVar("T")
 
@@ -159,16 +159,3 @@ def decode_with_memory_check(decode: Callable[[bytes], T], data: bytes) -> T:
             _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         assert peak < bytes_max, f"{peak} bytes for {len(data)}"
-
-
-def fuzzed(*strategies: st.SearchStrategy) -> Callable:
-    """Like Hypothesis's `given`, but CI tries only a third of the examples."""
-
-    def decorate(check: Callable[..., None]) -> Callable[[int], None]:
-        @sweep_examples(EXAMPLES, quick=EXAMPLES // 3)
-        def test(max_examples: int) -> None:
-            settings(max_examples=max_examples, database=None)(given(*strategies)(check))()
-
-        return test
-
-    return decorate

@@ -6,13 +6,14 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.storage import LogDamaged, LogVersionUnknown, log_base
 from raftcore.storage.disk import Disk
 from raftcore.storage.log_base import Base, read_base
 from raftcore.types import HardState
-from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, fuzzed, metas, numbers
+from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, metas, numbers, seeded
 from tests.raftcore.storage.logs import snapshot
 
 pytestmark = pytest.mark.extended
@@ -37,12 +38,14 @@ def read(content: bytes) -> Base | None:
         return read_base(path, Disk())
 
 
-@fuzzed(bases())
+@seeded
+@given(bases())
 def test_base_file_round_trips(written):
     assert read(written.encode()) == written
 
 
-@fuzzed(st.one_of(st.binary(max_size=300), corrupted(bases().map(Base.encode))))
+@seeded
+@given(st.one_of(st.binary(max_size=300), corrupted(bases().map(Base.encode))))
 def test_corrupt_base_file_is_rejected(content):
     try:
         decode_with_memory_check(read, content)
@@ -52,7 +55,8 @@ def test_corrupt_base_file_is_rejected(content):
     assert decode_with_memory_check(read, content).encode() == content
 
 
-@fuzzed(corrupted(bases().map(lambda one: one.encode()[log_base._HEAD.size :])))
+@seeded
+@given(corrupted(bases().map(lambda one: one.encode()[log_base._HEAD.size :])))
 def test_base_file_with_valid_checksum_is_consistent_or_rejected(payload):
     version = log_base._VERSION
     head = log_base._HEAD.pack(log_base._MAGIC, version, log_base._crc(version, payload))

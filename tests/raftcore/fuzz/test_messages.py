@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import get_args
 
 import pytest
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore import (
@@ -31,9 +32,9 @@ from tests.raftcore.fuzz.material import (
     corrupted,
     decode_with_memory_check,
     fields,
-    fuzzed,
     memberships,
     messages,
+    seeded,
 )
 
 pytestmark = pytest.mark.extended
@@ -49,7 +50,8 @@ def decode_or_none(data: bytes) -> Message | None:
     return message
 
 
-@fuzzed(messages)
+@seeded
+@given(messages)
 def test_message_round_trips(message):
     assert decode_message(encode_message(message)) == message
 
@@ -59,17 +61,20 @@ def test_strategies_cover_every_message_type():
     assert all(len(parts) == len(kind.__slots__) for kind, parts in fields.items())
 
 
-@fuzzed(st.binary(max_size=300))
+@seeded
+@given(st.binary(max_size=300))
 def test_arbitrary_bytes_are_a_message_or_malformed(data):
     decode_or_none(data)
 
 
-@fuzzed(corrupted(messages.map(encode_message)))
+@seeded
+@given(corrupted(messages.map(encode_message)))
 def test_corrupt_message_decodes_or_raises_malformed(data):
     decode_or_none(data)
 
 
-@fuzzed(st.data())
+@seeded
+@given(st.data())
 def test_messages_of_any_fields_are_a_message_or_malformed(data):
     # Generate well-formed protobuf messages with arbitrary numbers, column lengths and ids.
     bodies = pb.Message.DESCRIPTOR.fields
@@ -112,7 +117,8 @@ def test_oversized_length_prefix_is_malformed():
                 decode_with_memory_check(decode_message, bytes([tag << 3 & 0x7F | 2]) + claim)
 
 
-@fuzzed(st.one_of(st.binary(max_size=200), corrupted(memberships().map(encode_membership))))
+@seeded
+@given(st.one_of(st.binary(max_size=200), corrupted(memberships().map(encode_membership))))
 def test_fuzzed_membership_decodes_or_raises_malformed(data):
     try:
         membership = decode_with_memory_check(decode_membership, data)
@@ -148,7 +154,8 @@ def plausible(draw):
     return type(message)(**{n: changed.get(n, getattr(message, n)) for n in message.__slots__})
 
 
-@fuzzed(
+@seeded
+@given(
     st.lists(st.one_of(plausible(), messages), max_size=12), st.integers(0, 2**32), st.booleans()
 )
 def test_arbitrary_messages_raise_only_invariant_violation(received_messages, seed, witness):

@@ -9,6 +9,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore import Malformed
@@ -24,7 +25,7 @@ from raftcore.snapshot_stream import (
     encode_receipt,
 )
 from raftcore.storage import DiskSnapshots, SnapshotDamaged
-from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, fuzzed, ids, numbers
+from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, ids, numbers, seeded
 from tests.raftcore.storage.disks import QuickDisk
 from tests.raftcore.storage.logs import snapshot
 
@@ -61,12 +62,14 @@ def opened(file: bytes) -> bytes | None:
 contents = st.binary(max_size=200)
 
 
-@fuzzed(st.one_of(st.binary(max_size=300), contents.map(lambda data: data + stored(b"")[-16:])))
+@seeded
+@given(st.one_of(st.binary(max_size=300), contents.map(lambda data: data + stored(b"")[-16:])))
 def test_random_bytes_are_rejected_as_snapshot_file(data):
     assert decode_with_memory_check(opened, data) is None
 
 
-@fuzzed(st.data())
+@seeded
+@given(st.data())
 def test_corrupt_snapshot_is_rejected(data):
     content = data.draw(contents)
     whole = stored(content)
@@ -89,7 +92,8 @@ chunks = st.builds(
 receipts = st.builds(Receipt, ids, numbers, numbers, numbers, st.sampled_from(Verdict), numbers)
 
 
-@fuzzed(st.one_of(st.binary(max_size=200), corrupted(chunks.map(encode_chunk))))
+@seeded
+@given(st.one_of(st.binary(max_size=200), corrupted(chunks.map(encode_chunk))))
 def test_fuzzed_chunk_decodes_or_raises_malformed(data):
     try:
         chunk = decode_with_memory_check(decode_chunk, data)
@@ -99,7 +103,8 @@ def test_fuzzed_chunk_decodes_or_raises_malformed(data):
     assert chunk.offset + len(chunk.data) <= chunk.message.meta.size
 
 
-@fuzzed(st.one_of(st.binary(max_size=200), corrupted(receipts.map(encode_receipt))))
+@seeded
+@given(st.one_of(st.binary(max_size=200), corrupted(receipts.map(encode_receipt))))
 def test_fuzzed_receipt_decodes_or_raises_malformed(data):
     try:
         receipt = decode_with_memory_check(decode_receipt, data)
@@ -108,7 +113,8 @@ def test_fuzzed_receipt_decodes_or_raises_malformed(data):
     assert decode_receipt(encode_receipt(receipt)) == receipt
 
 
-@fuzzed(st.lists(chunks, max_size=10), st.integers(0, 20))
+@seeded
+@given(st.lists(chunks, max_size=10), st.integers(0, 20))
 def test_receiver_commits_only_data_that_matches_its_digest(sent_chunks, commit_index):
     receiver = SnapshotReceiver("n2")
     for now_ms, chunk in enumerate(sent_chunks):

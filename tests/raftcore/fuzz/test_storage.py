@@ -6,6 +6,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.storage import LogDamaged, LogVersionUnknown
@@ -26,7 +27,7 @@ from raftcore.storage.segment import (
     read_frame,
 )
 from raftcore.types import Entry, EntryKind, HardState
-from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, fuzzed, numbers
+from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, numbers, seeded
 from tests.raftcore.storage.logs import content, entry, files, open_log, write
 
 pytestmark = pytest.mark.extended
@@ -56,7 +57,8 @@ headers = st.builds(
 )
 
 
-@fuzzed(st.one_of(st.binary(max_size=300), corrupted(records)))
+@seeded
+@given(st.one_of(st.binary(max_size=300), corrupted(records)))
 def test_fuzzed_record_decodes_or_raises_value_error(data):
     try:
         record = decode_with_memory_check(decode_record, data)
@@ -66,7 +68,8 @@ def test_fuzzed_record_decodes_or_raises_value_error(data):
     record_hard_state(record)
 
 
-@fuzzed(
+@seeded
+@given(
     st.one_of(
         st.binary(max_size=200),
         corrupted(
@@ -83,7 +86,8 @@ def test_fuzzed_frame_is_read_whole_or_not_at_all(data):
     looks_torn(data, 0, SEAL)
 
 
-@fuzzed(
+@seeded
+@given(
     st.one_of(
         st.binary(max_size=2 * HEADER_BYTES),
         corrupted(headers.map(Header.encode)),
@@ -121,7 +125,8 @@ def test_intact_log_directory_opens_with_every_batch(tmp_path):
     assert content_of(tmp_path) == states[-1]
 
 
-@fuzzed(st.data())
+@seeded
+@given(st.data())
 def test_corrupt_log_opens_at_a_batch_boundary_or_is_rejected(data):
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -143,7 +148,8 @@ def test_corrupt_log_opens_at_a_batch_boundary_or_is_rejected(data):
             assert found in states
 
 
-@fuzzed(st.lists(st.binary(max_size=3000), min_size=1, max_size=3))
+@seeded
+@given(st.lists(st.binary(max_size=3000), min_size=1, max_size=3))
 def test_directory_of_garbage_is_rejected_or_opens_empty(contents):
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)

@@ -4,17 +4,10 @@ from __future__ import annotations
 
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import (
-    RuleBasedStateMachine,
-    invariant,
-    precondition,
-    rule,
-    run_state_machine_as_test,
-)
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from raftcore.snapshot_stream import Chunk
 from tests.raftcore.snapshot_stream.ends import Receiving, Sending, message
-from tests.support.hypothesis_profile import sweep_examples
 
 OLD = b"the older snapshot, " * 20
 NEW = b"the newer one of them, " * 30
@@ -104,7 +97,5 @@ class Transfer(RuleBasedStateMachine):
             assert receiving.content(sending.of) == sending.content
 
 
-@sweep_examples(150, quick=60)
-def test_snapshots_arrive_intact(max_examples: int) -> None:
-    limits = settings(max_examples=max_examples, stateful_step_count=40, database=None)
-    run_state_machine_as_test(Transfer, settings=limits)
+TestTransfer = Transfer.TestCase
+TestTransfer.settings = settings(max_examples=150, stateful_step_count=40, database=None)

@@ -4,21 +4,13 @@ from __future__ import annotations
 
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import (
-    RuleBasedStateMachine,
-    initialize,
-    invariant,
-    precondition,
-    rule,
-    run_state_machine_as_test,
-)
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from raftcore import Entry, EntryKind, InvariantViolation, Membership, SnapshotMeta
 from raftcore.codec import decode_membership, encode_membership
 from raftcore.state.log import ENTRY_OVERHEAD_BYTES, RaftLog, entry_size
 from raftcore.storage import MemoryLog
 from tests.support.core.driven import BIG
-from tests.support.hypothesis_profile import sweep_examples
 
 BOOTSTRAP = Membership(frozenset("abc"))
 MEMBERSHIPS = [Membership(frozenset(voters)) for voters in ("ab", "abcd", "b")]
@@ -237,7 +229,5 @@ class LogMachine(RuleBasedStateMachine):
             assert found == entries
 
 
-@sweep_examples(300, quick=120)
-def test_log_behaves_like_a_list(max_examples: int) -> None:
-    limits = settings(max_examples=max_examples, stateful_step_count=30)
-    run_state_machine_as_test(LogMachine, settings=limits)
+TestLog = LogMachine.TestCase
+TestLog.settings = settings(max_examples=300, stateful_step_count=30)

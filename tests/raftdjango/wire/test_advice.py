@@ -14,6 +14,7 @@ PACKAGE = ROOT / "raftdjango"
 EXEMPT = (
     "wire/advice.py",
     "settings/arguments.py",  # Shows the syntax of a setting.
+    "settings/deploy.py",  # Shows the values of a setting.
     "settings/queue_workers.py",  # Produces the values of a setting.
     "checks/compressor.py",  # Shows the value of a setting.
     "checks/commands.py",  # Names a command without recommending it.

@@ -299,11 +299,13 @@ class _Deployment:
         release_by_node: Mapping[str, Release],
     ) -> None:
         request = self._request
-        if not request.skipped_nodes or request.allow_downtime or request.raftnodes_only:
+        if not request.skipped_nodes:
             return
-        # New machines join before any restart, and may provide the majority. Also, only a machine
-        # that has a release can report the status before the build.
-        if sum(bool(state["release"]) for state in states.values()) < len(self._nodes):
+        # Only a machine that has a release can report the status before the build.
+        installed = [machine for machine in machines if states[machine.node]["release"]]
+        preflight.check_skipped_versions(installed, release_by_node, request.skipped_nodes)
+        # New machines join before any restart, and may provide the majority.
+        if request.allow_downtime or request.raftnodes_only or len(installed) < len(self._nodes):
             return
         if problem := preflight.skip_problem(machines, release_by_node, request.skipped_nodes):
             if not request.dry_run:

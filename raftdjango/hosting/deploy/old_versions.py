@@ -14,8 +14,12 @@ from raftdjango.hosting.deploy.remote import installed
 from raftdjango.manual import help_command
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.wire.releases import OLDEST_SUPPORTED, describe_mismatch, is_supported
+from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from raftdjango.hosting.deploy.cluster import Statuses
     from raftdjango.hosting.deploy.machine import Machine
 
 
@@ -23,12 +27,30 @@ def check_machine(machine: Machine) -> None:
     """Raise `OperationAborted` if any part of the site runs an unsupported version on a machine."""
     for version in machine.call(installed.find_versions):
         if is_too_old(version):
-            raise OperationAborted(
-                f"{describe_mismatch('This machine', version)} The site was not changed. First pin "
-                f"raftdjango {OLDEST_SUPPORTED} in your project, install it on this computer, and "
-                f"deploy to all machines. Then upgrade to {__version__}. For details, see "
-                f"'{help_command('guides/upgrades/skipped-releases')}'."
-            )
+            raise _rejection("This machine", version)
+
+
+def check_skipped(statuses: Statuses, skipped: Collection[str]) -> None:
+    """Raise `OperationAborted` if a skipped machine's raftnode is up, and is too old.
+
+    The deploy would count on that node's vote, although every upgraded node rejects it.
+    """
+    for status in statuses.values():
+        for member in status["members"]:
+            if member["id"] in skipped and member["state"] != MemberState.DOWN:
+                version = member["versions"].get("raftdjango", "")
+                if is_too_old(version):
+                    raise _rejection(f"The skipped machine {member['id']}", version)
+
+
+def _rejection(subject: str, version: str) -> OperationAborted:
+    return OperationAborted(
+        f"{describe_mismatch(subject, version)} The site was not changed. Until you have upgraded "
+        f"the site, run this command with raftdjango {OLDEST_SUPPORTED} on your computer. To "
+        f"upgrade, pin raftdjango {OLDEST_SUPPORTED} in your project, deploy to all machines, and "
+        f"then do the same with {__version__}. For details, see "
+        f"'{help_command('guides/upgrades/skipped-releases')}'."
+    )
 
 
 def describe_release(release_id: str, version: str) -> str:

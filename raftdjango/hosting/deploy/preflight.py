@@ -76,6 +76,18 @@ def login_advice(failed_nodes: Sequence[str], connected_count: int, node_count: 
     return advice
 
 
+def check_skipped_versions(
+    machines: Sequence[Machine], release_by_node: Mapping[str, Release], skipped: Sequence[str]
+) -> None:
+    """Raise `OperationAborted` if the first raftnode that answers knows an old skipped machine."""
+    for machine in machines:
+        with errors_of(machine.node):
+            statuses = machine.call(releases.get_statuses, release_by_node[machine.node])
+        if statuses:
+            old_versions.check_skipped(statuses, skipped)
+            return
+
+
 def skip_problem(
     machines: Sequence[Machine], release_by_node: Mapping[str, Release], skipped: Sequence[str]
 ) -> str | None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from types import SimpleNamespace
 
+from raftdjango import __version__
 from raftdjango.client.retirement import skipped_id
 from raftdjango.hosting.deploy import (
     console,
@@ -602,6 +603,7 @@ class Fleet:
         self.raftnode_code = None
         """The code that the next release's raftnode uses. With None, each release restarts it."""
         self.problems = []
+        self.reported_versions = {}
         self.now = 0
         self.on_step = lambda kind: None
         self._majority_since = {}
@@ -712,7 +714,13 @@ class Fleet:
     def member_states(self, alias):
         up = {host.node for host in self.hosts_with(alias)}
         return [
-            {"id": node, "address": url, "voter": True, "state": "up" if node in up else "down"}
+            {
+                "id": node,
+                "address": url,
+                "voter": True,
+                "state": "up" if node in up else "down",
+                "versions": {"raftdjango": self.reported_versions.get(node, __version__)},
+            }
             for node, url in self.members.items()
         ]
 

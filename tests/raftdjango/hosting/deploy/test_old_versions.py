@@ -46,7 +46,7 @@ def test_old_machines_are_named(new_fleet, version, options):
     backdate([fleet.hosts["n1"], fleet.hosts["n3"]], release_id, version)
     error = rejection(fleet, **options)
     assert error.startswith(f"n1, n3: This machine runs raftdjango {version}, but")
-    assert "First pin raftdjango 0.7" in error
+    assert "pin raftdjango 0.7" in error
     assert "pin" in Manual().find(error.split()[-1].strip("'.")).markdown
 
 
@@ -62,6 +62,15 @@ def test_site_that_has_followed_the_advice_can_be_upgraded(new_fleet, version):
     fleet.assert_deployed(3)
     fleet.deploy(1, schema=1)  # The error advises deploying the old code from Git.
     fleet.assert_deployed(1)
+
+
+def test_an_old_machine_can_be_skipped_only_while_it_is_down(fleet):
+    fleet.reported_versions["n3"] = "0.6.0"
+    error = rejection(fleet, skipped_nodes=["n3"], allow_downtime=True)
+    assert error.startswith("The skipped machine n3 runs raftdjango 0.6.0, but")
+    fleet.hosts["n3"].power_off()
+    fleet.deploy(3, skipped_nodes=["n3"], allow_downtime=True)
+    assert fleet.hosts["n1"].versions()[WEB] == 3
 
 
 def test_rollback_to_a_supported_version_works(fleet):

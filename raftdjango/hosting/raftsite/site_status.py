@@ -10,12 +10,14 @@ from raftdjango.hosting.deploy.remote.system import quote_output
 from raftdjango.hosting.raftsite.relay import advice_variables
 from raftdjango.node.problems import Problem
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.checks import CHECKS, Scope
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.machine import Machine
 
 STATUS = ["raftctl", "status", "--summary", "--json", "--check", "--skip-checks", "--timeout=10"]
+OWN_KINDS = {kind for check in CHECKS if check.scope is Scope.THIS_MACHINE for kind in check.alerts}
 
 
 class Answer(NamedTuple):
@@ -31,10 +33,10 @@ class Answer(NamedTuple):
     def raftnode_states(self) -> dict[str, str]:
         return {row["id"]: row["state"] for row in reversed(self.summary["machines"])}
 
-    def problems_of(self, node: str) -> list[Problem]:
-        """Return the problems that this answer reports for a machine."""
+    def findings_of(self, node: str) -> list[Problem]:
+        """Return what a machine's checks of its own services have found."""
         problems = map(Problem.from_health_json, self.summary["problems"])
-        return [problem for problem in problems if problem.machine == node]
+        return [item for item in problems if item.machine == node and item.kind in OWN_KINDS]
 
     def reports_down(self, node: str) -> bool:
         """Return whether a problem in this answer says that a machine's raftnode is down."""

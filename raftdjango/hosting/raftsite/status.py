@@ -11,7 +11,7 @@ from raftdjango.hosting.raftsite.site_status import Answer, ask
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
-from raftdjango.ops.health.services import describe_stopped_unit
+from raftdjango.ops.health.services import describe_maintenance, describe_stopped_unit
 from raftdjango.ops.health.site_view import UNKNOWN_HEALTH, build_site_view
 from raftdjango.ops.health.verdict import add_problems, from_json, to_json
 from raftdjango.ops.subcommands.formatting import UNKNOWN, format_table
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.remote.inspection import Report
+    from raftdjango.hosting.deploy.remote.site import Site
     from raftdjango.hosting.raftsite.session import Session
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.health.site_view import SiteView
@@ -103,23 +104,36 @@ def _no_answer() -> Answer:
 
 
 def _find_unreported(machine: Machine, report: Report, answer: Answer) -> list[Problem]:
-    """Return the problems of a machine that is not working, if the answer has none for it.
+    """Return the problems of a machine that is not working, as far as the answer omits them.
 
     The answer has the other machines' recorded results, which can be a minute old, so the machine
-    runs its checks now. Those ignore a disabled unit, and a web server that runs but doesn't serve.
+    runs its checks now.
     """
     node = machine.node
-    if _is_working(report) or answer.problems_of(node) or answer.reports_down(node):
+    if _is_working(report) or answer.reports_down(node):
         return []
-    with suppress(OperationAborted):
-        if node != answer.node and (problems := ask(machine).problems_of(node)):
-            return problems
-    if stopped := report["stopped_units"]:
-        return [describe_stopped_unit(unit, node) for unit in stopped]
-    if _should_serve(report) and not report["is_raftnode_ready"]:
-        return []  # The state of the cluster explains that.
-    problem = describe_stopped_unit(machine.site.web_unit, node)
-    text = f"The web server on {node} is not serving visitors."
+    known = answer.findings_of(node)
+    current = known
+    if node != answer.node:
+        with suppress(OperationAborted):
+            current = ask(machine).findings_of(node) or known
+    texts = {problem.text for problem in known}
+    found = current or _describe_report(machine.site, report)
+    return [problem for problem in found if problem.text not in texts]
+
+
+def _describe_report(site: Site, report: Report) -> list[Problem]:
+    """Say what is not working if the checks have failed, or ignore it, as with a disabled unit."""
+    if report["maintenance"] is not None:
+        return [describe_maintenance(report["maintenance"].strip(), site.node)]
+    if report["has_missed_deploy"]:
+        advice = f"Run '{site_command('deploy')}' without --skip."
+        return [Problem.create(ProblemKind.OUTDATED_RELEASE, advice, machine=site.node)]
+    # The state of the cluster explains a raftnode that is not ready.
+    if report["stopped_units"] or not report["is_raftnode_ready"]:
+        return [describe_stopped_unit(unit, site.node) for unit in report["stopped_units"]]
+    problem = describe_stopped_unit(site.web_unit, site.node)
+    text = f"The web server on {site.node} is not serving visitors."
     return [replace(problem, code=ProblemKind.WEB_SERVER.code, text=text)]
 
 

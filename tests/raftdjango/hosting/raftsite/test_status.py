@@ -89,7 +89,7 @@ def test_a_stopped_service_is_listed_once_whether_or_not_it_was_recorded(hosts):
     ("file", "text", "code"),
     [
         ("states/shop-celery.service", "inactive", "stopped_unit"),
-        ("var/lib/shop.maintenance", "", "web_server"),
+        ("var/lib/shop.maintenance", "A migration failed.", "maintenance"),
     ],
 )
 def test_a_machine_that_is_not_working_fails_the_command_although_no_check_says_why(
@@ -101,9 +101,21 @@ def test_a_machine_that_is_not_working_fails_the_command_although_no_check_says_
     assert read_problems() == [(code, "n2")]
 
 
-def test_a_disabled_unit_is_shown_beside_another_problem_of_its_machine(hosts):
-    answer(hosts[0], Problem.create(ProblemKind.INVALID_CERTIFICATE, "Expired.", machine="n2"))
+def test_a_recorded_problem_hides_no_other_problem_of_its_machine(hosts):
+    certificate = Problem.create(ProblemKind.INVALID_CERTIFICATE, "Expired.", machine="n2")
+    beat, celery = (
+        describe_stopped_unit(f"shop-{name}.service", "n2") for name in ("beat", "celery")
+    )
     hosts[1].write("states/shop-celery.service", "inactive")
+    answer(hosts[0], certificate)
+    answer(hosts[1], certificate)
+    assert read_problems() == [(certificate.code, "n2"), ("stopped_unit", "n2")]
+
+    answer(hosts[0], beat)
+    answer(hosts[1], beat, celery)
+    assert read_problems() == [("stopped_unit", "n2")] * 2
+
+    answer(hosts[1], beat)  # The checks ignore a disabled unit.
     assert "n2: These units are not running: shop-celery.service." in raftdjango("status").stdout
 
 

@@ -20,6 +20,7 @@ from raftdjango.checks.validators import (
 )
 from raftdjango.client.in_raftnode import is_replica_command
 from raftdjango.data_dir.replica_marker import is_replica
+from raftdjango.settings.deploy import deploy_settings
 from raftdjango.testing.creation import has_test_databases
 
 if TYPE_CHECKING:
@@ -31,13 +32,14 @@ TIMER_HINT = "Set ELECTION_TIMEOUT_MS to between five and ten times HEARTBEAT_MS
 
 @register(Tags.compatibility)
 def check_settings(**kwargs: Any) -> list[CheckMessage]:
-    """Check the `RAFTDJANGO` setting and its prerequisites (E001-E009, W001-W004)."""
+    """Check the `RAFTDJANGO` setting and its prerequisites (E001-E009, W001-W004, W056)."""
     settings = LenientSettings()
     if not settings.is_dictionary:
         message = "RAFTDJANGO must be a dictionary."
         return [error("E001", message, 'Use the form RAFTDJANGO = {"NODE_ID": "n1", ...}.')]
     return [
         *_check_keys(settings),
+        *_check_deploy_keys(),
         *_check_listen(settings),
         *_check_node_id(settings),
         *_check_nodes(settings),
@@ -74,6 +76,12 @@ def _check_keep_lock(settings: LenientSettings) -> Iterator[CheckMessage]:
             "RAFTDJANGO['KEEP_LOCK'] has no effect, because LOCK_YIELD_MS is also set.",
             "Remove LOCK_YIELD_MS, and call yield_lock() where a transaction waits for a service.",
         )
+
+
+def _check_deploy_keys() -> Iterator[CheckMessage]:
+    hint = "Correct the setting. Until then, the site ignores that key, and a deploy rejects it."
+    for message in deploy_settings().errors.values():
+        yield warning("W056", message, hint)
 
 
 def _check_listen(settings: LenientSettings) -> Iterator[CheckMessage]:

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from django.core.checks import run_checks
 
+from raftdjango.checks import check_settings
 from raftdjango.settings.deploy import DEFAULTS, RULES, parse_deploy
 from raftdjango.web.full_disk import create_budget
 from raftdjango.web.visitors import Balancers
@@ -59,3 +60,13 @@ def test_checks_and_web_processes_survive_invalid_values(settings):
     run_checks(include_deployment_checks=True, tags=["compatibility"])
     assert create_budget().limit == float("inf")
     assert Balancers().visitor_address("192.0.2.1", "192.0.2.2") == "192.0.2.1"
+
+
+def test_a_value_that_is_ignored_is_reported_until_it_is_corrected(settings):
+    def warnings(balancer):
+        settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"BALANCER": balancer}}
+        return [message.msg for message in check_settings() if message.id == "raftdjango.W056"]
+
+    (warning,) = warnings({"192.0.2.0/24"})
+    assert warning.startswith("DEPLOY['BALANCER'] must be a list")
+    assert warnings(["192.0.2.0/24"]) == []

@@ -136,17 +136,20 @@ def test_lock_order_also_applies_to_a_wait_for_a_row(long_writer_timeouts, first
     row.create(name="ada")
     row_locks = connections[second].replication.client.cluster.leader.locks.manager.rows
     holds = {}
+    # Record this before the commit. The watchdog may take the commit's release for a lost lock.
+    has_yielded = {}
 
     def wait_for_the_row() -> None:
         with writing(first), transaction.atomic(second):
             holds[first] = connections[first].replication.transaction.lock.hold
             row.update(balance=row.select_for_update().get().balance + 1)
+            has_yielded[first] = holds[first].must_yield
 
     def write_in_opposite_order() -> None:
         with writing(second):
             holds[second] = connections[second].replication.transaction.lock.hold
             with writing(first):
-                pass
+                has_yielded[second] = holds[second].must_yield
 
     with ThreadPoolExecutor() as threads, transaction.atomic(second):
         row.update(balance=1)
@@ -158,7 +161,7 @@ def test_lock_order_also_applies_to_a_wait_for_a_row(long_writer_timeouts, first
         assert row_locks.requested_row_count, "Only a time limit has ended the deadlock."
     waiter.result()
     rival.result()
-    assert not holds["default"].must_yield
+    assert has_yielded == {"default": False, "other": True}
     assert row.get().balance == 2
     assert [Account.objects.using(alias).count() for alias in ORDERS[0]] == [2, 2]
 

@@ -71,6 +71,12 @@ MISSING_ROWS = Argument(
     help="Restore only the rows that were deleted from these tables or models, together "
     "with their child rows, and keep all later writes.",
 )
+DELETED_BY = Argument(
+    "--deleted-by",
+    metavar="CHANGE",
+    help="With --missing-rows, restore only the rows that this change deleted. Copy the value "
+    "from the output of history.",
+)
 SKIP_CONFLICTS = Argument(
     "--skip-conflicts",
     action="store_true",

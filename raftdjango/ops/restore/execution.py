@@ -9,21 +9,19 @@ from raftdjango.checks.storages import storage_databases
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, main_alias
 from raftdjango.ops import clone
-from raftdjango.ops.errors import OperationAborted, RestoreUncertain
+from raftdjango.ops.errors import RestoreUncertain
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable
-from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.ops.restore import caches, empty_machine
 from raftdjango.ops.restore.deleted_uploads import reporting_deleted_uploads
 from raftdjango.ops.restore.plan import (
     AwaitClusterPlan,
-    MissingRowsPlan,
     NewClusterPlan,
     ReplacementPlan,
     annotate_errors,
 )
-from raftdjango.ops.restore.undo import UndoPoint, create_undo_point, find_archive_undo
-from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.ops.restore.undo import UndoPoint
+from raftdjango.ops.restore.undo_steps import create_undo_point_or_ask, report_undo
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.wire.advice import START_RAFTNODE
 
@@ -32,7 +30,6 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from raftdjango.ops.restore.listener import RestoreListener
-    from raftdjango.ops.restore.pending import PendingRestore
     from raftdjango.ops.restore.plan import Replacement, RestorePlan
 
 
@@ -42,8 +39,6 @@ def execute(plan: RestorePlan, listener: RestoreListener) -> None:
         case ReplacementPlan():
             with checking_uploads(plan):
                 _replace_databases(plan, listener)
-        case MissingRowsPlan():
-            _write_missing_rows(plan, listener)
         case NewClusterPlan():
             _start_new_cluster(plan, listener)
         case AwaitClusterPlan():
@@ -72,7 +67,7 @@ def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None
             undo_point = _undo_point_for(replacement, listener)
             index = _commit(replacement, *uploads[alias], listener)
             restored_aliases.append(alias)
-            _report_undo(alias, undo_point, index, listener)
+            report_undo(alias, undo_point, index, listener)
     caches.empty_caches(restored_aliases, listener)
 
 
@@ -107,7 +102,7 @@ def replace_without_pause(
         caches.empty_caches(list(indexes), listener)
     finally:
         for alias, index in indexes.items():
-            _report_undo(alias, undo_points[alias], index, listener)
+            report_undo(alias, undo_points[alias], index, listener)
 
 
 def _commit_order(replacement: Replacement) -> tuple[bool, bool]:
@@ -145,7 +140,7 @@ def _undo_point_for(replacement: Replacement, listener: RestoreListener) -> Undo
     # keys, which is not allowed.
     if replacement.alias == KEYS_ALIAS:
         return UndoPoint()
-    return _create_undo_point(replacement.alias, replacement.pending, listener)
+    return create_undo_point_or_ask(replacement.alias, replacement.pending, listener)
 
 
 def _commit(
@@ -156,37 +151,6 @@ def _commit(
     index = replacement.pending.commit(digest)
     listener.database_replaced(replacement.preview, index, failures)
     return index
-
-
-def _write_missing_rows(plan: MissingRowsPlan, listener: RestoreListener) -> None:
-    # The uploads come first. They are found through the missing rows, so a repeated command would
-    # overlook them if an interrupted command had written only the rows.
-    parts = [part for part in (*plan.uploads, plan) if part.has_rows]
-    undo_points = {}
-    for alias, pending in {part.alias: part.pending for part in parts}.items():
-        listener.database_started(alias)
-        undo_points[alias] = _create_undo_point(alias, pending, listener)
-    for part in parts:
-        _write_rows(part, undo_points.pop(part.alias, UndoPoint()), listener)
-
-
-def _write_rows(plan: MissingRowsPlan, undo_point: UndoPoint, listener: RestoreListener) -> None:
-    alias = plan.alias
-    # The scratch databases can be large, so delete them as soon as the rows have been written.
-    with plan.scratch_copies:
-        try:
-            written = RowWriter(alias, plan.rows).write(listener.step("Writing the rows"))
-        finally:
-            # A large restore takes several transactions, so even a failure may have written rows.
-            caches.discard_cached_values(listener)
-    names = ", ".join(
-        escape_unprintable(table.name) for table in plan.rows.tables if table.restored
-    )
-    record_event(
-        alias, "restore", f"Missing rows were restored in {names} ({written.rows:,} in total)."
-    )
-    listener.rows_written(alias, written)
-    _report_undo(alias, undo_point, written.indexes[0], listener)
 
 
 def _start_new_cluster(plan: NewClusterPlan, listener: RestoreListener) -> None:
@@ -210,23 +174,3 @@ def _await_cluster(plan: AwaitClusterPlan) -> None:
         f"This machine ({plan.node_id}) will wait for the data from that machine, "
         f"so you can start the raftnode here now: {START_RAFTNODE}"
     )
-
-
-def _create_undo_point(alias: str, pending: PendingRestore, listener: RestoreListener) -> UndoPoint:
-    """Create the undo point. On failure, ask the operator whether to continue anyway."""
-    check_progress = listener.step("Checking the current database")
-    copy_progress = listener.step("Backing up the current database")
-    try:
-        return create_undo_point(alias, pending.size, pending.check, check_progress, copy_progress)
-    except OperationAborted as error:
-        pending.check.close()
-        listener.confirm_without_undo(error)
-        return UndoPoint()
-
-
-def _report_undo(alias: str, undo_point: UndoPoint, index: int, listener: RestoreListener) -> None:
-    """Report how to undo the restore whose first log entry is at `index`."""
-    if undo_point.timeline is not None:
-        listener.undo_point_archived(alias, find_archive_undo(alias, undo_point.timeline, index))
-    elif undo_point.file is not None:
-        listener.undo_backup_saved(alias, undo_point.file, undo_point.file_index)

@@ -13,8 +13,6 @@ if TYPE_CHECKING:
 
     from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.errors import OperationAborted
-    from raftdjango.ops.missing_rows.plan import RowPlan
-    from raftdjango.ops.missing_rows.writing import WriteResult
     from raftdjango.ops.restore.preview import DatabasePreview
     from raftdjango.ops.restore.undo import ArchiveUndo
     from raftdjango.ops.timelines.restore_points import RestorePoint
@@ -56,12 +54,6 @@ class RestoreListener(SourceListener, Protocol):
     def shard_keys_planned(self, *, are_replaced: bool) -> None:
         """Report whether `--all` replaces the database of shard keys."""
 
-    def confirm_migrations(self, alias: str, names: list[str]) -> None:
-        """Ask the operator whether the given migrations may be run on a copy of the backup."""
-
-    def rows_previewed(self, alias: str, rows: RowPlan) -> None:
-        """Report which rows `--missing-rows` would restore."""
-
     # Execution
 
     def confirm_without_undo(self, reason: OperationAborted) -> None:
@@ -72,9 +64,6 @@ class RestoreListener(SourceListener, Protocol):
 
     def database_created(self, alias: str, index: int) -> None:
         """Report that a database of the new cluster has been installed at the given log index."""
-
-    def rows_written(self, alias: str, written: WriteResult) -> None:
-        """Report that the missing rows have been committed."""
 
     def cache_cleared(self, alias: str) -> None:
         """Report that the cached values in a database have been deleted."""

@@ -2,7 +2,6 @@
 
     | request                                                     | plan               |
     |-------------------------------------------------------------|--------------------|
-    | `--missing-rows`                                            | `MissingRowsPlan`  |
     | one database, or `--all` with a running raftnode            | `ReplacementPlan`  |
     | `--all` on an empty machine that has the lowest id in NODES | `NewClusterPlan`   |
     | `--all` on any other empty machine                          | `AwaitClusterPlan` |
@@ -14,11 +13,8 @@ from __future__ import annotations
 
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
-
-from django.db import connections
 
 from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import has_project_tables
@@ -27,7 +23,6 @@ from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
 from raftdjango.ops import clone
 from raftdjango.ops.backups.full_disk import reporting_full_disk
-from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.shard_files import (
     check_shard_keys_preserved,
     cluster_has_all_shard_keys,
@@ -35,32 +30,25 @@ from raftdjango.ops.backups.shard_files import (
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, wait_for_leader
 from raftdjango.ops.missing_rows.files import (
-    Upload,
-    find_deleted_uploads,
     find_file_storage_aliases,
 )
-from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore import empty_machine
-from raftdjango.ops.restore.nearby_uploads import add_nearby_uploads
 from raftdjango.ops.restore.pending import begin_restore
 from raftdjango.ops.restore.preview import (
     DatabasePreview,
-    describe_conflicts,
     preview,
     translate_read_errors,
 )
 from raftdjango.ops.restore.releases import prepare_for_release
-from raftdjango.ops.restore.source import SourceFile, SourceReader
+from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.restore.tasks import RestoredTasks, prepare_tasks
 from raftdjango.ops.timelines.resolver import Scope, scope_for_one_database
 from raftdjango.shards.databases import KEYS_ALIAS
-from raftdjango.storage.tables import FILE_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.restore.listener import RestoreListener
     from raftdjango.ops.restore.pending import PendingRestore
     from raftdjango.ops.restore.request import RestoreRequest
@@ -107,28 +95,6 @@ class ReplacementPlan:
 
 
 @dataclass(frozen=True, kw_only=True)
-class MissingRowsPlan:
-    """A plan to reinsert deleted rows into one database while keeping all later writes."""
-
-    alias: str
-    rows: RowPlan
-    pending: PendingRestore
-    """Holds the restore lock and runs the integrity check for the undo point.
-
-    It is not used to upload a file.
-    """
-    scratch_copies: ExitStack
-    """Closes and deletes the copies of the databases that `rows` reads from."""
-    uploads: tuple[MissingRowsPlan, ...] = ()
-    """The plans that restore the deleted files to which the rows refer."""
-
-    @property
-    def has_rows(self) -> bool:
-        """Whether there are any rows to restore."""
-        return any(table.restored for table in self.rows.tables)
-
-
-@dataclass(frozen=True, kw_only=True)
 class NewClusterPlan:
     """A plan to start a new cluster on this empty machine. The other machines join it later."""
 
@@ -148,16 +114,14 @@ class AwaitClusterPlan:
     first_node_id: str
 
 
-RestorePlan = ReplacementPlan | MissingRowsPlan | NewClusterPlan | AwaitClusterPlan
+RestorePlan = ReplacementPlan | NewClusterPlan | AwaitClusterPlan
 
 
 @contextmanager
 def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator[RestorePlan]:
     """Yield the plan for a request. On exit, release the locks and delete the temporary files."""
     with ExitStack() as resources:
-        if request.missing_rows:
-            yield _plan_missing_rows(request, listener, resources)
-        elif not request.all_databases:
+        if not request.all_databases:
             yield _plan_one_database(request, listener, resources)
         elif _is_before_first_start(request):
             yield _plan_new_cluster(request, listener, resources)
@@ -298,83 +262,6 @@ def _prepare_tasks_and_preview(
 def _prepare_tasks(database: Path, new_path: Path, *, hold: bool) -> RestoredTasks:
     with translate_read_errors(database), reporting_full_disk(new_path.parent):
         return prepare_tasks(database, new_path, hold=hold)
-
-
-def _plan_missing_rows(
-    request: RestoreRequest, listener: RestoreListener, resources: ExitStack
-) -> MissingRowsPlan:
-    alias = request.alias
-    pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
-    copies = resources.enter_context(ExitStack())
-    reader = SourceReader(request.source_of(alias), Scope.DATABASE)
-    file = copies.enter_context(reader.open(alias, listener))
-    rows = _plan_rows(request, file, listener, copies)
-    plan = MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
-    if not request.includes_uploads:
-        return plan
-    uploads = _plan_uploads(request, plan, file, listener, resources)
-    return replace(plan, uploads=tuple(uploads))
-
-
-def _plan_uploads(
-    request: RestoreRequest,
-    plan: MissingRowsPlan,
-    rows_file: SourceFile,
-    listener: RestoreListener,
-    resources: ExitStack,
-) -> Iterator[MissingRowsPlan]:
-    """Yield a plan for each database from which files of the restored rows have been deleted."""
-    for alias, uploads in find_deleted_uploads(plan.rows, plan.alias).items():
-        if alias in request.source.excluded_aliases:
-            continue
-        listener.database_started(alias)
-        copies = resources.enter_context(ExitStack())
-        pending = plan.pending
-        file = rows_file
-        if alias != plan.alias:
-            pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
-            # A timeline's name belongs to one database, so it has to select a site here.
-            scope = Scope.RESTORE_SITE if request.source.timeline else Scope.DATABASE
-            reader = SourceReader(request.source, scope, [plan.alias, alias])
-            file = copies.enter_context(reader.open(alias, listener))
-        progress = listener.step("Searching for the deleted files")
-        add_nearby_uploads(alias, file, uploads, request.source.archive, progress)
-        files_request = replace(request, alias=alias, missing_rows=(FILE_TABLE,))
-        rows = _plan_rows(files_request, file, listener, copies, uploads)
-        yield MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
-
-
-def _plan_rows(
-    request: RestoreRequest,
-    file: SourceFile,
-    listener: RestoreListener,
-    copies: ExitStack,
-    only_uploads: set[Upload] | None = None,
-) -> RowPlan:
-    alias = request.alias
-    directory = copies.enter_context(scratch_directory())
-    rows = copies.enter_context(
-        plan_missing_rows(
-            connections[alias],
-            file.path,
-            request.missing_rows,
-            directory,
-            confirm_migrations=partial(listener.confirm_migrations, alias),
-            trust_migrations=request.trust_migrations,
-            progress=listener.step("Comparing"),
-            restore_point_ms=file.time_ms,
-            includes_uploads=request.includes_uploads,
-            only_uploads=only_uploads,
-        )
-    )
-    listener.rows_previewed(alias, rows)
-    if rows.conflicts and not request.skip_conflicts:
-        raise OperationAborted(
-            f"Nothing was changed. {describe_conflicts(rows)}\n"
-            "Change or delete the conflicting data, or add --skip-conflicts to restore only the "
-            "remaining rows."
-        )
-    return rows
 
 
 def _is_before_first_start(request: RestoreRequest) -> bool:

@@ -15,14 +15,12 @@ from raftdjango.ops.backups.comparison import (
     table_changes,
 )
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.sql.integrity import describe_corruption
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.restore.tasks import RestoredTasks
 
 
@@ -40,13 +38,6 @@ class DatabasePreview(NamedTuple):
     def overwrites_rows(self) -> bool:
         """Whether any of the affected tables currently contains rows."""
         return any(table.before for table in self.tables)
-
-
-def describe_conflicts(rows: RowPlan) -> str:
-    """Return a message that lists the rows that `--missing-rows` cannot restore."""
-    lines = [f"  * {escape_unprintable(conflict)}" for conflict in rows.conflicts]
-    heading = "The following rows, and the rows that depend on them, cannot be restored:"
-    return "\n".join([heading, *lines])
 
 
 def preview(database: Path, new_path: Path) -> list[TableChange]:

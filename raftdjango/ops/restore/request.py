@@ -53,6 +53,8 @@ class RestoreRequest:
     """The databases that have a source of their own, such as a log index."""
     missing_rows: tuple[str, ...] = ()
     """Tables or models whose deleted rows are restored. If empty, whole databases are replaced."""
+    deleted_by: str | None = None
+    """The value of `--deleted-by`, which limits the missing rows to those of one change."""
     includes_uploads: bool = False
     """Whether to restore the deleted uploads that the missing rows refer to."""
     skip_conflicts: bool = False

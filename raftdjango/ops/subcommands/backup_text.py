@@ -15,7 +15,6 @@ from raftdjango.ops.text.times import format_time, local_time
 from raftdjango.wire.advice import MANAGE, is_for_console_script
 
 if TYPE_CHECKING:
-    from collections import Counter
     from collections.abc import Sequence
 
     from raftdjango.ops.backups.comparison import TableChange
@@ -24,10 +23,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.history.summary import Summary
     from raftdjango.ops.history.window import Window
     from raftdjango.ops.missing_rows.plan import RowPlan
-    from raftdjango.ops.restore.tasks import RestoredTasks
     from raftdjango.ops.timelines.restore_points import RestorePoint
-
-TASK_NAMES_SHOWN_MAX = 10
 
 
 def restore_command(*arguments: object, **options: object) -> str:
@@ -106,51 +102,6 @@ def format_preview(changes: Sequence[TableChange]) -> str:
     headings = ["table", "rows now", "rows after", "added", "removed", "changed"]
     rows = [[change.name, *map(format_number, change[1:])] for change in changes]
     return format_table(headings, rows, right_aligned=set(headings[1:]))
-
-
-def format_tasks(tasks: RestoredTasks) -> list[str]:
-    """Return a paragraph for each group of Celery tasks that a restore affects."""
-    groups = [
-        (
-            tasks.repeated,
-            "Tasks in the backup that may have already run and will be queued again",
-            "To restore without running these tasks, add --hold-tasks.",
-        ),
-        (
-            tasks.held,
-            "Tasks in the backup that will be held back",
-            "To run any of these tasks, use the 'Send again' action under 'Queued tasks' or "
-            "'Tasks to be sent' in the admin.",
-        ),
-        (
-            tasks.lost,
-            "Tasks that will be lost because they were queued after the backup",
-            "If you still need these tasks, send them again after the restore.",
-        ),
-        (
-            tasks.kept,
-            "Tasks in the backup that are still waiting and will stay queued",
-            "Stop the Celery workers first. A task that starts before the restore finishes will "
-            "run twice.",
-        ),
-    ]
-    return [
-        f"{heading}: {counts.total():,}\n{format_task_names(counts)}\n{advice}"
-        for counts, heading, advice in groups
-        if counts
-    ]
-
-
-def format_task_names(counts: Counter[str]) -> str:
-    """Format a list of the most frequent task names."""
-    most_common = counts.most_common(TASK_NAMES_SHOWN_MAX)
-    lines = [
-        f"  * {escape_unprintable(name) or '(no name)'}: {count:,}" for name, count in most_common
-    ]
-    other_count = counts.total() - sum(count for _, count in most_common)
-    if other_count:
-        lines.append(f"  * tasks with other names: {other_count:,}")
-    return "\n".join(lines)
 
 
 def format_missing_rows_plan(plan: RowPlan) -> str:

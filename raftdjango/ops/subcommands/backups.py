@@ -113,6 +113,7 @@ _OPTION_DEPENDENCIES = {
     "archive": "as_of",
     "timeline": "as_of",
     "storage": "file",
+    "deleted_by": "missing_rows",
     "skip_conflicts": "missing_rows",
     "trust_migrations": "missing_rows",
 }

@@ -7,14 +7,11 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.node.problems import sentence
 from raftdjango.ops.restore.plan import (
     AwaitClusterPlan,
-    MissingRowsPlan,
     NewClusterPlan,
     ReplacementPlan,
 )
-from raftdjango.ops.restore.preview import describe_conflicts
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
-from raftdjango.ops.subcommands import backup_text
-from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.ops.subcommands import backup_text, task_text
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.wire.advice import MANAGE, START_RAFTNODE
 
@@ -24,8 +21,6 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.errors import OperationAborted
-    from raftdjango.ops.missing_rows.plan import RowPlan
-    from raftdjango.ops.missing_rows.writing import WriteResult
     from raftdjango.ops.restore.plan import RestorePlan
     from raftdjango.ops.restore.preview import DatabasePreview
     from raftdjango.ops.restore.undo import ArchiveUndo
@@ -38,23 +33,23 @@ class SourcePrinter:
     def __init__(self, dialog: Dialog, results: dict[str, dict[str, Any]]) -> None:
         """`results` maps each alias to its JSON result, which the printer updates in place."""
         self._dialog = dialog
-        self._results = results
+        self.results = results
 
     def step(self, label: str) -> ProgressCallback:
         return self._dialog.step(label)
 
     def backup_selected(self, alias: str, name: str, time_ms: int, *, is_time_known: bool) -> None:
-        self._results[alias]["backup"] = backup_text.backup_json(
+        self.results[alias]["backup"] = backup_text.backup_json(
             name, time_ms, is_known=is_time_known
         )
         self._dialog.say(backup_text.format_backup(name, time_ms, is_known=is_time_known))
 
     def restore_point_found(self, alias: str, point: RestorePoint) -> None:
-        self._results[alias]["as_of"] = backup_text.restore_point_json(point)
+        self.results[alias]["as_of"] = backup_text.restore_point_json(point)
         self._dialog.say(backup_text.format_restore_point(point))
 
     def archive_replayed(self, alias: str, corrupt_files: list[str]) -> None:
-        self._results[alias]["as_of"]["damage"] = corrupt_files
+        self.results[alias]["as_of"]["damage"] = corrupt_files
         for message in corrupt_files:
             self._dialog.say(f"{message} Other archive files were used instead.")
 
@@ -82,7 +77,7 @@ class RestorePrinter(SourcePrinter):
 
     def database_started(self, alias: str) -> None:
         if self._all_databases:
-            self._results.setdefault(alias, {"index": None})
+            self.results.setdefault(alias, {"index": None})
             self._dialog.say(f"Database {alias}:")
 
     def replacement_previewed(self, preview: DatabasePreview) -> None:
@@ -95,7 +90,7 @@ class RestorePrinter(SourcePrinter):
 
     def new_database_previewed(self, preview: DatabasePreview) -> None:
         self._record_preview(preview)
-        self._results[preview.alias].update(away=[], undo=None)
+        self.results[preview.alias].update(away=[], undo=None)
         row_count = sum(table.after or 0 for table in preview.tables)
         self._dialog.say(
             f"This database will be created with {row_count:,} rows from {preview.source_name}."
@@ -111,33 +106,13 @@ class RestorePrinter(SourcePrinter):
                 "keys in the backup."
             )
 
-    def confirm_migrations(self, alias: str, names: list[str]) -> None:
-        self._results[alias]["migrations"] = names
-        migrations = escape_unprintable(", ".join(names))
-        self._dialog.say(
-            f"These migrations have been applied since the backup or restore point: {migrations}."
-        )
-        self._dialog.confirm(
-            "Apply these migrations to a copy of the earlier data, so that its rows match the "
-            "current schema?"
-        )
-
-    def rows_previewed(self, alias: str, rows: RowPlan) -> None:
-        self._results[alias].update(
-            index=None,
-            tables=[table._asdict() for table in rows.tables],
-            notes=rows.notes,
-            conflicts=rows.conflicts,
-        )
-        self._dialog.say(backup_text.format_missing_rows_plan(rows))
-
     def _record_preview(self, preview: DatabasePreview) -> None:
-        self._results[preview.alias].update(
+        self.results[preview.alias].update(
             tasks=preview.tasks.as_json(), tables=[table._asdict() for table in preview.tables]
         )
 
     def _print_tasks(self, preview: DatabasePreview) -> None:
-        for paragraph in backup_text.format_tasks(preview.tasks):
+        for paragraph in task_text.format_tasks(preview.tasks):
             self._dialog.say(paragraph)
 
     # Confirmation
@@ -151,8 +126,6 @@ class RestorePrinter(SourcePrinter):
                     "restored, so restored rows may refer to files that have since been deleted or "
                     "replaced. Use restore --all to restore the files too."
                 )
-            case MissingRowsPlan():
-                self._preview_missing_rows(plan)
             case AwaitClusterPlan():
                 self._dialog.say(
                     f"Only {plan.first_node_id} reads the backup or the archive, so a preview of "
@@ -170,18 +143,10 @@ class RestorePrinter(SourcePrinter):
             case ReplacementPlan(overwrites_rows=True):
                 source_name = plan.replacements[0].preview.source_name
                 self._dialog.confirm(f"Replace the database on all nodes with {source_name}?")
-            case MissingRowsPlan(has_rows=True):
-                self._dialog.confirm("Restore these rows?")
             case NewClusterPlan():
                 self._dialog.confirm(
                     f"No cluster is running. Create a new cluster on {plan.node_id} with this data?"
                 )
-
-    def _preview_missing_rows(self, plan: MissingRowsPlan) -> None:
-        if plan.rows.conflicts:
-            self._dialog.say(describe_conflicts(plan.rows))
-        if not plan.has_rows:
-            self._dialog.say("There are no rows to restore. Nothing was changed.")
 
     # Execution
 
@@ -190,7 +155,7 @@ class RestorePrinter(SourcePrinter):
         self._dialog.confirm("Continue anyway?")
 
     def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:
-        self._results[preview.alias].update(away=failures, index=index, undo=None)
+        self.results[preview.alias].update(away=failures, index=index, undo=None)
         self._print_failed_uploads(failures)
         self._dialog.say(
             f"The database was restored on all nodes from {preview.source_name}. The restore has "
@@ -205,18 +170,7 @@ class RestorePrinter(SourcePrinter):
             )
 
     def database_created(self, alias: str, index: int) -> None:
-        self._results.setdefault(alias, {})["index"] = index
-
-    def rows_written(self, alias: str, written: WriteResult) -> None:
-        index = written.indexes[0]
-        self._results[alias].update(written._asdict(), index=index, undo=None)
-        sentences = [f"Rows restored: {written.rows:,}."]
-        if written.relinked:
-            sentences.append(f"Rows relinked: {written.relinked:,}.")
-        sentences.append(f"The restore starts at log index {index:,}. Newer data was kept.")
-        self._dialog.say(" ".join(sentences))
-        if written.altered:
-            self._dialog.say(f"Triggers changed the values of {written.altered:,} of these rows.")
+        self.results.setdefault(alias, {})["index"] = index
 
     def cache_cleared(self, alias: str) -> None:
         self._dialog.say(f"The cached values in database {alias} were deleted.")
@@ -249,7 +203,7 @@ class RestorePrinter(SourcePrinter):
     def _print_undo_command(self, alias: str, *arguments: object, timeline: str = "") -> None:
         database = alias if self._undo_needs_database else None
         command = backup_text.restore_command(*arguments, database=database, timeline=timeline)
-        self._results[alias]["undo"] = command
+        self.results[alias]["undo"] = command
         self._dialog.say(f"To undo this restore and all writes made after it, run:\n    {command}")
 
     def print_next_steps(self, plan: RestorePlan) -> None:

@@ -9,6 +9,7 @@ from raftdjango.conf import database_path, replicated_aliases
 from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
 from raftdjango.ops.arguments import (
     ARCHIVE,
+    DELETED_BY,
     EXCLUDE,
     HOLD_TASKS,
     MISSING_ROWS,
@@ -29,6 +30,7 @@ from raftdjango.ops.subcommands.backups import AS_OF, STORAGE, FileOperation
 from raftdjango.ops.subcommands.formatting import shell_quote
 from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
+from raftdjango.ops.subcommands.rows_text import restore_rows
 from raftdjango.wire.advice import MANAGE
 
 
@@ -49,6 +51,7 @@ class Restore(FileOperation):
             "This also works on empty machines whose raftnodes have not been started.",
         ),
         MISSING_ROWS,
+        DELETED_BY,
         SKIP_CONFLICTS,
         TRUST_MIGRATIONS,
         RUN,
@@ -89,15 +92,19 @@ class Restore(FileOperation):
             all_databases=request.all_databases,
             undo_needs_database=request.all_databases or bool(self.options.database),
         )
-        with plan_restore(request, printer) as plan:
-            if self.options.dry_run:
-                printer.preview_plan(plan)
-                self.dialog.say("This was a dry run, so nothing was changed.")
-                self.dialog.report(self.result)
-                return
-            printer.confirm_plan(plan)
-            execute(plan, printer)
-        printer.print_next_steps(plan)
+        dry_run = self.options.dry_run
+        if request.missing_rows:
+            restore_rows(request, printer, self.dialog, dry_run=dry_run)
+        else:
+            with plan_restore(request, printer) as plan:
+                if dry_run:
+                    printer.preview_plan(plan)
+                else:
+                    printer.confirm_plan(plan)
+                    execute(plan, printer)
+                    printer.print_next_steps(plan)
+        if dry_run:
+            self.dialog.say("This was a dry run, so nothing was changed.")
         self.dialog.report(self.result)
 
     def _parse_request(self, *, is_adoption: bool) -> RestoreRequest:
@@ -120,6 +127,7 @@ class Restore(FileOperation):
             alias=self.alias,
             all_databases=options.all,
             missing_rows=tuple(options.missing_rows),
+            deleted_by=options.deleted_by,
             skip_conflicts=options.skip_conflicts,
             trust_migrations=options.trust_migrations,
             hold_tasks=options.hold_tasks,

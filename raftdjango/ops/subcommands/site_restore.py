@@ -18,11 +18,12 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import get_status
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.restore import outcome, site_sources
-from raftdjango.ops.restore.execution import checking_uploads, execute, replace_without_pause
-from raftdjango.ops.restore.plan import MissingRowsPlan, ReplacementPlan, plan_restore
+from raftdjango.ops.restore.execution import checking_uploads, replace_without_pause
+from raftdjango.ops.restore.plan import ReplacementPlan, plan_restore
 from raftdjango.ops.restore.request import RestoreRequest
 from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.restoring import Restore
+from raftdjango.ops.subcommands.rows_text import restore_rows
 from raftdjango.ops.subcommands.site_restore_text import SiteRestorePrinter
 
 if TYPE_CHECKING:
@@ -66,11 +67,17 @@ class RestoreSite(Restore):
         printer = SiteRestorePrinter(
             self.dialog, may_skip_undo=self.options.allow_no_undo, selects_run=self.selects_run
         )
-        with plan_restore(request, printer) as plan:
-            try:
-                self._carry_out(plan, printer)
-            finally:
-                printer.print_undo_command()
+        dry_run = self.options.dry_run
+        try:
+            if request.missing_rows:
+                restore_rows(request, printer, self.dialog, dry_run=dry_run)
+            else:
+                with plan_restore(request, printer) as plan:
+                    self._carry_out(plan, printer)
+        finally:
+            printer.print_undo_command()
+        if dry_run:
+            self.dialog.say("This was a dry run, so nothing was changed.")
 
     def _site_request(self) -> RestoreRequest:
         options = self.options
@@ -81,6 +88,7 @@ class RestoreSite(Restore):
             all_databases=options.all,
             missing_rows=tuple(options.missing_rows),
             includes_uploads=True,
+            deleted_by=options.deleted_by,
             skip_conflicts=options.skip_conflicts,
             trust_migrations=options.trust_migrations,
             timeout_s=options.timeout,
@@ -94,12 +102,8 @@ class RestoreSite(Restore):
             plan = replace(plan, release_warning=None)
         if self.options.dry_run:
             printer.preview_plan(plan)
-            self.dialog.say("This was a dry run, so nothing was changed.")
         elif isinstance(plan, ReplacementPlan):
             self._replace(plan, printer)
-        elif isinstance(plan, MissingRowsPlan):
-            printer.confirm_plan(plan)
-            execute(plan, printer)
         else:
             raise OperationAborted(
                 "Nothing was changed, because the raftnode has stopped. Run the command again."

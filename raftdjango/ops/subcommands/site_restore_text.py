@@ -12,7 +12,7 @@ from raftdjango.ops.restore import site_sources
 from raftdjango.ops.restore.plan import ReplacementPlan
 from raftdjango.ops.restore.tasks import RestoredTasks
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
-from raftdjango.ops.subcommands import backup_text
+from raftdjango.ops.subcommands import task_text
 from raftdjango.ops.subcommands.formatting import shell_quote
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
 from raftdjango.wire.advice import site_command
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.errors import OperationAborted
-    from raftdjango.ops.missing_rows.writing import WriteResult
     from raftdjango.ops.restore.plan import RestorePlan
     from raftdjango.ops.restore.preview import DatabasePreview
     from raftdjango.ops.restore.undo import ArchiveUndo
@@ -82,13 +81,13 @@ class SiteRestorePrinter(RestorePrinter):
         self._list_tasks("Restored Celery tasks that have run since the preview", counts)
 
     def tasks_held(self, counts: Counter[str]) -> None:
-        for paragraph in backup_text.format_tasks(RestoredTasks(held=counts)):
+        for paragraph in task_text.format_tasks(RestoredTasks(held=counts)):
             self._dialog.say(paragraph)
 
     def _list_tasks(self, heading: str, counts: Counter[str]) -> None:
         if counts:
             self._dialog.say(
-                f"{heading}: {counts.total():,}\n{backup_text.format_task_names(counts)}"
+                f"{heading}: {counts.total():,}\n{task_text.format_task_names(counts)}"
             )
 
     # Execution
@@ -96,10 +95,6 @@ class SiteRestorePrinter(RestorePrinter):
     def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:
         self._print_failed_uploads(failures)
         self._dialog.say(f"Database {preview.alias} has been restored.")
-
-    def rows_written(self, alias: str, written: WriteResult) -> None:
-        self._dialog.say(f"Database {alias}:")
-        super().rows_written(alias, written)
 
     def confirm_without_undo(self, reason: OperationAborted) -> None:
         self._dialog.warn(

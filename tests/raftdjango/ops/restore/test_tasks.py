@@ -14,8 +14,8 @@ from raftdjango.celery.models import Message, Notice, QueuedTask, WorkerLease
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.restore.tasks import HELD_REASON, RestoredTasks, prepare_tasks
-from raftdjango.ops.subcommands.backup_text import format_tasks
 from raftdjango.ops.subcommands.restoring import Adopt, Restore
+from raftdjango.ops.subcommands.task_text import format_tasks
 from tests.raftdjango.ops.databases import rows, stock_database
 
 pytestmark = pytest.mark.django_db

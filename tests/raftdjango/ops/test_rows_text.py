@@ -6,13 +6,15 @@ from unittest import mock
 
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
+from raftdjango.ops.subcommands.rows_text import RowsPrinter
 
 
 def test_missing_rows_messages_do_not_assume_a_backup():
     dialog = Dialog()
     dialog.confirm = dialog.say
     results = {"default": {}}
-    printer = RestorePrinter(dialog, results, all_databases=False, undo_needs_database=False)
+    general = RestorePrinter(dialog, results, all_databases=False, undo_needs_database=False)
+    printer = RowsPrinter(dialog, general, names_database=False)
     printer.confirm_migrations("default", ["shop.0002_note"])
     written = mock.Mock(indexes=[29], rows=480, relinked=0, altered=0, _asdict=dict)
     printer.rows_written("default", written)

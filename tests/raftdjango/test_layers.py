@@ -62,7 +62,7 @@ OPS_LAYERS = [
     "clone",
     "history",
     "missing_rows",
-    "adoption",
+    "adoption site_locations",
     "backups repair timelines",
     "certificates conversion health media packages text",
     "arguments cron dialog local_node parallel site_databases",

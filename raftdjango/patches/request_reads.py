@@ -1,7 +1,8 @@
 """Patches that let each HTTP request see the writes that were acknowledged before it began.
 
 These are patches rather than middleware, so that they also protect a project that has only added
-the app and the `ENGINE`, and so that they cover the reads of every middleware.
+the app and the `ENGINE`, and so that they cover the reads of every middleware. They also number
+the requests, so that `history` can tell which transactions belong together.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from django.http import StreamingHttpResponse
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.client import request_reads
 from raftdjango.client.consistency_levels import PER_REQUEST
+from raftdjango.client.ids import numbering_request
 from raftdjango.client.request_reads import RequestReads
 from raftdjango.conf import get_settings
 from raftdjango.middleware.health import is_health_check
@@ -31,7 +33,7 @@ def read_current_data(get_response: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(get_response)
     def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
         reads = _begin(request)
-        with request_reads.using(reads):
+        with request_reads.using(reads), numbering_request():
             response = get_response(self, request)
         _finish(reads, response)
         return response
@@ -45,7 +47,7 @@ def read_current_data_async(get_response: Callable[..., Awaitable[Any]]) -> Call
     @functools.wraps(get_response)
     async def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
         reads = _begin(request)
-        with request_reads.using(reads):
+        with request_reads.using(reads), numbering_request():
             response = await get_response(self, request)
         # If the visitor leaves, Django cancels this coroutine, but the view's thread continues and
         # may still write. The request therefore stays active unless it has returned.

@@ -65,7 +65,7 @@ OPS_LAYERS = [
     "adoption site_locations",
     "backups repair timelines",
     "certificates conversion health media packages text",
-    "arguments cron dialog local_node parallel site_databases",
+    "arguments cron dialog local_node parallel repeated_options site_databases",
     "errors",
 ]
 HOSTING_LAYERS = [

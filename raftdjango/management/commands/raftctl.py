@@ -32,6 +32,8 @@ from raftdjango.ops import subcommands
 from raftdjango.ops.arguments import JSON
 from raftdjango.ops.errors import EXIT_FAILED, EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
 from raftdjango.ops.health.status import Unreachable
+from raftdjango.ops.repeated_options import reject_repeated_options
+from raftdjango.ops.subcommands.backups import FileOperation
 from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.site_restore import INTERNAL_SUBCOMMANDS
 from raftdjango.ops.text.escaping import escape_unprintable
@@ -60,6 +62,8 @@ class Command(CommandWithSubcommands):
             subparser = subparsers.add_parser(
                 name, parents=[common_parser], description=operation.description, **listing
             )
+            if issubclass(operation, FileOperation):
+                reject_repeated_options(subparser)  # These options select the data to restore.
             for argument in operation.arguments:
                 argument.add_to(subparser)
 

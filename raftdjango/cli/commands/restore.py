@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from raftdjango.cli import restore_options
 from raftdjango.ops import arguments
 from raftdjango.ops.errors import UsageError
+from raftdjango.ops.repeated_options import reject_repeated_options
 from raftdjango.wire.advice import site_command
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ DESCRIPTION = (
 )
 INTERRUPT_MESSAGE = restore_options.INTERRUPT_MESSAGE
 _REQUIREMENTS = {
+    "deleted_by": ("missing_rows", "--missing-rows"),
     "skip_conflicts": ("missing_rows", "--missing-rows"),
     "trust_migrations": ("missing_rows", "--missing-rows"),
     "newest_files": ("run", "--run"),
@@ -39,11 +41,13 @@ _REQUIREMENTS = {
 _INCOMPATIBLE = {
     "missing_rows": ("undo", "hold_tasks", "run_tasks", "env_file", "copied"),
     "undo": ("exclude",),
+    "deleted_by": ("run",),
     "dry_run": ("env_file", "copied"),
 }
 
 
 def add_arguments(parser: ArgumentParser) -> None:
+    reject_repeated_options(parser)
     parser.add_argument(
         "point",
         nargs="*",
@@ -58,6 +62,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     arguments.UNDO.add_to(parser)
     arguments.MISSING_ROWS.add_to(parser)
+    arguments.DELETED_BY.add_to(parser)
     parser.add_argument("--dry-run", action="store_true", help="Only show the preview.")
     restore_options.add_arguments(parser)
     parser.add_argument("--node", help="Read the archive or the backup on this machine.")
@@ -76,6 +81,11 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def check(options: Namespace) -> None:
+    if options.point and options.as_of and options.point != options.as_of:
+        raise UsageError(
+            f'Two restore points were given: "{" ".join(options.point)}" and '
+            f'"{" ".join(options.as_of)}". Specify only one.'
+        )
     options.point = " ".join(options.as_of or options.point).strip()
     if sum(map(bool, [options.point, options.run, options.undo])) != 1:
         raise UsageError(
@@ -93,6 +103,8 @@ def check(options: Namespace) -> None:
 
 
 def _check_combinations(values: dict[str, object]) -> None:
+    if values["deleted_by"] == "":  # Ignoring an unset shell variable would restore too many rows.
+        raise UsageError("--deleted-by must not be empty. Copy its value from history.")
     for name, (required, description) in _REQUIREMENTS.items():
         if values[name] and not values[required]:
             raise UsageError(f"{_flag(name)} requires {description}.")
@@ -112,7 +124,7 @@ def run(context: Context, options: Namespace) -> None:
             f"{site_command('import')} {shlex.quote(options.point)} --replace"
         )
     shared = _format(options, "run", "database", "archive", "timeline", "newest_files")
-    shared += _format(options, "hold_tasks", "skip_conflicts", "trust_migrations")
+    shared += _format(options, "hold_tasks", "deleted_by", "skip_conflicts", "trust_migrations")
     shared += [f"--exclude={alias}" for alias in options.exclude]
     request = SiteRestoreRequest(
         point=options.point,

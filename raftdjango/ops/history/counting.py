@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.entries import Statement
-from raftdjango.ops.history.cleared_files import ClearedFiles
+from raftdjango.ops.history.earlier_updates import EarlierUpdates
 from raftdjango.ops.history.terms import TERMS_BY_TABLE
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, names, objects
@@ -64,8 +64,8 @@ class Counts(NamedTuple):
     tables: dict[str, TableCount]
     counts_by_row_name: dict[tuple[str, str], TableCount]
     """A breakdown of the counts for the tables in `TERMS_BY_TABLE`, keyed by table and row name."""
-    first_index: int | None = None
-    """The index of an earlier entry that cleared a file of a row that this entry deletes."""
+    earlier_updates: dict[str, int]
+    """The tables that were updated ahead of the entry's deletions, with the first such index."""
 
 
 class RowCounter:
@@ -77,7 +77,7 @@ class RowCounter:
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
         self._connection = replay.connection
-        self._cleared_files = ClearedFiles(replay)
+        self._earlier_updates = EarlierUpdates(replay.connection, f"{INDEX_FUNCTION}()")
         self._tables: dict[str, SchemaObject] = {}
         self._counted_tables: list[str] = []
         """Names of the tables that have triggers. `COUNTS_TABLE` refers to them by list index."""
@@ -95,15 +95,15 @@ class RowCounter:
 
     def apply(self, entries: Sequence[FeedEntry]) -> dict[int, Counts]:
         """Apply entries that contain no SQL statements, and return their counts by log index."""
-        self._cleared_files.watch(entries)
+        self._earlier_updates.watch(entries)
         counts_by_index = self._apply(entries)
-        for index, first_index in self._cleared_files.first_indexes.items():
-            counts_by_index[index] = counts_by_index[index]._replace(first_index=first_index)
+        for index, updates in self._earlier_updates.collect().items():
+            counts_by_index[index].earlier_updates.update(updates)
         return counts_by_index
 
     def _apply(self, entries: Sequence[FeedEntry]) -> dict[int, Counts]:
         self._replay.apply(entries)
-        counts_by_index: dict[int, Counts] = defaultdict(lambda: Counts({}, {}))
+        counts_by_index: dict[int, Counts] = defaultdict(lambda: Counts({}, {}, {}))
         rows = self._connection.execute(f"SELECT * FROM temp.{COUNTS_TABLE}").fetchall()
         self._connection.execute(f"DELETE FROM temp.{COUNTS_TABLE}")
         for index, table_number, row_name, inserted, updated, deleted in rows:
@@ -125,7 +125,7 @@ class RowCounter:
         if possible_table_names.isdisjoint({"alter", "create", "drop"}):
             counts = self.apply([entry])[entry.index]
         else:
-            self._cleared_files.pause()
+            self._earlier_updates.pause()
             counts = self._apply([entry])[entry.index]
         self._sync_triggers()
         new_sizes = self._count_rows(possible_table_names)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import remove_database
 from raftdjango.archive import ArchiveError
-from raftdjango.client.ids import MACHINE_HASH_SLICE, PROCESS_ID_SLICE, machine_hash
+from raftdjango.client.ids import MACHINE_HASH_SLICE, ORIGIN_SLICE, PROCESS_ID_SLICE, machine_hash
 from raftdjango.conf import get_settings
 from raftdjango.entries import (
     ChangeMember,
@@ -28,6 +28,7 @@ from raftdjango.ops.backups.replay import Replay, ReplayFailed, batches, replay_
 from raftdjango.ops.history.counting import Counts, RowCounter, TableCount, count_from_growth
 from raftdjango.ops.history.terms import BOOKKEEPING_TABLES
 from raftdjango.ops.missing_rows.links import cascading_foreign_keys
+from raftdjango.ops.missing_rows.scratch_tables import ordinary_tables
 from raftdjango.sql.schema import fold_case, names
 from raftdjango.sql.virtual_tables import virtual_tables
 from raftdjango.system_tables.schema import MEMBER
@@ -55,7 +56,7 @@ applier needs them.
 
 @dataclass(slots=True)
 class Change:
-    """A single transaction, or a series of small transactions from the same process."""
+    """A single transaction, or a series of transactions from the same process."""
 
     index: int
     time_ms: int
@@ -63,6 +64,8 @@ class Change:
     """Name of the originating machine. Empty if it is unknown, for example because the application
     process ran an older release that did not identify the machine in its proposal ids."""
     process: bytes
+    origin: bytes
+    """Identifies the HTTP request or, outside requests, the process."""
     kind: str
     """One of "write", "migration" or "restore"."""
     tables: dict[str, TableCount]
@@ -70,9 +73,14 @@ class Change:
     """Counts for individual files, tasks and shard keys, keyed by table and name."""
     last_index: int
     last_time_ms: int
-    restore_point: int
-    """The log index from which to restore the rows that the change has deleted."""
+    earlier_updates: dict[str, int]
+    """The tables that were updated ahead of the deletions, with the first such log index."""
     transactions: int = 1
+
+    @property
+    def restore_point(self) -> int:
+        """The log index before the change and before the updates that led up to it."""
+        return min([self.index, *self.earlier_updates.values()]) - 1
 
     @property
     def total(self) -> TableCount:
@@ -96,8 +104,12 @@ class HistoryReader:
         """Error messages that explain why entries were skipped."""
         self.parents: dict[str, set[str]] = {}
         """Maps each table seen so far to the tables whose deletions cascade to it, case-folded."""
-        self.virtual_tables: set[str] = set()
-        """The virtual tables seen so far, such as full-text indexes."""
+        self.unmatchable_tables: set[str] = set()
+        """The tables that `restore --missing-rows` rejects, among those seen so far.
+
+        These are the tables without a primary key, and virtual tables such as full-text indexes,
+        which triggers normally refill from the restored rows.
+        """
 
     def changes(self, after: int, last: int, progress: ProgressCallback) -> Generator[Change]:
         """Yield the changes from log index `after` (exclusive) to `last` (inclusive).
@@ -143,7 +155,7 @@ class HistoryReader:
         if restore is not None:
             entry, command = restore
             tables = self._apply_restore(entry.index)
-            yield self._make_change(entry, command, Counts(tables, {}))
+            yield self._make_change(entry, command, Counts(tables, {}, {}))
 
     def _changes_in(
         self, batch: list[DecodedEntry], counts_by_index: dict[int, Counts]
@@ -179,12 +191,13 @@ class HistoryReader:
             time_ms=entry.time_ms,
             machine=self._machine_names_by_mark.get(command.proposal_id[MACHINE_HASH_SLICE], ""),
             process=command.proposal_id[PROCESS_ID_SLICE],
+            origin=command.proposal_id[ORIGIN_SLICE],
             kind=kind,
             tables=counts.tables,
             counts_by_row_name=counts.counts_by_row_name,
             last_index=entry.index,
             last_time_ms=entry.time_ms,
-            restore_point=(counts.first_index or entry.index) - 1,
+            earlier_updates=counts.earlier_updates,
         )
 
     def _record_members_and_tables(self, connection: sqlite3.Connection) -> None:
@@ -193,7 +206,9 @@ class HistoryReader:
             self._machine_names_by_mark[machine_hash(member_name(member))] = member_name(member)
         for name in names(connection, "table"):
             self.parents.setdefault(fold_case(name), set())
-        self.virtual_tables |= virtual_tables(connection)
+        tables = ordinary_tables(connection, "main").values()
+        self.unmatchable_tables |= virtual_tables(connection)
+        self.unmatchable_tables |= {table.name for table in tables if not table.key}
         for child, parent in cascading_foreign_keys(connection):
             self.parents[child].add(parent)
 

@@ -49,12 +49,20 @@ def find_deleted_uploads(plan: RowPlan, alias: str) -> dict[str, set[Upload]]:
     for table, field in _restored_file_fields(missing):
         if bucket := bucket_of(field.storage):
             for _, name in _restored_file_names(missing, table, field.column):
-                if _modification_time_ms(field.storage, name) is None:
+                is_deleted = _modification_time_ms(field.storage, name) is None
+                if is_deleted and not _restores_file(missing, alias, field.storage, name):
                     upload = Upload(bucket.name, posixpath.normpath(name))
                     uploads.setdefault(bucket.database, set()).add(upload)
-    if FILE_TABLE in missing.scratch_names_by_table:
-        uploads.pop(alias, None)  # The plan already restores all deleted files of its database.
     return uploads
+
+
+def _restores_file(missing: MissingRows, alias: str, storage: Any, name: str) -> bool:
+    """Return whether the plan for the database `alias` itself restores a deleted file."""
+    bucket = bucket_of(storage)
+    if not (bucket and bucket.database == alias and FILE_TABLE in missing.scratch_names_by_table):
+        return False
+    sql = f"SELECT 1 FROM main.{FILE_TABLE} WHERE bucket = ? AND name = ?"
+    return bool(missing.connection.execute(sql, (bucket.name, posixpath.normpath(name))).fetchall())
 
 
 def keep_only_uploads(backup: Path, uploads: set[Upload]) -> list[str]:
@@ -90,11 +98,6 @@ def file_notes(
         yield from _replicated_storage_notes(missing)
     fields = list(_file_fields(missing))
     for table, field in _restored_file_fields(missing):
-        bucket = bucket_of(field.storage)
-        restores_files = bucket is not None and (
-            includes_uploads
-            or (bucket.database == alias and FILE_TABLE in missing.scratch_names_by_table)
-        )
         fields_in_storage = [
             (other_table, other_field)
             for other_table, other_field in fields
@@ -103,11 +106,12 @@ def file_notes(
         new_owners_by_file_name = _new_owners(missing, table, field.column, fields_in_storage)
         yield from _field_notes(
             missing,
+            alias,
             table,
             field,
             new_owners_by_file_name,
             restore_point_ms,
-            restores_files=restores_files,
+            restores_files=includes_uploads and bucket_of(field.storage) is not None,
         )
 
 
@@ -135,6 +139,7 @@ def find_unreplicated_file_fields() -> list[str]:
 
 def _field_notes(
     missing: MissingRows,
+    alias: str,
     table: str,
     field: Any,
     new_owners_by_file_name: dict[str, str],
@@ -147,7 +152,7 @@ def _field_notes(
     deleted_files = []
     for row, name in _restored_file_names(missing, table, field.column):
         modified_ms = _modification_time_ms(field.storage, name)
-        if modified_ms is None:
+        if modified_ms is None and not _restores_file(missing, alias, field.storage, name):
             deleted_files.append(name)
         values = {"row": row, "name": name, "field": field.name}
         if owner := new_owners_by_file_name.get(name):

@@ -2,7 +2,7 @@
 
 Every row that is missing from a requested table is selected. The selection then extends along the
 links between tables, to the children that depend on a selected row and to the parents that a
-selected row requires.
+selected row requires. With `--deleted-by`, only the rows that one change has deleted are missing.
 
 Some selected rows may conflict with data that was written later. To find these conflicts, the plan
 inserts the rows into the copy and lets SQLite check the constraints. Conflicting rows and their
@@ -26,6 +26,7 @@ from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.links import CASCADING_KINDS, Link, LinkKind, find_links
 from raftdjango.ops.missing_rows.scratch_tables import (
+    DELETED_KEYS,
     EXCLUDED,
     ROW_NUMBER,
     SELECTED,
@@ -76,8 +77,10 @@ class RowPlan:
     the rows exactly as they will be restored.
     """
 
-    def __init__(self, connection: sqlite3.Connection, names: Sequence[str]) -> None:
-        self.missing = MissingRows(connection)
+    def __init__(
+        self, connection: sqlite3.Connection, names: Sequence[str], *, is_one_change: bool = False
+    ) -> None:
+        self.missing = MissingRows(connection, is_one_change=is_one_change)
         self._execute = connection.execute
         self._requested_tables = self._resolve_tables(names)
         matchable_tables = self._matchable_tables()
@@ -99,7 +102,7 @@ class RowPlan:
         triggers = objects(connection, "trigger")
         for trigger in triggers:
             self._execute(f"DROP TRIGGER main.{quote(trigger.name)}")
-        self._select_rows()
+        self._select_rows(self._tables_of_change() if is_one_change else self._requested_tables)
         while not self._try_insert():
             pass
         for link in self.links_to_relink():
@@ -248,16 +251,41 @@ class RowPlan:
                 steps.append(LinkStep(link, to_children=False))
         return steps
 
-    def _select_rows(self) -> None:
+    def _tables_of_change(self) -> list[str]:
+        """Return the requested tables, and their descendants from which the change deleted rows.
+
+        `history` names only the topmost tables, although a change may also have deleted children
+        whose parents remain.
+        """
+        changed = {name for (name,) in self._execute(f"SELECT DISTINCT name FROM {DELETED_KEYS}")}
+        tables = list(self._requested_tables)
+        for table in tables:  # The list grows during the loop.
+            if table not in changed:
+                raise OperationAborted(
+                    gettext(
+                        "Nothing was changed, because that change deleted no rows from %(name)s. "
+                        "If a migration has since renamed the table, omit --deleted-by."
+                    )
+                    % {"name": self._display_name(table)}
+                )
+            children = {
+                link.child
+                for link in self.links
+                if link.parent == table and link.kind in CASCADING_KINDS
+            }
+            tables += sorted((children & changed) - {*tables, CHUNK_TABLE})
+        return tables
+
+    def _select_rows(self, tables: Sequence[str]) -> None:
         # MANY_TO_MANY and SET_NULL links are not followed to the parent. For example, a deleted tag
         # or coupon should not be restored just because a restored order used to reference it.
         steps = self._steps(
             to_children=CASCADING_KINDS,
             to_parents={LinkKind.DEPENDENT, LinkKind.SUBCLASS, LinkKind.SET_OTHER},
         )
-        for table in self._requested_tables:
+        for table in tables:
             self.missing.mark(table, SELECTED, "1")
-        self.missing.propagate(SELECTED, self._requested_tables, steps, eligible_sql="1")
+        self.missing.propagate(SELECTED, tables, steps, eligible_sql="1")
         for table in self.missing.tables_with_rows_to_restore():
             self._check_no_renamed_columns(table)
 

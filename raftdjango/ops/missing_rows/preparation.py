@@ -44,12 +44,14 @@ def plan_missing_rows(
     restore_point_ms: int | None = None,
     includes_uploads: bool = False,
     only_uploads: set[Upload] | None = None,
+    deleted_keys: Path | None = None,
 ) -> Iterator[RowPlan]:
     """Yield a plan that restores the missing rows of `tables`, using the backup `source`.
 
     The scratch databases are created in `directory`. `restore_point_ms` is the time of the data in
     the backup, and defaults to the modification time of `source`. `includes_uploads` means that
     another plan will restore the rows' files. That plan is limited to them by `only_uploads`.
+    `deleted_keys` is a file that limits the plan to one change (see `ops/history/reverting.py`).
     """
     old_path = directory / "old.sqlite3"
     current_path = directory / "now.sqlite3"
@@ -69,7 +71,9 @@ def plan_missing_rows(
         with open_for_editing(current_path) as scratch:
             scratch.execute("PRAGMA synchronous = OFF")
             scratch.execute("ATTACH ? AS old", (str(old_path),))
-            plan = RowPlan(scratch, tables)
+            if deleted_keys:
+                scratch.execute("ATTACH ? AS change", (str(deleted_keys),))
+            plan = RowPlan(scratch, tables, is_one_change=deleted_keys is not None)
             check_effects(effects, plan, is_trusted=trust_migrations)
             plan.notes += file_notes(
                 plan,

@@ -20,6 +20,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import describe_table, fold_case, objects
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
+from raftdjango.storage.tables import CHUNK_TABLE
 from raftdjango.system_tables.schema import is_project_name
 
 if TYPE_CHECKING:
@@ -46,6 +47,10 @@ ROW_NUMBER = "raftdjango_number"
 """The primary key column of a scratch table."""
 TO_RESTORE = f"{SELECTED} IS NOT NULL AND {EXCLUDED} IS NULL"
 """SQL condition that matches the rows that will be restored."""
+DELETED_KEYS = "raftdjango_deleted_keys"
+"""With `--deleted-by`, the attached table that has the table name and key of each deleted row."""
+WATCHED_TABLES = "raftdjango_watched_tables"
+"""With `--deleted-by`, the attached table that lists the tables that `DELETED_KEYS` covers."""
 
 
 class LinkStep(NamedTuple):
@@ -71,10 +76,16 @@ def column_list(alias: str, names: Iterable[str]) -> str:
     return ", ".join(f"{alias}.{quote(name)}" for name in names)
 
 
+def key_text(alias: str, names: Iterable[str]) -> str:
+    """Return an SQL expression that formats the values of a key's columns as one text."""
+    return " || ', ' || ".join(f"quote({alias}.{quote(name)})" for name in names)
+
+
 class MissingRows:
     """The rows that exist in `old` but not in `main`. Each table is compared on first use."""
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    def __init__(self, connection: sqlite3.Connection, *, is_one_change: bool = False) -> None:
+        """If `is_one_change` is set, only the rows in `DELETED_KEYS` count as missing."""
         self.connection = connection
         self.current_tables = ordinary_tables(connection, "main")
         self.old_tables = ordinary_tables(connection, "old")
@@ -83,6 +94,12 @@ class MissingRows:
         self.round = 0
         """The number of the current propagation round, which `mark()` stores in marked rows."""
         self._indexed_columns: set[tuple[str, str]] = set()
+        self._limited_tables: set[str] = set()
+        if is_one_change:
+            # A file's chunks are purged long after the file was deleted. A table that a later
+            # migration has renamed is not listed either, so all its rows follow their parents.
+            watched = connection.execute(f"SELECT name FROM {WATCHED_TABLES}")
+            self._limited_tables = {name for (name,) in watched} - {CHUNK_TABLE}
 
     def scratch_table(self, table: str) -> str:
         """Return the name of the scratch table that contains a table's missing rows."""
@@ -100,8 +117,7 @@ class MissingRows:
 
     def key_text_sql(self, table: str, alias: str) -> str:
         """Return an SQL expression that formats a row's primary key for display."""
-        names = self.current_tables[table].key_names
-        return " || ', ' || ".join(f"quote({alias}.{quote(name)})" for name in names)
+        return key_text(alias, self.current_tables[table].key_names)
 
     def tables_with_rows_to_restore(self) -> list[str]:
         """Return the tables that have at least one row to restore."""
@@ -182,11 +198,18 @@ class MissingRows:
             f"CREATE TABLE {scratch} ({ROW_NUMBER} INTEGER PRIMARY KEY, {', '.join(MARKS)},"
             f" {', '.join(definitions)})"
         )
+        is_in_change = "1"
+        if table in self._limited_tables:
+            is_in_change = (
+                f"EXISTS (SELECT 1 FROM {DELETED_KEYS} AS d"
+                f" WHERE d.name = :table AND d.key = {key_text('o', old.key_names)})"
+            )
         execute(
             f"INSERT INTO {scratch} SELECT NULL{', NULL' * len(MARKS)}, o.* FROM old.{quote(table)}"
             f" AS o WHERE NOT EXISTS (SELECT 1 FROM main.{quote(table)} AS n"
-            f" WHERE {self.same_key_sql(table, 'n', 'o')})"
-            f" ORDER BY {column_list('o', old.key_names)}"
+            f" WHERE {self.same_key_sql(table, 'n', 'o')}) AND {is_in_change}"
+            f" ORDER BY {column_list('o', old.key_names)}",
+            {"table": table},
         )
         for mark in MARKS:
             execute(f"CREATE INDEX {scratch}_{mark} ON {scratch} ({mark}) WHERE {mark} NOT NULL")

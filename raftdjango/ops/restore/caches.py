@@ -37,6 +37,14 @@ def empty_caches(restored_aliases: Sequence[str], listener: RestoreListener) -> 
             _clear(alias, lambda cache: cache.finish_restore(restored_aliases), listener)
 
 
+def is_cache_in_use() -> bool:
+    """Return whether `discard_cached_values()` may have anything to delete."""
+    try:
+        return any(map(_has_been_used, cache_aliases()))
+    except Error:
+        return True
+
+
 def discard_cached_values(listener: RestoreListener) -> None:
     """Empty the caches, apart from sessions and locks, after some rows have been restored."""
     for alias in cache_aliases():

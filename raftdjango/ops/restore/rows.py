@@ -12,9 +12,13 @@ from typing import TYPE_CHECKING, Protocol
 
 from django.db import connections
 
+from raftdjango.archive import open_archive
+from raftdjango.conf import group_of
 from raftdjango.ops.backups.paths import scratch_directory
+from raftdjango.ops.backups.replay import describe_skipped_files
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
+from raftdjango.ops.history.reverting import IndexRange, revert_change
 from raftdjango.ops.missing_rows.files import Upload, find_deleted_uploads
 from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.missing_rows.writing import RowWriter
@@ -25,11 +29,13 @@ from raftdjango.ops.restore.source import SourceFile, SourceReader
 from raftdjango.ops.restore.undo import UndoPoint
 from raftdjango.ops.restore.undo_steps import create_undo_point_or_ask, report_undo
 from raftdjango.ops.text.escaping import escape_unprintable
-from raftdjango.ops.timelines.resolver import Scope
+from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
+from raftdjango.ops.timelines.restore_points import find_restore_point, now_ms
 from raftdjango.storage.tables import FILE_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.missing_rows.writing import WriteResult
@@ -90,14 +96,53 @@ def _plan_missing_rows(
     alias = request.alias
     pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
     copies = resources.enter_context(ExitStack())
-    reader = SourceReader(request.source_of(alias), Scope.DATABASE)
-    file = copies.enter_context(reader.open(alias, listener.general))
-    rows = _plan_rows(request, file, listener, copies)
+    if request.deleted_by:
+        deleted_keys = copies.enter_context(scratch_directory()) / "deleted.sqlite3"
+        file = _revert_change(request, deleted_keys, listener.general)
+    else:
+        deleted_keys = None
+        file = _open_source(request, listener, copies)
+    rows = _plan_rows(request, file, listener, copies, deleted_keys=deleted_keys)
     plan = MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
     if not request.includes_uploads:
         return plan
     uploads = _plan_uploads(request, plan, file, listener, resources)
     return replace(plan, uploads=tuple(uploads))
+
+
+def _open_source(request: RestoreRequest, listener: RowsListener, copies: ExitStack) -> SourceFile:
+    reader = SourceReader(request.source_of(request.alias), Scope.DATABASE)
+    return copies.enter_context(reader.open(request.alias, listener.general))
+
+
+def _revert_change(
+    request: RestoreRequest, deleted_keys: Path, listener: RestoreListener
+) -> SourceFile:
+    """Return the database as it would be without the change, and write the file `deleted_keys`."""
+    alias = request.alias
+    source = request.source_of(alias)
+    assert source.as_of
+    assert request.deleted_by
+    change = IndexRange.parse(request.deleted_by)
+    archive = open_archive(group_of(alias), source.archive)
+    resolver = TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)
+    point = find_restore_point(alias, archive, resolver, source.as_of, now_ms())
+    listener.restore_point_found(alias, point)
+    end = find_restore_point(alias, archive, resolver, str(change.last), now_ms())
+    timeline = end.position.timeline
+    path = deleted_keys.with_name("reverted.sqlite3")
+    revert_change(
+        timeline,
+        point.position.index,
+        change,
+        database=path,
+        deleted_keys=deleted_keys,
+        on_fetched=listener.step("Unpacking the base backup"),
+        on_applied=listener.step("Replaying the log"),
+    )
+    listener.archive_replayed(alias, describe_skipped_files(timeline))
+    time_ms = point.requested_ms or point.position.time_ms
+    return SourceFile(path, f"log index {point.position.index}", time_ms, timeline.name)
 
 
 def _plan_uploads(
@@ -121,9 +166,12 @@ def _plan_uploads(
             scope = Scope.RESTORE_SITE if request.source.timeline else Scope.DATABASE
             reader = SourceReader(request.source, scope, [plan.alias, alias])
             file = copies.enter_context(reader.open(alias, listener.general))
+        elif request.deleted_by:
+            # Another process may have deleted the files before the change ended.
+            file = _open_source(request, listener, copies)
         progress = listener.general.step("Searching for the deleted files")
         add_nearby_uploads(alias, file, uploads, request.source.archive, progress)
-        files_request = replace(request, alias=alias, missing_rows=(FILE_TABLE,))
+        files_request = replace(request, alias=alias, missing_rows=(FILE_TABLE,), deleted_by=None)
         rows = _plan_rows(files_request, file, listener, copies, uploads)
         yield MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
 
@@ -134,6 +182,7 @@ def _plan_rows(
     listener: RowsListener,
     copies: ExitStack,
     only_uploads: set[Upload] | None = None,
+    deleted_keys: Path | None = None,
 ) -> RowPlan:
     alias = request.alias
     directory = copies.enter_context(scratch_directory())
@@ -149,19 +198,22 @@ def _plan_rows(
             restore_point_ms=file.time_ms,
             includes_uploads=request.includes_uploads,
             only_uploads=only_uploads,
+            deleted_keys=deleted_keys,
         )
     )
     listener.rows_previewed(alias, rows)
     if rows.conflicts and not request.skip_conflicts:
-        raise OperationAborted(
-            f"Nothing was changed. {describe_conflicts(rows)}\n"
+        advice = (
             "Change or delete the conflicting data, or add --skip-conflicts to restore only the "
             "remaining rows."
         )
+        if request.deleted_by:
+            advice += " If a later change deleted a referenced row, you can undo that change first."
+        raise OperationAborted(f"Nothing was changed. {describe_conflicts(rows)}\n{advice}")
     return rows
 
 
-def write_rows(plan: MissingRowsPlan, listener: RowsListener) -> None:
+def write_rows(plan: MissingRowsPlan, listener: RowsListener, *, empties_cache: bool) -> None:
     """Carry out a plan. Call this inside the `plan_rows()` context that produced the plan."""
     # The uploads come first. They are found through the missing rows, so a repeated command would
     # overlook them if an interrupted command had written only the rows.
@@ -170,19 +222,20 @@ def write_rows(plan: MissingRowsPlan, listener: RowsListener) -> None:
     for alias, pending in {part.alias: part.pending for part in parts}.items():
         listener.general.database_started(alias)
         undo_points[alias] = create_undo_point_or_ask(alias, pending, listener.general)
-    for part in parts:
-        _write_rows(part, undo_points.pop(part.alias, UndoPoint()), listener)
+    try:
+        for part in parts:
+            _write_rows(part, undo_points.pop(part.alias, UndoPoint()), listener)
+    finally:
+        # A large restore takes several transactions, so even a failure may have written rows.
+        if parts and empties_cache:
+            caches.discard_cached_values(listener.general)
 
 
 def _write_rows(plan: MissingRowsPlan, undo_point: UndoPoint, listener: RowsListener) -> None:
     alias = plan.alias
     # The scratch databases can be large, so delete them as soon as the rows have been written.
     with plan.scratch_copies:
-        try:
-            written = RowWriter(alias, plan.rows).write(listener.general.step("Writing the rows"))
-        finally:
-            # A large restore takes several transactions, so even a failure may have written rows.
-            caches.discard_cached_values(listener.general)
+        written = RowWriter(alias, plan.rows).write(listener.general.step("Writing the rows"))
     names = ", ".join(
         escape_unprintable(table.name) for table in plan.rows.tables if table.restored
     )

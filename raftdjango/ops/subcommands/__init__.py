@@ -11,10 +11,11 @@ from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.backup_runs import ListBackups
-from raftdjango.ops.subcommands.backups import Backup, ShowHistory
+from raftdjango.ops.subcommands.backups import Backup
 from raftdjango.ops.subcommands.cloning import Clone
 from raftdjango.ops.subcommands.health import ShowMembers, ShowStatus
 from raftdjango.ops.subcommands.help import Help
+from raftdjango.ops.subcommands.history import ShowHistory
 from raftdjango.ops.subcommands.members import Add, Promote, Remove, Replace, Transfer
 from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.repairs import Recover, Reject, Resync, Verify

@@ -1,4 +1,4 @@
-"""Output formatting for the `backup`, `restore` and `history` subcommands."""
+"""Output formatting for the `backup` and `restore` subcommands."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from raftdjango.archive.reader import describe_timelines
 from raftdjango.ops.backups.runs.names import now_ms
 from raftdjango.ops.backups.runs.selection import format_backup_time
 from raftdjango.ops.health.queues import format_age
-from raftdjango.ops.history.summary import describe_change, tables_to_restore
 from raftdjango.ops.subcommands.formatting import format_number, format_table, shell_quote
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import format_time, local_time
@@ -18,10 +17,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftdjango.ops.backups.comparison import TableChange
-    from raftdjango.ops.history.counting import TableCount
-    from raftdjango.ops.history.reading import Change, HistoryReader
-    from raftdjango.ops.history.summary import Summary
-    from raftdjango.ops.history.window import Window
     from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.timelines.restore_points import RestorePoint
 
@@ -114,115 +109,3 @@ def format_missing_rows_plan(plan: RowPlan) -> str:
             *map(escape_unprintable, plan.notes),
         ]
     )
-
-
-def change_json(change: Change) -> dict[str, Any]:
-    """Return a change as an item of the `changes` list in `raftctl history --json`."""
-    return {
-        "index": change.index,
-        "time": local_time(change.time_ms).isoformat(),
-        "last_index": change.last_index,
-        "last_time": local_time(change.last_time_ms).isoformat(),
-        "transactions": change.transactions,
-        "machine": change.machine or None,
-        "kind": change.kind,
-        "tables": {name: count._asdict() for name, count in sorted(change.tables.items())},
-        "named": [
-            {"table": table, "name": name, **count._asdict()}
-            for (table, name), count in sorted(change.counts_by_row_name.items())
-        ],
-    }
-
-
-def format_history(window: Window, summary: Summary, problems: Sequence[str]) -> str:
-    """Format the output of `raftctl history`, with one line per transaction and changed table."""
-    noun = "transaction" if summary.transactions == 1 else "transactions"
-    lines = [
-        f"From {format_time(window.since_ms)} to {format_time(window.until_ms)}: "
-        f"{summary.transactions:,} {noun}."
-    ]
-    spans_days = local_time(window.since_ms).date() != local_time(window.until_ms).date()
-    omitted_count = summary.transactions - summary.bookkeeping_transactions
-    rows = []
-    for change in summary.changes:
-        if items := describe_change(change, summary.requested_tables):
-            rows += change_rows(change, items, include_date=spans_days)
-            omitted_count -= change.transactions
-    if rows:
-        lines += ["", _format_history_table(summary, rows), ""]
-    if summary.bookkeeping_transactions:
-        lines.append(
-            "Transactions that only updated raftdjango's internal records of uploads, tasks, "
-            f"locks or the cache: {summary.bookkeeping_transactions:,}."
-        )
-    if omitted_count:
-        lines.append(
-            f"Smaller transactions not shown: {omitted_count:,}. To see them, choose a shorter "
-            "period, filter with --table, or increase --limit."
-        )
-    lines += window.notes
-    lines += [f"Some entries were skipped. {escape_unprintable(problem)}" for problem in problems]
-    return "\n".join(lines) + "\n"
-
-
-def _format_history_table(summary: Summary, rows: Sequence[Sequence[str]]) -> str:
-    # `Change.named` lists files, tasks or keys rather than tables.
-    subject = "object" if any(change.counts_by_row_name for change in summary.changes) else "table"
-    headings = ["index", "time", "machine", subject, "inserted", "updated", "deleted", ""]
-    return format_table(headings, rows, right_aligned={"index", "inserted", "updated", "deleted"})
-
-
-def change_rows(
-    change: Change, items: Sequence[tuple[str, TableCount]], *, include_date: bool
-) -> list[list[str]]:
-    """Return the output rows for a change.
-
-    The log index, time and machine appear only in the first row.
-    """
-    timestamp = local_time(change.time_ms).replace(tzinfo=None)
-    if include_date:
-        time = timestamp.isoformat(" ", "milliseconds")
-    else:
-        time = timestamp.time().isoformat("milliseconds")
-    leading_cells = [str(change.index), time, change.machine or "?"]
-    remark = _change_remark(change)
-    rows = []
-    for name, count in items:
-        rows.append([*leading_cells, name, *_count_cells(count, remark)])
-        leading_cells = ["", "", ""]
-        remark = ""
-    return rows
-
-
-def _change_remark(change: Change) -> str:
-    """Return the text for the last column, which is empty for a single ordinary write."""
-    if change.transactions > 1:
-        return f"{change.transactions:,} transactions, up to {change.last_index}"
-    return "" if change.kind == "write" else change.kind
-
-
-def _count_cells(count: TableCount, remark: str) -> list[str]:
-    """Return the cells for the inserted, updated and deleted counts and for the remarks."""
-    cells = [
-        f"{number:,}" if number else "" for number in (count.inserted, count.updated, count.deleted)
-    ]
-    remarks = [remark] if remark else []
-    if count.schema:
-        remarks.append(f"table {count.schema}")
-    return [*cells, "; ".join(remarks)]
-
-
-def format_undo_commands(change: Change, reader: HistoryReader, **options: object) -> str:
-    """Format the `restore` commands that undo a change."""
-    as_of = ("--as-of", change.index - 1)
-    lines = [f"The change at index {change.index} deleted or overwrote the most rows."]
-    if tables := tables_to_restore(change, reader.parents, reader.virtual_tables):
-        lines += [
-            "To restore the deleted rows and keep all later writes, run:",
-            f"    {restore_command(*as_of, '--missing-rows', *tables, **options)}",
-        ]
-    lines += [
-        "To roll back the whole database and discard all later writes, run:",
-        f"    {restore_command(*as_of, **options)}",
-    ]
-    return "\n".join(lines)

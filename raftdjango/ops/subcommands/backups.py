@@ -1,10 +1,10 @@
-"""The `backup` and `history` subcommands, and the options they share with `restore` and `clone`."""
+"""The `backup` subcommand, and the options that it shares with `restore` and `clone`."""
 
 from __future__ import annotations
 
 import re
 import shutil
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext_lazy as _
 
-from raftdjango.archive import ArchiveError, open_archive
+from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import local_state
-from raftdjango.conf import database_path, group_of, raftctl
+from raftdjango.conf import database_path, raftctl
 from raftdjango.exceptions import ReplicationError
 from raftdjango.fileio import durable
 from raftdjango.fileio.locations import (
@@ -28,7 +28,7 @@ from raftdjango.fileio.locations import (
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
 from raftdjango.fileio.space import FULL_ERRNOS
-from raftdjango.ops.arguments import ARCHIVE, TIME_EXAMPLES, TIMELINE, Argument, positive_int
+from raftdjango.ops.arguments import ARCHIVE, TIME_EXAMPLES, TIMELINE, Argument
 from raftdjango.ops.backups.backup import back_up, backup_order
 from raftdjango.ops.backups.mixed_marker import replacing_backups
 from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
@@ -54,18 +54,13 @@ from raftdjango.ops.backups.storage import (
 )
 from raftdjango.ops.errors import OperationAborted, OutOfSpace, UsageError
 from raftdjango.ops.health.audit_trail import record_backup
-from raftdjango.ops.history.reading import HistoryReader
-from raftdjango.ops.history.summary import summarize
-from raftdjango.ops.history.window import find_window
-from raftdjango.ops.missing_rows.plan import table_name
+from raftdjango.ops.history.reverting import IndexRange
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.site_databases import excludable_aliases, omits_uploads
-from raftdjango.ops.subcommands import backup_text
 from raftdjango.ops.subcommands.backup_runs import default_to_backups_setting, format_choice
 from raftdjango.ops.subcommands.formatting import format_size, shell_quote
 from raftdjango.ops.subcommands.operation import (
-    ALL_DATABASES,
     INCOMPATIBLE_WITH_ALL,
     NOTHING_CHANGED,
     AdminResult,
@@ -73,22 +68,17 @@ from raftdjango.ops.subcommands.operation import (
     Operation,
 )
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
-from raftdjango.ops.subcommands.site_history import show_site_history
-from raftdjango.ops.text.escaping import escape_unprintable
-from raftdjango.ops.text.times import local_time, parse_index
+from raftdjango.ops.text.times import parse_index
 from raftdjango.ops.timelines.resolver import Scope
 from raftdjango.ops.timelines.restore_points import parse_target
-from raftdjango.sql.schema import fold_case
 from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Sequence
 
     from raftdjango.fileio.locations import StorageLocation
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.ops.history.summary import Summary
-    from raftdjango.ops.history.window import Window
     from raftdjango.ops.subcommands.operation import Offer
 
 STANDARD_OUTPUT = "-"
@@ -125,18 +115,20 @@ def _format_flag(option: str) -> str:
     return f"--{option.replace('_', '-')}"
 
 
-def _as_words(value: str | list[str] | None) -> list[str]:
+def as_words(value: str | list[str] | None) -> list[str]:
     """Return a time argument as a list. The shell splits an unquoted time into several words."""
     if isinstance(value, str):
         return [value]
     return list(value or ())
 
 
-def _join_words(words: list[str]) -> str | None:
+def join_words(words: list[str]) -> str | None:
+    """Return the words of a time argument as one string, or None if there are none."""
     return " ".join(words) if words else None
 
 
-def _is_valid_time(words: list[str]) -> bool:
+def is_valid_time(words: list[str]) -> bool:
+    """Return whether the words together are a restore point."""
     try:
         parse_target(" ".join(words))
     except OperationAborted:
@@ -151,7 +143,7 @@ def _ends_with_file(words: list[str]) -> bool:
     # In `--as-of 03:00 2026-12-26`, the date is the name of the backup file.
     if len(words) == 2 and re.fullmatch(r"[\d-]{8,}", words[1]):
         return True
-    return not _is_valid_time(words)
+    return not is_valid_time(words)
 
 
 class FileOperation(Operation):
@@ -159,11 +151,11 @@ class FileOperation(Operation):
 
     def __init__(self, alias: str, dialog: Dialog, /, **options: Any) -> None:
         super().__init__(alias, dialog, **options)
-        words = _as_words(self.options.as_of)
+        words = as_words(self.options.as_of)
         # argparse assigns all remaining words to `--as-of`, including a trailing file name.
         if self.name == Backup.name and self.options.file is None and _ends_with_file(words):
             self.options.file = words.pop()
-        self.options.as_of = _join_words(words)
+        self.options.as_of = join_words(words)
 
     @property
     def selects_run(self) -> bool:
@@ -191,12 +183,24 @@ class FileOperation(Operation):
         if options.all and self._has_single_database_option():
             raise UsageError(INCOMPATIBLE_WITH_ALL)
         self._check_exclusions()
+        self._check_change()
         values = vars(options)
         for option, required in _OPTION_DEPENDENCIES.items():
             if values.get(option) and not values.get(required):
                 if required == "file":
                     raise UsageError(f"{_format_flag(option)} requires a file name.")
                 raise UsageError(f"{_format_flag(option)} requires {_format_flag(required)}.")
+
+    def _check_change(self) -> None:
+        change = getattr(self.options, "deleted_by", None)
+        if change is None:
+            return
+        IndexRange.parse(change)
+        if not self.options.as_of:
+            raise UsageError(
+                "--deleted-by requires a restore point in the archive, because a backup does not "
+                "record changes. Copy the whole command from the output of history."
+            )
 
     def _check_exclusions(self) -> None:
         for alias in self.source.excluded_aliases:
@@ -571,154 +575,3 @@ def is_too_large_to_download(*aliases: str) -> bool:
     except OSError:
         # Leave it to `back_up()` to report the error.
         return False
-
-
-class ShowHistory(Operation):
-    """Lists past transactions and shows how to undo the most destructive change."""
-
-    name = "history"
-    help = "List the archived transactions from a given period."
-    description = (
-        "Lists transactions and the number of rows that they changed. By default, the list covers "
-        "the last hour. If TIME is given, it covers the five minutes before and after that time. "
-        "The command reads only the archive and does not require a running cluster."
-    )
-    arguments = (
-        Argument(
-            "around",
-            nargs="*",
-            metavar="TIME",
-            help="List the transactions around this point in time. Accepts a log index or a time "
-            f"such as {TIME_EXAMPLES}.",
-        ),
-        Argument("--since", nargs="+", metavar="TIME", help="Start of the period to list."),
-        Argument("--until", nargs="+", metavar="TIME", help="End of the period to list."),
-        Argument(
-            "--table",
-            action="append",
-            default=[],
-            dest="tables",
-            metavar="TABLE",
-            help="List only transactions that changed this table or model. Can be used multiple "
-            "times.",
-        ),
-        Argument(
-            "--limit",
-            type=positive_int,
-            default=20,
-            metavar="LINES",
-            help="Maximum number of changes to list. Changes that deleted or updated the most rows "
-            "take priority. Defaults to %(default)s.",
-        ),
-        ARCHIVE,
-        TIMELINE,
-        ALL_DATABASES,
-        Argument(
-            "--overview",
-            action="store_true",
-            help="List all databases together, as 'raftdjango history' does.",
-        ),
-    )
-    works_on_replica = True
-    skips_cache = True
-    interrupt_message = NOTHING_CHANGED
-
-    def run_in_terminal(self) -> None:
-        if self.options.overview:
-            show_site_history(self.dialog, self.aliases, self._parse_times(), self.options)
-        else:
-            super().run_in_terminal()
-
-    def run(self) -> None:
-        options = self.options
-        tables = {fold_case(table_name(name)): name for name in options.tables}
-        archive = open_archive(group_of(self.alias), options.archive)
-        times = self._parse_times()
-        self._check_usage(times)
-        window = find_window(self.alias, archive, options.timeline, **times)
-        with scratch_directory() as directory:
-            reader = HistoryReader(window.timeline, directory)
-            summary = self._summarize(reader, window, tables)
-        self._check_tables_existed(tables, reader)
-        self.dialog.say(backup_text.format_history(window, summary, reader.problems))
-        if summary.most_destructive_change is not None:
-            has_several_timelines = len(archive.timeline_names()) > 1
-            advice = backup_text.format_undo_commands(
-                summary.most_destructive_change,
-                reader,
-                database=options.database,
-                archive=options.archive,
-                timeline=window.timeline.name if has_several_timelines else "",
-            )
-            self.dialog.say(advice)
-        self.report(
-            since=local_time(window.since_ms).isoformat(),
-            until=local_time(window.until_ms).isoformat(),
-            timeline=window.timeline.name,
-            transactions=summary.transactions,
-            changes=list(map(backup_text.change_json, summary.changes)),
-            notes=window.notes,
-            problems=reader.problems,
-        )
-
-    def _parse_times(self) -> dict[str, str | None]:
-        """Return the `around`, `since` and `until` arguments, each joined into a single string."""
-        around = _as_words(self.options.around)
-        since = _as_words(self.options.since)
-        until = _as_words(self.options.until)
-        for words in (since, until):
-            # In `history --since 13:00 14:02`, argparse assigns both times to `--since`, but the
-            # last word is meant as the positional argument.
-            if (
-                len(words) > 1
-                and not around
-                and _is_valid_time(words[-1:])
-                and not _is_valid_time(words)
-            ):
-                around.append(words.pop())
-        return {
-            "around": _join_words(around),
-            "since": _join_words(since),
-            "until": _join_words(until),
-        }
-
-    def _check_usage(self, times: Mapping[str, str | None]) -> None:
-        indexes = [parse_index(time) for time in times.values() if time]
-        has_log_index = any(index is not None for index in indexes)
-        if self.options.all and (self.options.timeline or has_log_index):
-            raise UsageError(
-                "--all cannot be combined with a timeline or a log index, because timelines and "
-                "log indexes are specific to one database."
-            )
-
-    def _summarize(
-        self, reader: HistoryReader, window: Window, tables: Mapping[str, str]
-    ) -> Summary:
-        """Summarize the changes in the window. If `tables` is not empty, filter by those tables."""
-        changes = reader.changes(window.after, window.last, self.dialog.step("Replaying"))
-        with closing(changes):
-            matching_changes = (
-                change
-                for change in changes
-                if not tables or tables.keys() & map(fold_case, change.tables)
-            )
-            return summarize(matching_changes, self.options.limit, tables)
-
-    def _check_tables_existed(self, tables: Mapping[str, str], reader: HistoryReader) -> None:
-        """Raise `OperationAborted` if `--table` names a table that the database did not have.
-
-        With `--all`, only print a message, because the table may be in another database.
-        """
-        unknown_tables = [name for table, name in tables.items() if table not in reader.parents]
-        if not unknown_tables:
-            return
-        name = unknown_tables[0]
-        if self.options.all:
-            self.dialog.say(
-                f"This database had no table or model {escape_unprintable(name)} at that time."
-            )
-        elif reader.parents:
-            raise OperationAborted(
-                f"The database had no table or model {name} at that time. Specify a model label "
-                "such as auth.User, or a table name such as auth_user."
-            )

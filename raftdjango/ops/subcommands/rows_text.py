@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.restore.caches import is_cache_in_use
 from raftdjango.ops.restore.rows import describe_conflicts, plan_rows, write_rows
 from raftdjango.ops.subcommands import backup_text
 from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.wire.advice import MANAGE, is_for_console_script, site_command
 
 if TYPE_CHECKING:
     from raftdjango.ops.dialog import Dialog
@@ -16,6 +19,8 @@ if TYPE_CHECKING:
     from raftdjango.ops.restore.rows import MissingRowsPlan
     from raftdjango.ops.subcommands.restore_text import RestorePrinter
 
+WAGTAIL_REPAIRS = ("fixtree", "rebuild_references_index")
+
 
 def restore_rows(
     request: RestoreRequest, printer: RestorePrinter, dialog: Dialog, *, dry_run: bool
@@ -24,11 +29,41 @@ def restore_rows(
     rows_printer = RowsPrinter(dialog, printer, names_database=request.includes_uploads)
     with plan_rows(request, rows_printer) as plan:
         rows_printer.preview_plan(plan)
-        if dry_run:
+        if dry_run or not plan.has_rows:
             return
-        if plan.has_rows:
-            dialog.confirm("Restore these rows?")
-        write_rows(plan, rows_printer)
+        empties_cache = _ask_about_cache(dialog)
+        dialog.confirm("Restore these rows?")
+        write_rows(plan, rows_printer, empties_cache=empties_cache)
+    if not empties_cache:
+        dialog.say("The cache was kept, so it may serve outdated values until they expire.")
+    dialog.say(_describe_derived_data(plan.rows))
+
+
+def _ask_about_cache(dialog: Dialog) -> bool:
+    """Return whether to empty the cache. With `--yes`, the answer is yes."""
+    if not is_cache_in_use():
+        return True  # A request may begin to use the cache during the restore.
+    dialog.warn(
+        "Unless you decline, the cache will be emptied so that pages show the restored rows. That "
+        "keeps sessions and locks, but deletes all other entries, such as one-time codes."
+    )
+    try:
+        dialog.confirm("Empty the cache after the restore?")
+    except OperationAborted:
+        return False  # If nobody can answer, the next question ends the command.
+    return True
+
+
+def _describe_derived_data(rows: RowPlan) -> str:
+    message = (
+        "The rows were inserted without calling save() or sending signals, so counters and search "
+        "indexes that your code maintains were not rebuilt."
+    )
+    if not any(table.name == "wagtailcore_page" and table.restored for table in rows.tables):
+        return message
+    manage = site_command("manage") if is_for_console_script() else MANAGE
+    commands = "".join(f"\n    {manage} {name}" for name in WAGTAIL_REPAIRS)
+    return f"{message} Restored Wagtail pages can stay hidden until you run:{commands}"
 
 
 class RowsPrinter:

@@ -54,8 +54,11 @@ class Shop(ArchivedDatabase):
         self.states: dict[int, dict[str, list[Any]]] = {}
         self.write(*map(sql, SCHEMA))
 
-    def command(self, *operations: Operation, machine: str = "n1", **options: Any) -> Command:
-        proposal_id = (self.last.index + 1).to_bytes(8, "big") + machine_hash(machine) + bytes(12)
+    def command(
+        self, *operations: Operation, machine: str = "n1", request: int = 0, **options: Any
+    ) -> Command:
+        origin = machine_hash(machine) + request.to_bytes(12, "big")
+        proposal_id = (self.last.index + 1).to_bytes(8, "big") + origin
         write_set = WriteSet(self.applier.state.schema_version, operations, **options)
         return Command(proposal_id, self.last.cluster_ms + 10_000, write_set)
 

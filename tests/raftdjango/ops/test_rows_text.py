@@ -5,8 +5,11 @@ from __future__ import annotations
 from unittest import mock
 
 from raftdjango.ops.dialog import Dialog
+from raftdjango.ops.missing_rows.plan import TablePlan
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
-from raftdjango.ops.subcommands.rows_text import RowsPrinter
+from raftdjango.ops.subcommands.rows_text import RowsPrinter, _describe_derived_data
+from raftdjango.wire.advice import SITE_OPTION_VARIABLE
+from tests import ROOT
 
 
 def test_missing_rows_messages_do_not_assume_a_backup():
@@ -21,3 +24,10 @@ def test_missing_rows_messages_do_not_assume_a_backup():
     output = " ".join(dialog.messages)
     assert "Rows restored: 480." in output
     assert "backup" not in output.replace("backup or restore point", "")
+
+
+def test_restored_wagtail_pages_come_with_the_repairs_from_the_manual(monkeypatch):
+    monkeypatch.setenv(SITE_OPTION_VARIABLE, "")
+    plan = mock.Mock(tables=[TablePlan("wagtailcore_page", restored=1, relinked=0, conflicts=0)])
+    _, commands = _describe_derived_data(plan).split("\n", 1)
+    assert commands in (ROOT / "docs/guides/undo.md").read_text()

@@ -120,6 +120,27 @@ def test_missing_rows_with_conflicts_are_skipped_only_on_request(site):
     assert site.files("before-restore-*") == undo_backups
 
 
+def test_missing_rows_empty_the_cache_only_with_consent(site):
+    def has_code():
+        script = "from django.core.cache import cache; print('code is', cache.get('code'))"
+        return "code is 1" in site.shell(script)
+
+    terminal = "import io; sys.stdin = io.StringIO('no\\nyes\\n'); sys.stdin.isatty = lambda: True"
+    command = "restore db.sqlite3.before --missing-rows shop_item"
+    site.shell("from django.core.cache import cache; cache.set('code', 1)")
+    site.write("DELETE FROM shop_code", "DELETE FROM shop_item")
+    assert "Pass --yes" in site.raftctl(command, status=1)
+
+    output = site.raftctl(command, setup=terminal)
+    assert "indexes that your code maintains were not rebuilt" in output
+    assert site.names() == {"pen", "ink"}
+    assert has_code()
+
+    site.write("DELETE FROM shop_code", "DELETE FROM shop_item")
+    assert "such as one-time codes" in site.raftctl(f"{command} --yes")
+    assert not has_code()
+
+
 @pytest.mark.sampled(every=5)
 @pytest.mark.parametrize("command", ["recover", "clone"])
 @pytest.mark.parametrize("fault", ["missing", "corrupt", "corrupt page"])

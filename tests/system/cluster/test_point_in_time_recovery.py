@@ -14,7 +14,10 @@ from tests.support.waiting import wait_until
 
 
 def commands_in(output: str) -> list[list[str]]:
-    return [shlex.split(line) for line in re.findall(r"^ +manage\.py raftctl (.*)", output, re.M)]
+    return [
+        shlex.split(line)
+        for line in re.findall(r"^ +(?:To undo: )?manage\.py raftctl (.*)", output, re.M)
+    ]
 
 
 def test_deleted_orders_are_restored_and_each_restore_can_be_undone(tmp_path: Path) -> None:

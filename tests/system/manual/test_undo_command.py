@@ -28,6 +28,7 @@ PREPARE = """
 from raftdjango.storage import tables
 tables.UNUSED_RETENTION_S = 0  # The contents must come from the archive.
 album = albums.create(title="holiday")
+albums.create(title="unwanted")
 default_storage.save("unrelated", ContentFile(b"x"))
 after, before, *_ = [photos.create(album=album, file=n, preview=n) for n in names]
 for name in names:
@@ -42,7 +43,8 @@ DELETE = """
 albums.create(title="meanwhile")
 default_storage.save("late", ContentFile("late"))
 photos.get(file="cleared").file.delete()
-albums.filter(title="holiday").delete()
+albums.filter(title="holiday").update(title="throwaway")
+albums.filter(title="throwaway").delete()
 for name in ("after", "late"):
     default_storage.delete(name)
 Photo.preview.field.storage.delete("after")
@@ -104,6 +106,7 @@ def test_files_come_back_whenever_they_were_deleted(tmp_path, monkeypatch, setti
         wait_for_archive()
 
         (command,) = re.findall(r"To undo: raftdjango (.*)", succeed("history"))
+        python('albums.get(title="unwanted").delete()')
         succeed(*shlex.split(command), "--yes")
 
         python(CHECK)

@@ -7,7 +7,7 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango import conf
-from raftdjango.ops.history import cleared_files, overview
+from raftdjango.ops.history import selection
 from raftdjango.wire.advice import SITE_OPTION_VARIABLE
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.commands import history, raftctl
@@ -27,7 +27,7 @@ def commands(*options):
 
 
 def test_the_latest_deletion_is_listed_despite_larger_changes(shop, monkeypatch):
-    monkeypatch.setattr(overview, "CANDIDATES_MAX", 1)
+    monkeypatch.setattr(selection, "CANDIDATES_MAX", 1)
     shop.order(50, clock="10:00")
     for table in ("django_session", "auth_group"):
         shop.write(sql(f"CREATE TABLE {table} (id integer PRIMARY KEY)"))
@@ -39,12 +39,17 @@ def test_the_latest_deletion_is_listed_despite_larger_changes(shop, monkeypatch)
     purge = shop.write(sql("DELETE FROM django_session"), clock="11:00")
     shop.flush()
 
-    expected = [f"{large - 1} --missing-rows shop_order", f"{small - 1} --missing-rows auth.Group"]
+    expected = [
+        f"{large - 1} --deleted-by {large} --missing-rows shop_order",
+        f"{small - 1} --deleted-by {small} --missing-rows auth.Group",
+    ]
     assert commands("--limit=2") == expected
     assert commands("--table=group") == expected[1:]
-    assert commands("--table=Session") == [f"{purge - 1} --missing-rows sessions.Session"]
+    assert commands("--table=Session") == [
+        f"{purge - 1} --deleted-by {purge} --missing-rows sessions.Session"
+    ]
     assert history("--overview", "--limit=1")["changes"][0]["undo"].endswith(expected[1])
-    with pytest.raises(CommandError, match="No model or table called Grup"):
+    with pytest.raises(CommandError, match="no table or model Grup"):
         commands("--table=Grup")
 
 
@@ -77,26 +82,9 @@ def test_a_command_covers_related_deletions_but_not_other_work_of_the_process(sh
     shop.flush()
 
     assert commands() == [
-        f"{routine - 1} --missing-rows cart",
-        f"{mistake - 1} --missing-rows shop_order",
+        f"{routine - 1} --deleted-by {routine}-{mistake + 1} --missing-rows cart",
+        f"{mistake - 1} --deleted-by {mistake}-{mistake + 2} --missing-rows shop_order",
     ]
-
-
-def test_a_deletion_includes_only_the_recent_clearing_of_its_own_file(shop, monkeypatch):
-    columns = [("scan", "id", "file")]
-    monkeypatch.setattr(cleared_files, "_file_fields", lambda: columns)
-    shop.write(sql("CREATE TABLE scan (id integer PRIMARY KEY, file)"))
-    shop.write(sql("INSERT INTO scan VALUES (1, 'a'), (2, 'b')"))
-    shop.write(sql("UPDATE scan SET file = '' WHERE id = 1"), clock="10:00")
-    first = shop.write(sql("UPDATE scan SET file = NULL WHERE id = 2"), clock="10:00:05")
-    shop.write(sql("DELETE FROM scan WHERE id = 2"), clock="10:00:06")
-    second = shop.write(sql("DELETE FROM scan"), clock="10:05")
-    shop.write(sql("ALTER TABLE scan DROP COLUMN file"))
-    shop.write(sql("INSERT INTO scan VALUES (3)"))
-    shop.flush()
-
-    assert commands() == [f"{index - 1} --missing-rows scan" for index in (first, second)]
-    assert not history("--overview")["problems"]
 
 
 def test_backups_are_listed_with_the_archive(shop, settings, tmp_path):

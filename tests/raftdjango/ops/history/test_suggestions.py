@@ -18,7 +18,7 @@ def test_a_full_text_table_is_listed_but_not_suggested(shop: Shop) -> None:
 
     output = raftctl("history", "2025-06-02 10:03")
     assert "Search" in output
-    assert f"--as-of {deletion - 1} --missing-rows shop_order\n" in output
+    assert f"--deleted-by {deletion} --missing-rows shop_order\n" in output
 
 
 @pytest.mark.parametrize(

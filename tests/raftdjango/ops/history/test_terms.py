@@ -32,15 +32,13 @@ def test_history_names_files_and_does_not_count_purges_as_deletions(shop: Shop) 
     clearing = shop.write(sql("DELETE FROM raft_file_piece"), clock="11:04")
     shop.flush()
 
-    assert lines()[:-2] == [
+    assert lines()[:-3] == [
         "index time machine object inserted updated deleted",
         *["file a\\x1b (bucket private) 1", "file cv.pdf 1"],
         *[f"file {n:02} 1" for n in range(10)],
         *["more files 2", "file cv.pdf 1"],
+        f"To restore only files: manage.py raftctl restore --as-of {deletion - 1} --deleted-by {deletion} --missing-rows raft_file",
         "Transactions that only updated raftdjango's internal records of uploads, tasks, locks or the cache: 2.",
-        f"The change at index {deletion} deleted or overwrote the most rows.",
-        "To restore the deleted rows and keep all later writes, run:",
-        f"manage.py raftctl restore --as-of {deletion - 1} --missing-rows raft_file",
     ]
     found = history()
     assert counts(found)[clearing] == {"raft_file_piece": (0, 0, 14, "")}

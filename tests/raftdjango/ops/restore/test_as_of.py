@@ -33,17 +33,18 @@ def test_history_finds_a_deletion_and_suggests_restore_commands(shop: Shop) -> N
     assert raftctl("history", "2025-06-02 14:02", "--limit", 2).splitlines() == [
         "From 2025-06-02 13:57:00+00:00 to 2025-06-02 14:07:00+00:00: 8 transactions.",
         "",
-        "index  time          machine  table       inserted  updated  deleted",
+        "index  time          machine  object      inserted  updated  deleted",
         "   11  14:02:50.000  n1       shop_order                  1",
         "   12  14:03:00.250  n2       shop_line                          200",
         "                              shop_order                       3,660",
+        "    To undo: manage.py raftctl restore --as-of 11 --deleted-by 12 --missing-rows shop_order",
         "",
-        "Smaller transactions not shown: 6. To see them, choose a shorter period, filter with "
-        "--table, or increase --limit.",
-        "The change at index 12 deleted or overwrote the most rows.",
-        "To restore the deleted rows and keep all later writes, run:",
-        "    manage.py raftctl restore --as-of 11 --missing-rows shop_order",
-        "To roll back the whole database and discard all later writes, run:",
+        "Transactions not shown: 6. To see them, use --table, --since or --limit.",
+        "Each command shows a preview first. It restores only the rows that its change deleted, "
+        "and keeps all later writes. To restore every row that has been deleted from those tables "
+        "since then, omit --deleted-by.",
+        "The change at index 12 deleted or overwrote the most rows. To roll back the whole "
+        "database and discard all later writes, run:",
         "    manage.py raftctl restore --as-of 11",
     ]
     assert list(counts(history("--table", "shop_line", "--since", str(bad)))) == [bad]

@@ -1,8 +1,9 @@
-"""Selects the changes of all databases that `raftdjango history` lists.
+"""Selects the few changes that an operator is most likely to be looking for.
 
-The mistake that an operator is looking for is either recent or large, and is usually a deletion.
-A third of the list therefore goes to the latest deletions, however small, and the rest to the most
-destructive changes. Routine writes, which would fill both parts, appear only on request.
+A time range can contain any number of transactions. The mistake that an operator is looking for is
+either recent or large, and is usually a deletion. Part of the list can therefore be reserved for
+the latest deletions, however small. The rest goes to the changes that deleted or overwrote the most
+rows.
 """
 
 from __future__ import annotations
@@ -16,12 +17,8 @@ from raftdjango.archive import open_archive
 from raftdjango.conf import group_of
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.history.reading import HistoryReader
-from raftdjango.ops.history.summary import (
-    describe_change,
-    destroyed_row_count,
-    merge_series,
-    tables_to_restore,
-)
+from raftdjango.ops.history.series import merge_series
+from raftdjango.ops.history.summary import describe_change, destroyed_row_count, tables_to_restore
 from raftdjango.ops.history.terms import BOOKKEEPING_TABLES, OUTBOX
 from raftdjango.ops.history.window import find_window
 from raftdjango.sql.schema import fold_case
@@ -40,37 +37,46 @@ CANDIDATES_MAX = 1000
 """The number of changes beyond the limit that are kept in memory between selections."""
 
 
-class SiteChange(NamedTuple):
+class ListedChange(NamedTuple):
     """A change, with the information needed to undo it."""
 
     alias: str
     change: Change
+    is_internal: bool
+    """Whether the change affects only raftdjango's internal records, and so is not displayed."""
     deleted_from: list[str]
     """The tables to pass to `restore --missing-rows`, if that command can undo the change."""
     timeline: str
     """The name of the change's timeline, or "" if the archive has no other timeline."""
 
 
-@dataclass
-class SiteHistory:
+@dataclass(kw_only=True)
+class History:
     """Collects the changes of one database after another."""
 
     limit: int
+    latest_deletions: int
+    """The part of the limit that is reserved for the latest deletions."""
+    includes_routine: bool
+    """Whether to include routine writes, such as those to sessions, without being asked."""
     tables: Collection[str]
     """The case-folded tables to filter by. If this is empty, all changes are candidates."""
-    changes: list[SiteChange] = field(default_factory=list)
+    archive: str | None
+    """The location of the archive, or None to use the `ARCHIVE` setting."""
+    changes: list[ListedChange] = field(default_factory=list)
     """The selected changes, oldest first."""
     transactions: int = 0
     """The number of transactions that match the filter, including those that were not selected."""
+    internal_transactions: int = 0
     windows: dict[str, Window] = field(default_factory=dict)
-    problems: list[str] = field(default_factory=list)
+    problems: dict[str, list[str]] = field(default_factory=dict)
     known_tables: set[str] = field(default_factory=set)
 
     def read(
         self, alias: str, timeline: str, times: Mapping[str, str | None], progress: ProgressCallback
     ) -> None:
         """Add the changes of a database."""
-        archive = open_archive(group_of(alias))
+        archive = open_archive(group_of(alias), self.archive)
         window = find_window(alias, archive, timeline, **times)
         self.windows[alias] = window
         timeline = window.timeline.name if len(archive.timeline_names()) > 1 else ""
@@ -79,42 +85,42 @@ class SiteHistory:
             with closing(reader.changes(window.after, window.last, progress)) as changes:
                 # Filtering first would omit the other steps of a deletion from its command.
                 for change in filter(self._matches, merge_series(changes, reader.parents)):
-                    self._add(
-                        SiteChange(alias, change, self._deleted_from(change, reader), timeline)
-                    )
+                    is_internal = not describe_change(change, self.tables)
+                    tables = self._deleted_from(change, reader)
+                    self._add(ListedChange(alias, change, is_internal, tables, timeline))
         self._select()
         self.known_tables.update(reader.parents)
-        self.problems += [f"Database {alias}: {problem}" for problem in reader.problems]
+        self.problems[alias] = reader.problems
 
     def _matches(self, change: Change) -> bool:
         if self.tables:
             return any(fold_case(table) in self.tables for table in change.tables)
+        if self.includes_routine:
+            return True
         return not _is_routine(change) and bool(describe_change(change, ()))
 
     def _deleted_from(self, change: Change, reader: HistoryReader) -> list[str]:
-        if change.kind == "restore":
-            return []
         # Restoring a session would log its user in again.
-        excluded = reader.virtual_tables | ROUTINE_TABLES.difference(self.tables)
-        tables = tables_to_restore(change, reader.parents, excluded)
-        if tables == [FILE_TABLE] and _removes_a_file(change):
-            return tables
-        # Rows bring back their own files. Naming the table would restore unrelated files too.
-        return [table for table in tables if table != FILE_TABLE]
+        excluded = reader.unmatchable_tables | ROUTINE_TABLES.difference(self.tables)
+        return tables_to_restore(change, reader.parents, excluded)
 
-    def _add(self, item: SiteChange) -> None:
+    def _add(self, item: ListedChange) -> None:
         self.transactions += item.change.transactions
+        if item.is_internal:
+            self.internal_transactions += item.change.transactions
         self.changes.append(item)
         if len(self.changes) > self.limit + CANDIDATES_MAX:
             self._select()
 
     def _select(self) -> None:
         deletions = (item for item in self.changes if set(item.deleted_from) - {FILE_TABLE})
-        latest = heapq.nlargest((self.limit + 2) // 3, deletions, key=_position)
-        positions = set(map(_position, latest))
-        others = (item for item in self.changes if _position(item) not in positions)
+        latest = heapq.nlargest(self.latest_deletions, deletions, key=_time)
+        chosen = set(map(_time, latest))
+        others = (item for item in self.changes if _time(item) not in chosen)
         largest = heapq.nlargest(self.limit - len(latest), others, key=_importance)
-        self.changes = sorted([*latest, *largest], key=_position)
+        # Clocks can jump, so only the log index orders the changes of one database reliably.
+        order = _time if len(self.windows) > 1 else lambda item: (item.change.index,)
+        self.changes = sorted([*latest, *largest], key=order)
 
 
 def _is_routine(change: Change) -> bool:
@@ -128,18 +134,14 @@ def _is_routine(change: Change) -> bool:
     return not tables
 
 
-def _removes_a_file(change: Change) -> bool:
-    """Return whether a file was deleted, rather than overwritten."""
-    return any(count.deleted > count.inserted for count in change.counts_by_row_name.values())
-
-
-def _position(item: SiteChange) -> tuple[int, str, int]:
+def _time(item: ListedChange) -> tuple[int, str, int]:
     return item.change.time_ms, item.alias, item.change.index
 
 
-def _importance(item: SiteChange) -> tuple[int, bool, bool, int]:
+def _importance(item: ListedChange) -> tuple[bool, int, bool, bool, int]:
     change = item.change
     return (
+        not item.is_internal,
         destroyed_row_count(change),
         bool(item.deleted_from),
         bool(change.total.schema) or change.kind == "restore",

@@ -1,0 +1,142 @@
+"""Merges the transactions that belong together into one change.
+
+A loop that deletes one row at a time must rank as high as a bulk deletion, and one command must
+undo it. But that command must not bring back rows that somebody else deleted on purpose at about
+the same time. Deletions are therefore merged only if they follow each other closely, affect related
+tables, and come from the same process. If the process served a few separate requests, each request
+remains a change of its own. Many small requests in a row suggest that a client is running a loop,
+so they are merged.
+
+`restore --deleted-by` relies on this: a change includes every deletion that its request or process
+has made in those tables between its first and its last log index.
+"""
+
+from __future__ import annotations
+
+from functools import reduce
+from itertools import product
+from typing import TYPE_CHECKING
+
+from raftdjango.ops.history.counting import TableCount
+from raftdjango.ops.history.terms import BOOKKEEPING_TABLES
+from raftdjango.sql.schema import fold_case
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterable, Iterator, Mapping
+
+    from raftdjango.ops.history.reading import Change
+
+LARGE_ROWS_MIN = 100
+"""A transaction that changes this many rows is merged only with deletions of the same origin."""
+GAP_MS_MAX = 2000
+"""Maximum interval between two transactions in the same series."""
+LOOP_REQUESTS_MIN = 10
+"""The number of consecutive requests from which their deletions are merged."""
+
+
+class _Series:
+    """Similar transactions of one process."""
+
+    def __init__(self, process: bytes) -> None:
+        self.process = process
+        self.deleted_tables: set[str] = set()
+        self.last_time_ms = 0
+        self.changes_by_origin: dict[bytes, Change] = {}
+        self._is_loop = False
+        self._has_large_transaction = False
+
+    def accepts(self, change: Change) -> bool:
+        if change.origin in self.changes_by_origin:
+            return True
+        return not (self._has_large_transaction or _is_large(change))
+
+    def add(self, change: Change) -> None:
+        self.deleted_tables |= _deleted_tables(change)
+        self.last_time_ms = change.time_ms
+        self._has_large_transaction |= _is_large(change)
+        changes = self.changes_by_origin
+        if earlier := changes.get(change.origin):
+            _merge(earlier, change)
+        else:
+            changes[change.origin] = change
+        self._is_loop |= not self.deleted_tables or len(changes) >= LOOP_REQUESTS_MIN
+        if self._is_loop:
+            self.changes_by_origin = {b"": reduce(_merge, changes.values())}
+
+
+def merge_series(changes: Iterable[Change], parents: Mapping[str, set[str]]) -> Iterator[Change]:
+    """Yield the merged changes, not necessarily in log order.
+
+    `parents` maps each table to the tables whose deletions cascade to it.
+    """
+    open_series: dict[Hashable, _Series] = {}  # The least recently updated series is first.
+    for change in changes:
+        is_barrier = _is_barrier(change)
+        yield from _pop_series(open_series, None if is_barrier else change.time_ms - GAP_MS_MAX)
+        if is_barrier or (_is_large(change) and not change.total.deleted):
+            yield change
+            continue
+        key = _series_key(open_series, change, parents)
+        series = open_series.pop(key, None)
+        if series and not series.accepts(change):
+            yield from series.changes_by_origin.values()
+            series = None
+        open_series[key] = series or _Series(change.process)
+        open_series[key].add(change)
+    yield from _pop_series(open_series, None)
+
+
+def _is_barrier(change: Change) -> bool:
+    """Return whether the rows before and after a change cannot be restored together."""
+    return change.kind != "write" or any(count.schema for count in change.tables.values())
+
+
+def _series_key(
+    open_series: Mapping[Hashable, _Series], change: Change, parents: Mapping[str, set[str]]
+) -> Hashable:
+    """Return the key of the series that a transaction continues, or a new key."""
+    tables = _deleted_tables(change)
+    if not tables:
+        return change.process, frozenset(change.tables)
+    # The tables that a deletion affects depend on whether the row has children.
+    for key, series in open_series.items():
+        if series.process != change.process:
+            continue
+        for first, second in product(tables, series.deleted_tables):
+            if first in {second, *parents.get(second, ())} or second in parents.get(first, ()):
+                return key
+    return change.index
+
+
+def _deleted_tables(change: Change) -> set[str]:
+    tables = {fold_case(name) for name, count in change.tables.items() if count.deleted}
+    return tables - BOOKKEEPING_TABLES
+
+
+def _is_large(change: Change) -> bool:
+    return sum(count.rows for count in change.tables.values()) >= LARGE_ROWS_MIN
+
+
+def _pop_series(open_series: dict[Hashable, _Series], before_ms: int | None) -> Iterator[Change]:
+    """Remove the series that ended before a time, or all series, and yield their changes."""
+    while open_series:
+        oldest_key = next(iter(open_series))
+        if before_ms is not None and open_series[oldest_key].last_time_ms >= before_ms:
+            return
+        yield from open_series.pop(oldest_key).changes_by_origin.values()
+
+
+def _merge(series: Change, change: Change) -> Change:
+    """Add a change to another change that began earlier, and return the earlier change."""
+    for table, count in change.tables.items():
+        series.tables[table] = series.tables.get(table, TableCount()).plus(count)
+    named_counts = series.counts_by_row_name
+    for key, count in change.counts_by_row_name.items():
+        named_counts[key] = named_counts.get(key, TableCount()).plus(count)
+    for table, index in change.earlier_updates.items():
+        series.earlier_updates[table] = min(index, series.earlier_updates.get(table, index))
+    if change.last_index > series.last_index:
+        series.last_index = change.last_index
+        series.last_time_ms = change.last_time_ms
+    series.transactions += change.transactions
+    return series

@@ -1,0 +1,223 @@
+"""The output of `history`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from django.apps import apps
+
+from raftdjango.conf import main_alias
+from raftdjango.ops.history.reverting import IndexRange
+from raftdjango.ops.history.summary import describe_change, destroyed_row_count
+from raftdjango.ops.subcommands.backup_text import restore_command
+from raftdjango.ops.subcommands.formatting import format_table, shell_quote
+from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.ops.text.times import format_time, local_time
+from raftdjango.storage.tables import FILE_TABLE
+from raftdjango.wire.advice import site_command
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from raftdjango.ops.history.counting import TableCount
+    from raftdjango.ops.history.reading import Change
+    from raftdjango.ops.history.selection import History, ListedChange
+
+HEADINGS = ["index", "time", "machine", "object", "inserted", "updated", "deleted", ""]
+
+
+class HistoryPrinter:
+    """Formats the selected changes as text or JSON.
+
+    An overview names the databases, shows models instead of tables, and spells its commands for
+    the developer's computer.
+    """
+
+    def __init__(self, history: History, *, is_overview: bool) -> None:
+        self._history = history
+        self._is_overview = is_overview
+        self._window = next(iter(history.windows.values()))
+        self._shown = [item for item in history.changes if not item.is_internal]
+
+    def lines(self) -> Iterator[str]:
+        """Yield the lines of the text output."""
+        history = self._history
+        window = self._window
+        since, until = (format_time(ms - ms % 1000) for ms in (window.since_ms, window.until_ms))
+        noun = "transaction" if history.transactions == 1 else "transactions"
+        yield f"From {since} to {until}: {history.transactions:,} {noun}."
+        if self._shown:
+            yield from ["", *self._table(), ""]
+        else:
+            yield "No changes were found. To look further back, use --since."
+        yield from self._omissions()
+        yield from map(escape_unprintable, self._notes())
+        for problem in self._per_database(history.problems):
+            yield f"Some entries were skipped. {escape_unprintable(problem)}"
+        yield from self._advice()
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the JSON output."""
+        history = self._history
+        return {
+            "since": local_time(self._window.since_ms).isoformat(),
+            "until": local_time(self._window.until_ms).isoformat(),
+            **({} if self._is_overview else {"timeline": self._window.timeline.name}),
+            "transactions": history.transactions,
+            "changes": [
+                _change_json(item.change) | {"database": item.alias, "undo": self._undo(item)}
+                for item in history.changes
+            ],
+            "notes": self._notes(),
+            "problems": self._per_database(history.problems),
+        }
+
+    def _table(self) -> Iterator[str]:
+        rows: list[list[str]] = []
+        remarks_by_line = {}
+        for item in self._shown:
+            rows += self._rows(item)
+            remarks_by_line[len(rows)] = self._remarks(item)
+        headings = ["database", *HEADINGS] if self._is_overview else HEADINGS
+        numbers = {"index", "inserted", "updated", "deleted"}
+        for number, line in enumerate(format_table(headings, rows, numbers).split("\n")):
+            yield line
+            yield from remarks_by_line.get(number, ())
+
+    def _rows(self, item: ListedChange) -> Iterator[list[str]]:
+        """Yield a row for each changed object. Only the first row identifies the change."""
+        change = item.change
+        time = local_time(change.time_ms).replace(tzinfo=None).isoformat(" ", "milliseconds")
+        if local_time(self._window.since_ms).date() == local_time(self._window.until_ms).date():
+            time = time.partition(" ")[2]
+        cells = [str(change.index), time, change.machine or "?"]
+        if self._is_overview:
+            cells.insert(0, item.alias)
+        remark = "" if change.kind == "write" else change.kind
+        if change.transactions > 1:
+            remark = f"{change.transactions:,} transactions, up to {change.last_index}"
+        for name, count in describe_change(change, self._history.tables):
+            yield [*cells, self._label(name), *_count_cells(count, remark)]
+            cells = [""] * len(cells)
+            remark = ""
+
+    def _remarks(self, item: ListedChange) -> Iterator[str]:
+        command = self._undo(item)
+        if command is None:
+            return
+        change = item.change
+        if change.earlier_updates:
+            names = escape_unprintable(", ".join(map(self._label, sorted(change.earlier_updates))))
+            yield (
+                f"    {names} was updated just before the deletion, starting at index "
+                f"{min(change.earlier_updates.values())}. The deleted rows will return as they "
+                "were before that."
+            )
+        purpose = "restore only files" if item.deleted_from == [FILE_TABLE] else "undo"
+        yield f"    To {purpose}: {command}"
+
+    def _undo(self, item: ListedChange) -> str | None:
+        tables = item.deleted_from
+        if not tables:
+            return None
+        change = item.change
+        indexes = IndexRange(change.index, change.last_index)
+        words = [str(change.restore_point), "--deleted-by", str(indexes), "--missing-rows"]
+        words += map(self._label, tables)
+        options = self._source_options(item)
+        if not self._is_overview:
+            return restore_command("--as-of", *words, **options)
+        for name, value in options.items():
+            if value:
+                words += [f"--{name}", value]
+        return site_command(" ".join(["restore", *map(shell_quote, words)]))
+
+    def _source_options(self, item: ListedChange) -> dict[str, str | None]:
+        return {
+            "database": None if item.alias == main_alias() else item.alias,
+            "archive": self._history.archive,
+            "timeline": item.timeline,
+        }
+
+    def _label(self, table: str) -> str:
+        """Return the name under which a table appears."""
+        if self._is_overview:
+            for model in apps.get_models():
+                if model._meta.db_table == table and not model._meta.proxy:
+                    return str(model._meta.label)
+        return table
+
+    def _omissions(self) -> Iterator[str]:
+        history = self._history
+        if history.internal_transactions:
+            yield (
+                "Transactions that only updated raftdjango's internal records of uploads, tasks, "
+                f"locks or the cache: {history.internal_transactions:,}."
+            )
+        shown = sum(item.change.transactions for item in self._shown)
+        if omitted := history.transactions - history.internal_transactions - shown:
+            option = "--model" if self._is_overview else "--table"
+            yield (
+                f"Transactions not shown: {omitted:,}. To see them, use {option}, --since or "
+                "--limit."
+            )
+
+    def _advice(self) -> Iterator[str]:
+        if any(item.deleted_from for item in self._shown):
+            yield (
+                "Each command shows a preview first. It restores only the rows that its change "
+                "deleted, and keeps all later writes. To restore every row that has been deleted "
+                "from those tables since then, omit --deleted-by."
+            )
+        worst = max(self._shown, key=lambda item: destroyed_row_count(item.change), default=None)
+        if worst and destroyed_row_count(worst.change) and not self._is_overview:
+            options = self._source_options(worst)
+            yield (
+                f"The change at index {worst.change.index} deleted or overwrote the most rows. To "
+                "roll back the whole database and discard all later writes, run:"
+            )
+            yield f"    {restore_command('--as-of', worst.change.restore_point, **options)}"
+
+    def _notes(self) -> list[str]:
+        notes = {}
+        for position, (alias, window) in enumerate(self._history.windows.items()):
+            # A line for each new or idle shard would bury the list.
+            skipped = window.range_notes if position else []
+            notes[alias] = [note for note in window.notes if note not in skipped]
+        return self._per_database(notes)
+
+    def _per_database(self, messages: Mapping[str, Iterable[str]]) -> list[str]:
+        return [
+            f"Database {alias}: {message}" if self._is_overview else message
+            for alias in messages
+            for message in messages[alias]
+        ]
+
+
+def _count_cells(count: TableCount, remark: str) -> list[str]:
+    """Return the cells for the inserted, updated and deleted counts and for the remarks."""
+    cells = [
+        f"{number:,}" if number else "" for number in (count.inserted, count.updated, count.deleted)
+    ]
+    remarks = [remark] if remark else []
+    if count.schema:
+        remarks.append(f"table {count.schema}")
+    return [*cells, "; ".join(remarks)]
+
+
+def _change_json(change: Change) -> dict[str, Any]:
+    return {
+        "index": change.index,
+        "time": local_time(change.time_ms).isoformat(),
+        "last_index": change.last_index,
+        "last_time": local_time(change.last_time_ms).isoformat(),
+        "transactions": change.transactions,
+        "machine": change.machine or None,
+        "kind": change.kind,
+        "tables": {name: count._asdict() for name, count in sorted(change.tables.items())},
+        "named": [
+            {"table": table, "name": name, **count._asdict()}
+            for (table, name), count in sorted(change.counts_by_row_name.items())
+        ],
+        "earlier_updates": change.earlier_updates,
+    }

@@ -25,7 +25,7 @@ def test_deleted_rows_are_restored(site: ManualSite) -> None:
     index = make_mistake(site, "Order.objects.all().delete()")
     site.add_order()
     command = printed("guides/undo#Restore deleted rows", "raftdjango restore")
-    site.type(None, command.replace("26", index))
+    site.type(None, command.replace("26 --deleted-by 27", f"{index} --deleted-by {int(index) + 1}"))
 
 
 def test_deleted_file_is_restored_with_its_row(site: ManualSite) -> None:

@@ -38,6 +38,7 @@ DRAIN_DIR_VARIABLE = "RAFTDJANGO_DRAIN_DIR"
 """The environment variable that names a directory. The machine drains while it is not empty."""
 SHARDED_APPS = "SHARDED_APPS"
 """The key that `shard_databases()` adds to a `DATABASES` entry to mark it as a shard."""
+STORAGE_BACKEND = "raftdjango.storage.ReplicatedStorage"
 RESERVED_FOR = "RESERVED_FOR"
 """The key that marks a `DATABASES` entry as holding only the `"cache"` or the `"files"`."""
 CONFIGURED_NAME = "CONFIGURED_NAME"
@@ -106,7 +107,7 @@ class Settings:
     backups: str | Path = ""
     """The directory or `STORAGES` alias that receives the daily backups."""
     backups_keep: int = 14
-    """Number of daily backups to keep for each database."""
+    """Number of days for which each database keeps a backup. See `ops/autobackup/retention.py`."""
     maintenance: bool = False
     """Whether the Celery scheduler adds the nightly maintenance tasks to the schedule."""
     clear_sessions: bool = False
@@ -215,6 +216,16 @@ def backed_up_aliases() -> list[str]:
     A database that is reserved for the cache is omitted, because a restore would empty it anyway.
     """
     return [alias for alias in replicated_aliases() if not is_cache_only(group_of(alias))]
+
+
+def storage_databases() -> dict[str, str]:
+    """Return the database alias of each `ReplicatedStorage`, keyed by its `STORAGES` alias."""
+    storages: dict[str, Any] = django_settings.STORAGES
+    return {
+        alias: (config.get("OPTIONS") or {}).get("database", "files")
+        for alias, config in storages.items()
+        if config.get("BACKEND") == STORAGE_BACKEND
+    }
 
 
 def is_shard(alias: str) -> bool:

@@ -10,25 +10,19 @@ from django.core.checks import Tags, register
 from raftdjango.checks.messages import error
 from raftdjango.conf import (
     RESERVED_FOR,
+    STORAGE_BACKEND,
     describe_cache_only,
     how_to_add_database,
     replicated_aliases,
+    storage_databases,
 )
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage
 
-BACKEND = "raftdjango.storage.ReplicatedStorage"
+__all__ = ["BACKEND", "check_storages", "storage_databases"]
 
-
-def storage_databases() -> dict[str, str]:
-    """Return the database alias of each `ReplicatedStorage`, keyed by its `STORAGES` alias."""
-    storages: dict[str, Any] = settings.STORAGES
-    return {
-        alias: (config.get("OPTIONS") or {}).get("database", "files")
-        for alias, config in storages.items()
-        if config.get("BACKEND") == BACKEND
-    }
+BACKEND = STORAGE_BACKEND
 
 
 @register(Tags.compatibility)

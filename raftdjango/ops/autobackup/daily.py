@@ -10,6 +10,7 @@ import logging
 import os
 import sqlite3
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from datetime import UTC
 from functools import partial
 from io import BytesIO
@@ -17,13 +18,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
-from raftdjango.conf import backed_up_aliases, database_path, group_of, is_shard, replicated_aliases
+from raftdjango.conf import backed_up_aliases, database_path, group_of, replicated_aliases
 from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import replacing
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.autobackup.retention import files_of_series, prune
 from raftdjango.ops.backups.backup import back_up, backup_order
+from raftdjango.ops.backups.order import in_backup_order, prerequisites
 from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
 from raftdjango.ops.backups.runs.catalog import Catalog
 from raftdjango.ops.backups.runs.grouping import Run, group_into_runs
@@ -52,10 +54,11 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.restore.pending import begin_restore
-from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from raftdjango.fileio.locations import StorageLocation
     from raftdjango.ops.autobackup.retry import Retry
     from raftdjango.ops.backups.runs.names import Writer
@@ -63,6 +66,34 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango")
 
 TIMEOUT_S = 30.0
+
+
+class _CannotReplace(OperationAborted):
+    """Raised when a retry cannot delete a file of its run, for example in a locked bucket."""
+
+
+@dataclass
+class _Attempt:
+    """One attempt to write a run, or to complete it."""
+
+    run: RunInfo
+    aliases: list[str]
+    """The databases for which the run has no usable file."""
+    newest_ms: int = 0
+    """The time of the run's newest file."""
+
+    def includes(self, alias: str, written: Collection[str]) -> bool:
+        """Return whether a database needs a backup, now that `written` have got theirs."""
+        return alias in self.aliases or any(other in written for other in prerequisites(alias))
+
+    def next_time_ms(self) -> int:
+        """Return the time for a new file.
+
+        The times show whether the uploads are older than the rows, so they must increase even if
+        this machine's clock is behind that of the machine that began the run.
+        """
+        self.newest_ms = max(now_ms(), self.newest_ms + 1)
+        return self.newest_ms
 
 
 def open_destination(where: str | Path) -> Path | StorageLocation:
@@ -139,30 +170,24 @@ def back_up_site(
     series: str,
     retry: Retry | None = None,
 ) -> list[str]:
-    """Back up each database, delete all but its newest `keep` backups, and return the new names.
+    """Back up each database, delete the backups that have expired, and return the new names.
 
     `series` is included in the names. Only backups with the same value are counted and deleted.
 
-    If `keep` is 0, delete nothing. With `retry`, complete the most recent run if possible.
+    `keep` is the value of `BACKUPS_KEEP`, or 0 to delete nothing. With `retry`, complete the most
+    recent run if possible.
 
     If a database fails, continue with the others and raise `OperationAborted` at the end.
     """
     if keep < 0:
         raise ValueError(f"The number of backups to keep cannot be negative: {keep}.")
-    run, aliases = _plan_run(destination, series, retry)
-    names = []
-    records = {}
-    failures = []
-    for alias in backup_order():
-        if alias not in aliases:
-            continue
-        try:
-            name, records[alias] = _back_up_database(alias, destination, run, asked_by)
-            names.append(name)
-            if is_shard(alias):
-                aliases = [*aliases, KEYS_ALIAS]  # The keys must not be older than any shard.
-        except (OperationAborted, Unreachable, LocationError, OSError, sqlite3.Error) as error:
-            failures.append(f"The daily backup of database {alias} did not complete: {error}")
+    attempt = _plan_attempt(destination, series, retry)
+    try:
+        names, records, failures = _back_up_each(destination, attempt, asked_by)
+    except _CannotReplace as error:
+        logger.warning("%s A new run is being made instead.", error)
+        attempt = _plan_attempt(destination, series, None)
+        names, records, failures = _back_up_each(destination, attempt, asked_by)
     try:
         if keep and records:
             prune(_catalog(destination), series, keep, records)
@@ -173,38 +198,64 @@ def back_up_site(
     return names
 
 
+def _back_up_each(
+    destination: Path | StorageLocation, attempt: _Attempt, asked_by: str
+) -> tuple[list[str], dict[str, Record], list[str]]:
+    """Return the names of the new files, their records by alias, and a message for each failure."""
+    names = []
+    records: dict[str, Record] = {}
+    failures = []
+    for alias in backup_order():
+        if not attempt.includes(alias, records):
+            continue
+        try:
+            name, records[alias] = _back_up_database(alias, destination, attempt, asked_by)
+            names.append(name)
+        except _CannotReplace:
+            raise
+        except (OperationAborted, Unreachable, LocationError, OSError, sqlite3.Error) as error:
+            failures.append(f"The daily backup of database {alias} did not complete: {error}")
+    return names, records, failures
+
+
 def _catalog(destination: Path | StorageLocation) -> Catalog:
     return Catalog(DirectoryLocation(destination) if isinstance(destination, Path) else destination)
 
 
-def _plan_run(
+def _plan_attempt(
     destination: Path | StorageLocation, series: str, retry: Retry | None
-) -> tuple[RunInfo, list[str]]:
-    """Return the run to write to, and the databases to back up."""
-    aliases = backed_up_aliases()
+) -> _Attempt:
+    """Choose the run to write to, and the databases to back up."""
+    aliases = in_backup_order(backed_up_aliases())
     zone = zone_in_directories() if isinstance(destination, Path) else UTC
     new_run = RunInfo.start(series, aliases, zone)
     if retry is None:
-        return new_run, aliases
+        return _Attempt(new_run, aliases)
     if not any(map(retry.includes, aliases)):
-        return new_run, []  # Another machine has finished the run in the meantime.
+        return _Attempt(new_run, [])  # Another machine has finished the run in the meantime.
     runs = group_into_runs(files_of_series(_catalog(destination), series))
     recent = [run for run in runs if retry.since * 1000 <= run.time_ms <= new_run.time_ms]
-    if recent and recent[-1].info and (unfinished := _unfinished_aliases(recent[-1], aliases)):
-        return recent[-1].info, unfinished
-    return new_run, aliases
+    if recent and (completion := _plan_completion(recent[-1], aliases)):
+        return completion
+    return _Attempt(new_run, aliases)
 
 
-def _unfinished_aliases(run: Run, aliases: list[str]) -> list[str]:
+def _plan_completion(run: Run, aliases: list[str]) -> _Attempt | None:
+    """Return an attempt that completes a run, or None if that is unnecessary or impossible."""
     unverified = [alias for alias, file in run.files.items() if not file.record]
-    return run.missing(aliases) + unverified
+    unfinished = run.missing(aliases) + unverified
+    if not run.info or not unfinished:
+        return None
+    # An earlier release, with a different order, may have begun the run.
+    info = replace(run.info, databases=in_backup_order(run.info.databases))
+    return _Attempt(info, unfinished, max(file.time_ms for file in run.files.values()))
 
 
-def _write_restorable_backup(alias: str, target: Path, run: RunInfo) -> int:
+def _write_restorable_backup(alias: str, target: Path, attempt: _Attempt) -> int:
     """Write a backup, check that `restore` would accept it, and return its log index."""
     if warning := catch_up_for_backup(alias, timeout_s=TIMEOUT_S):
         logger.warning("%s", warning)
-    finish = partial(append_record, run=run, time_ms=now_ms())
+    finish = partial(append_record, run=attempt.run, time_ms=attempt.next_time_ms())
     # Until the backup has passed the check, neither retention nor `restore` must find it.
     with replacing(target, target.with_suffix(".unverified")) as unverified_path:
         index = back_up(database_path(alias), unverified_path, no_progress, finish=finish)
@@ -214,36 +265,40 @@ def _write_restorable_backup(alias: str, target: Path, run: RunInfo) -> int:
 
 
 def _back_up_database(
-    alias: str, destination: Path | StorageLocation, run: RunInfo, asked_by: str
+    alias: str, destination: Path | StorageLocation, attempt: _Attempt, asked_by: str
 ) -> tuple[str, Record]:
     if isinstance(destination, Path):
-        return _back_up_to_directory(alias, destination, run, asked_by)
-    return _back_up_to_storage(alias, destination, run, asked_by)
+        return _back_up_to_directory(alias, destination, attempt, asked_by)
+    return _back_up_to_storage(alias, destination, attempt, asked_by)
 
 
 def _back_up_to_directory(
-    alias: str, directory: Path, run: RunInfo, asked_by: str
+    alias: str, directory: Path, attempt: _Attempt, asked_by: str
 ) -> tuple[str, Record]:
+    run = attempt.run
     group = group_of(alias)
     target = directory / f"{group}-{run.name}.sqlite3"
     unsynced.remove_abandoned(directory, f"{group}-*-{series_of_run(run.name)}.unverified*")
-    index = _write_restorable_backup(alias, target, run)
+    index = _write_restorable_backup(alias, target, attempt)
     record = read_new_record(target)
     record_backup(alias, index, str(target), asked_by=asked_by)
     return str(target), record
 
 
 def _back_up_to_storage(
-    alias: str, storage: StorageLocation, run: RunInfo, asked_by: str
+    alias: str, storage: StorageLocation, attempt: _Attempt, asked_by: str
 ) -> tuple[str, Record]:
-    name = database_backup_path(Path(run.name), alias).as_posix()
+    name = database_backup_path(Path(attempt.run.name), alias).as_posix()
     with scratch_directory() as directory:
         path = directory / "backup.sqlite3"
-        index = _write_restorable_backup(alias, path, run)
+        index = _write_restorable_backup(alias, path, attempt)
         record = read_new_record(path)
-        # A retry may find an upload that was never verified, or shard keys that are outdated now.
+        # A retry may find a file that was never verified, or that is older than the rows now.
         if storage.exists(name):
-            delete_with_sidecar(storage, name)
+            try:
+                delete_with_sidecar(storage, name)
+            except LocationError as error:
+                raise _CannotReplace(f"The backup {name} could not be replaced. {error}") from error
         name = upload(storage, name, path, no_progress, no_progress)
     save_sidecar(storage, name, record)
     record_backup(alias, index, f"{name} in {storage.label}", asked_by=asked_by)

@@ -1,4 +1,11 @@
-"""Deletes expired daily backups. Each database keeps its newest files, and these files stay too:
+"""Deletes expired daily backups.
+
+Each database keeps its newest `BACKUPS_KEEP` files, and one file from each of the last
+`BACKUPS_KEEP` days on which it was backed up. With one backup a day, these are the same files.
+Additional backups therefore never displace an earlier day, and at most double the number of files.
+Days without a backup do not count, so neither an outage nor a clock that jumps ahead deletes any.
+
+These files stay too:
 
 * The backups of other series, so that a staging site that shares the location cannot delete
   production's backups. A recovered site has a new cluster id, and so a new series.
@@ -15,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import backed_up_aliases
 from raftdjango.ops.backups.runs.grouping import group_into_runs
-from raftdjango.ops.backups.runs.names import series_of_run
+from raftdjango.ops.backups.runs.names import format_series, series_of_run
 from raftdjango.ops.backups.runs.record import Record, RunInfo, delete_with_sidecar, save_sidecar
 from raftdjango.ops.backups.site_origin import was_created_after
 from raftdjango.sql.integrity import may_be_corruption
@@ -26,23 +33,31 @@ if TYPE_CHECKING:
     from raftdjango.ops.backups.runs.catalog import BackupFile, Catalog
     from raftdjango.ops.backups.runs.grouping import Run
 
+DAY_MS = 24 * 3600 * 1000
+
 
 def files_of_series(catalog: Catalog, series: str) -> list[BackupFile]:
     """Return the daily backups of a series, oldest first. Omit any that were moved or renamed."""
-    files = [
-        file
-        for file in catalog.files(backed_up_aliases())
-        if series_of_run(file.run_in_name) == series and file.has_dated_name != catalog.is_remote
-    ]
-    return sorted(files, key=lambda file: (file.time_ms, file.name))
+    files = catalog.files(backed_up_aliases())
+    own_files = [file for file in files if _is_in_series(file, series, catalog)]
+    return sorted(own_files, key=lambda file: (file.time_ms, file.name))
+
+
+def _is_in_series(file: BackupFile, series: str | None, catalog: Catalog) -> bool:
+    return series_of_run(file.run_in_name) == series and file.has_dated_name != catalog.is_remote
 
 
 def prune(catalog: Catalog, series: str, keep: int, new_records: Mapping[str, Record]) -> None:
-    """Delete all but the newest `keep` backups of each database that has just got a new backup."""
+    """Delete the expired backups of each database that has just got a new backup."""
     files = files_of_series(catalog, series)
-    protected = _files_of_newest_complete_run(group_into_runs(files))
+    runs = group_into_runs(files)
+    complete_runs = list(filter(_is_complete, runs))
+    protected = _files_of_newest_complete_run(runs, complete_runs)
     for alias, record in new_records.items():
         backups = [file for file in files if file.alias == alias]
+        # With the value 1, the operator has asked for the space of a single backup.
+        if keep > 1:
+            protected.update(_file_of_each_day(alias, runs, complete_runs)[-keep:])
         for expired in reversed(backups[:-keep]):
             # The new backup sorts first if this machine's clock is far behind.
             if expired in protected or expired.run_in_name == record.run.name:
@@ -52,19 +67,52 @@ def prune(catalog: Catalog, series: str, keep: int, new_records: Mapping[str, Re
             delete_with_sidecar(catalog.location, expired.name)
 
 
-def _files_of_newest_complete_run(runs: list[Run]) -> set[BackupFile]:
-    complete = list(filter(_is_complete, runs))
+def _file_of_each_day(alias: str, runs: list[Run], complete: list[Run]) -> list[BackupFile]:
+    """Return a database's file from the first run of each UTC day, preferring a complete run.
+
+    The first run is normally the scheduled one. It predates that day's mistakes, whereas forced
+    backups are often a reaction to them.
+    """
+    files_by_day: dict[int, BackupFile] = {}
+    for run in [*complete, *runs]:
+        if alias in run.files:
+            files_by_day.setdefault(run.time_ms // DAY_MS, run.files[alias])
+    return [files_by_day[day] for day in sorted(files_by_day)]
+
+
+def _files_of_newest_complete_run(runs: list[Run], complete: list[Run]) -> set[BackupFile]:
     # A file without a record may be an upload that was never verified, or may have been truncated.
     verified = [run for run in complete if all(file.record for file in run.files.values())]
-    return {file for run in complete[-1:] + verified[-1:] for file in run.files.values()}
+    # Release 0.7 counted outdated uploads as complete, and may have deleted every better run.
+    full = [run for run in runs if run.files.keys() >= set(_required_aliases(run))]
+    newest = complete[-1:] + verified[-1:] + full[-1:]
+    return {file for run in newest for file in run.files.values()}
 
 
 def _is_complete(run: Run) -> bool:
-    """Return whether a run has all of today's databases that existed when it was made."""
-    aliases = backed_up_aliases()
-    if run.info:
-        aliases = [alias for alias in aliases if alias in run.info.databases]
-    return not run.missing(aliases)
+    return not run.missing(_required_aliases(run))
+
+
+def _required_aliases(run: Run) -> list[str]:
+    """Return those of today's databases that existed when a run was made."""
+    return [alias for alias in backed_up_aliases() if not run.info or alias in run.info.databases]
+
+
+def never_expires(run: Run, runs: list[Run], cluster_id: bytes, catalog: Catalog) -> bool:
+    """Return whether a cluster will keep one of the `runs` in its `BACKUPS` location forever."""
+    own_series = {format_series("cluster", cluster_id), format_series("task", cluster_id)}
+    series = series_of_run(run.name)
+    files = run.files.values()
+    if series not in own_series or not all(_is_in_series(file, series, catalog) for file in files):
+        return True
+    newest = [other for other in runs if series_of_run(other.name) == series][-1]
+    return any(_has_started_empty(newest.files.get(file.alias), file) for file in files)
+
+
+def _has_started_empty(later: BackupFile | None, earlier: BackupFile) -> bool:
+    if not (later and later.record and earlier.record):
+        return False
+    return was_created_after(later.record.migrations, earlier.record.migrations)
 
 
 def _may_be_from_earlier_site(catalog: Catalog, file: BackupFile, current: Record) -> bool:

@@ -1,16 +1,16 @@
 """Decide which databases need another attempt at their daily backup.
 
-Retention counts backups, so repeating a backup that has succeeded would delete an older one. A
-database that fails every hour would soon leave the others with only a few hours of history.
+A backup that has succeeded is repeated only if its uploads or shard keys are older than the rows
+that refer to them. Otherwise, one database that keeps failing would cause a copy of the whole site
+every hour.
 """
 
 from __future__ import annotations
 
-from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.models import JobRun
 from raftdjango.node.status.audit_trail.files import EVENTS_PER_KIND_MAX, wall_time
+from raftdjango.ops.backups.order import prerequisites
 from raftdjango.ops.health.audit_trail import read_audit_trail
-from raftdjango.shards.databases import KEYS_ALIAS
 
 BACKUP_JOB = "raftdjango-backup"
 ASKED_BY = "the daily backup"
@@ -40,17 +40,20 @@ class Retry:
 
     def includes(self, alias: str) -> bool:
         """Return whether a database needs a backup now."""
-        times = [self.since]
-        if alias == KEYS_ALIAS:
-            # The backup of the shard keys must not be older than the backup of any shard.
-            times += [_backed_up_at(shard) for shard in replicated_aliases() if is_shard(shard)]
-        return (_backed_up_at(alias) or _created_at(alias)) < max(times)
+        times = [time for other in prerequisites(alias) for time in _daily_backup_times(other)]
+        required_after = max([self.since, *(time for time in times if time <= wall_time())])
+        return (_backed_up_at(alias) or _created_at(alias)) < required_after
+
+
+def _daily_backup_times(alias: str) -> list[float]:
+    events = read_audit_trail(alias)
+    return [event.time for event in events if event.kind == "backup" and event.asked_by == ASKED_BY]
 
 
 def _backed_up_at(alias: str) -> float:
     """Return the time of a database's last daily backup, or 0 if there is none."""
     backups = [event for event in read_audit_trail(alias) if event.kind == "backup"]
-    times = [event.time for event in backups if event.asked_by == ASKED_BY]
+    times = _daily_backup_times(alias)
     if len(backups) >= EVENTS_PER_KIND_MAX:
         # Frequent backups of another origin may have displaced the event.
         times.append(backups[-1].time)

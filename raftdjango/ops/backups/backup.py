@@ -26,6 +26,7 @@ from raftdjango.fileio.modes import copy_permissions
 from raftdjango.fileio.progress import no_progress, split_copy_and_check_progress
 from raftdjango.fileio.temporary import check_space, checking_space
 from raftdjango.ops.backups.full_disk import reporting_full_disk
+from raftdjango.ops.backups.order import in_backup_order
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy, check_and_make_ordinary, make_ordinary
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status
@@ -206,10 +207,9 @@ def _check_target(target: Path) -> None:
 def backup_order() -> Iterator[str]:
     """Yield the alias of each database that needs a backup, when it is ready for the backup.
 
-    The database of shard keys comes last, so that its backup contains the key of every row in the
-    backups of the shards.
+    The uploads and the shard keys come after the rows that refer to them (see `order.py`).
     """
-    aliases = backed_up_aliases()
+    aliases = in_backup_order(backed_up_aliases())
     yield from (alias for alias in aliases if alias != KEYS_ALIAS)
     if KEYS_ALIAS in aliases:
         # This machine may have received a row in a shard before the row's shard key, so catch up

@@ -1,24 +1,27 @@
-"""Describes the period that the archive can restore, for `raftdjango backups`."""
+"""Describes the periods that the archive can restore, for the `backups` commands."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.archive import ArchiveError, open_archive
+from raftdjango.archive.reader import has_data, main_group
 from raftdjango.conf import backed_up_aliases, get_settings, group_of
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.formatting import format_table
 from raftdjango.ops.text.times import format_time, local_time
+from raftdjango.ops.timelines.local_cluster import own_timeline
 from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
-from raftdjango.wire.advice import site_command
+from raftdjango.wire.advice import MANAGE, is_for_console_script, site_command
 
 if TYPE_CHECKING:
-    from raftdjango.archive.timeline import Span
+    from raftdjango.archive.timeline import Span, Timeline
     from raftdjango.ops.dialog import Dialog
 
 
 def show_archive_range(dialog: Dialog) -> list[dict[str, Any]]:
     """Display the ranges of restore points, and return them for the JSON output."""
+    dialog.say("")
     if not get_settings().archive:
         dialog.say("The site has no archive, because RAFTDJANGO['ARCHIVE'] is not set.")
         return []
@@ -28,14 +31,77 @@ def show_archive_range(dialog: Dialog) -> list[dict[str, Any]]:
     dialog.say(format_table(["database", "earliest", "latest write"], rows))
     dialog.say(f"To restore the site as of a time, run:\n    {site_command('restore TIME')}")
     dialog.say(f"To find and undo a single mistake, run:\n    {site_command('history')}")
-    return [
-        {
-            "database": alias,
-            "since": local_time(span.first_ms).isoformat(),
-            "until": local_time(span.last_ms).isoformat(),
-        }
-        for alias, span in spans
+    return [_span_json(alias, span) for alias, span in spans]
+
+
+def show_other_timelines(dialog: Dialog) -> list[dict[str, Any]]:
+    """Display the restore points that other clusters have left, and return them for the JSON."""
+    if not get_settings().archive:
+        return []
+    try:
+        timelines = {alias: _other_timelines(alias) for alias in backed_up_aliases()}
+        restorable = _restorable_sites(timelines)
+    except (OperationAborted, ArchiveError) as error:
+        raise OperationAborted(
+            f"The archive's other timelines cannot be listed. {error}"
+        ) from error
+    spans = [
+        (alias, timeline.name, span)
+        for alias, others in timelines.items()
+        for timeline in others
+        for span in timeline.spans()
     ]
+    if spans:
+        _show_spans_of_timelines(dialog, spans)
+    for timeline in restorable:
+        dialog.say(
+            f"To restore the site that was last archived at {format_time(timeline.times()[1])}, "
+            "run the following command. For an earlier point, replace 'latest' with a time."
+        )
+        dialog.say(f"    {_restore_command(timeline)}")
+    return [_span_json(alias, span) | {"timeline": name} for alias, name, span in spans]
+
+
+def _show_spans_of_timelines(dialog: Dialog, spans: list[tuple[str, str, Span]]) -> None:
+    rows = [
+        [alias, format_time(span.first_ms), format_time(span.last_ms), name]
+        for alias, name, span in spans
+    ]
+    dialog.say("")
+    dialog.say(
+        "The following restore points are from other clusters, such as this site before a "
+        "recovery. They never expire, unless their own cluster is still running. Delete a "
+        "timeline's directory from the archive once you no longer need it."
+    )
+    dialog.say(format_table(["database", "earliest", "latest write", "timeline"], rows))
+
+
+def _other_timelines(alias: str) -> list[Timeline]:
+    archive = open_archive(group_of(alias))
+    timelines = archive.timelines()
+    own = own_timeline(alias, archive, timelines)
+    return [timeline for timeline in timelines if timeline is not own]
+
+
+def _restorable_sites(timelines: dict[str, list[Timeline]]) -> list[Timeline]:
+    """Return the main database's timelines that have data. Each identifies a whole site."""
+    aliases = {group_of(alias): alias for alias in timelines}
+    main_timelines = timelines[aliases[main_group(aliases)]]
+    return [timeline for timeline in main_timelines if timeline.spans() and has_data(timeline)]
+
+
+def _restore_command(timeline: Timeline) -> str:
+    if is_for_console_script():
+        return site_command(f"restore latest --timeline {timeline.name}")
+    return f"{MANAGE} raftctl restore --all --as-of latest --timeline {timeline.name}"
+
+
+def _span_json(alias: str, span: Span) -> dict[str, Any]:
+    return {
+        "database": alias,
+        "since": local_time(span.first_ms).isoformat(),
+        "until": local_time(span.last_ms).isoformat(),
+    }
 
 
 def _spans(alias: str) -> list[Span]:

@@ -7,11 +7,17 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.conf import backed_up_aliases, get_settings
 from raftdjango.fileio.locations import is_alias
 from raftdjango.ops.arguments import Argument
+from raftdjango.ops.autobackup.retention import never_expires
 from raftdjango.ops.backups.runs.catalog import Catalog
 from raftdjango.ops.backups.runs.grouping import group_into_runs
+from raftdjango.ops.backups.runs.names import (
+    CLUSTER_ID_DIGITS,
+    cluster_of_run,
+    local_cluster_id,
+)
 from raftdjango.ops.backups.runs.selection import LATEST, format_backup_time
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.subcommands.archive_range import show_archive_range
+from raftdjango.ops.subcommands.archive_range import show_archive_range, show_other_timelines
 from raftdjango.ops.subcommands.backup_text import format_backup_age
 from raftdjango.ops.subcommands.formatting import format_table, shell_quote
 from raftdjango.ops.subcommands.operation import DATABASE_OPTION, NOTHING_CHANGED, Operation
@@ -136,25 +142,60 @@ class ListBackups(Operation):
         if self.options.overview:
             self._show_overview()
             return
+        is_site_location = self.options.file is None and self.options.storage is None
         runs = self._list_runs()
-        self.dialog.report({"runs": list(map(_run_json, runs))})
         if runs:
             self.dialog.say(
                 "To preview a restore, replace RUN with a date or a name in this command:"
             )
             self.dialog.say(_command("restore", self.options, "--all", "--run", "RUN", "--dry-run"))
+        if is_site_location:
+            try:
+                self.result["other_timelines"] = show_other_timelines(self.dialog)
+            except OperationAborted as error:
+                self.dialog.warn(str(error))  # The backups matter all the more without an archive.
+        self.dialog.report(self.result)
 
     def _list_runs(self) -> list[Run]:
+        """Display the runs, and add them to the result."""
         options = self.options
         default_to_backups_setting(options)
         catalog = Catalog.open(options.file, options.storage)
         runs = group_into_runs(catalog.files(backed_up_aliases()))
-        if runs:
-            headings = ["time", "age", "run", "contents"]
-            self.dialog.say(format_table(headings, list(map(_table_row, runs))))
-        else:
+        permanent = self._find_permanent(runs, catalog)
+        self.result["runs"] = [_run_json(run, is_permanent=run in permanent) for run in runs]
+        if not runs:
             self.dialog.say(f"No backups were found in {catalog.location.label}.")
+            return runs
+        rows = [_table_row(run, is_permanent=run in permanent) for run in runs]
+        self.dialog.say(format_table(["time", "age", "run", "contents"], rows))
+        if permanent:
+            self.dialog.say(
+                "This cluster will never delete the runs that are marked 'never expires'. Delete "
+                "their files once you no longer need them, unless another site owns them."
+            )
+        self._offer_other_clusters(runs)
         return runs
+
+    def _find_permanent(self, runs: list[Run], catalog: Catalog) -> list[Run]:
+        """Return the runs that this cluster never deletes. An empty machine cannot tell."""
+        cluster_id = local_cluster_id()
+        if cluster_id is None:
+            return []
+        return [run for run in runs if never_expires(run, runs, cluster_id, catalog)]
+
+    def _offer_other_clusters(self, runs: list[Run]) -> None:
+        newest_by_cluster = {cluster_of_run(run.name): run for run in _complete(runs)}
+        for cluster, run in newest_by_cluster.items():
+            if _is_other_cluster(cluster):
+                self.dialog.say(
+                    f"The runs that end with {cluster} are from another cluster, such as this site "
+                    "before a recovery. To restore the newest complete one, run:"
+                )
+                self._offer(run)
+
+    def _offer(self, run: Run) -> None:
+        self.dialog.say(_command("restore", self.options, "--all", "--run", run.name))
 
     def _show_overview(self) -> None:
         """Show the backups and the archive. If either cannot be read, the other matters more."""
@@ -162,9 +203,9 @@ class ListBackups(Operation):
         parts: dict[str, Callable[[], object]] = {
             "runs": self._show_runs,
             "archive": lambda: show_archive_range(self.dialog),
+            "other_timelines": lambda: show_other_timelines(self.dialog),
         }
         for key, show in parts.items():
-            self.dialog.say("")
             self.result[key] = None
             try:
                 self.result[key] = show()
@@ -174,35 +215,52 @@ class ListBackups(Operation):
         if failures:
             raise OperationAborted("\n".join(failures))
 
-    def _show_runs(self) -> list[dict[str, Any]]:
+    def _show_runs(self) -> object:
+        self.dialog.say("")
         if not any([get_settings().backups, self.options.file, self.options.storage]):
             self.dialog.say(
                 "The site makes no daily backups, because RAFTDJANGO['BACKUPS'] is not set. To "
                 f"download a backup now, run: {site_command('backup')}"
             )
             return []
-        runs = self._list_runs()
-        if complete := [run for run in runs if not run.missing(backed_up_aliases())]:
-            self.dialog.say("To restore the newest complete backup, run:")
-            self.dialog.say(_command("restore", self.options, "--all", "--run", complete[-1].name))
-        return list(map(_run_json, runs))
+        complete = _complete(self._list_runs())
+        if own := [run for run in complete if not _is_other_cluster(cluster_of_run(run.name))]:
+            whose = "the" if own == complete else "this cluster's"
+            self.dialog.say(f"To restore {whose} newest complete backup, run:")
+            self._offer(own[-1])
+        return self.result["runs"]
 
 
-def _table_row(run: Run) -> list[str]:
+def _complete(runs: list[Run]) -> list[Run]:
+    return [run for run in runs if not run.missing(backed_up_aliases())]
+
+
+def _is_other_cluster(cluster: str) -> bool:
+    """Return whether the id in a run's name is known to differ from this machine's cluster's."""
+    cluster_id = local_cluster_id()
+    if cluster_id is None or not cluster.strip("0"):
+        return False
+    return cluster != cluster_id.hex()[:CLUSTER_ID_DIGITS]
+
+
+def _table_row(run: Run, *, is_permanent: bool) -> list[str]:
     missing = run.missing(backed_up_aliases())
     contents = f"missing {', '.join(missing)}" if missing else "complete"
     subdirectory = next(iter(run.files.values())).subdirectory
     if subdirectory and not run.name.startswith(subdirectory):
         contents += f" (in {subdirectory})"
+    if is_permanent:
+        contents += "; never expires"
     age = format_backup_age(run.time_ms, is_known=run.is_time_known)
     return [format_backup_time(run.time_ms), age, run.name, contents]
 
 
-def _run_json(run: Run) -> dict[str, Any]:
+def _run_json(run: Run, *, is_permanent: bool) -> dict[str, Any]:
     return {
         "name": run.name,
         "time": local_time(run.time_ms).isoformat(),
         "is_time_known": run.is_time_known,
         "missing": run.missing(backed_up_aliases()),
+        "never_expires": is_permanent,
         "files": {alias: file.name for alias, file in run.files.items()},
     }

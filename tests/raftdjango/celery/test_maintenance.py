@@ -37,7 +37,9 @@ def back_up_as(monkeypatch, tmp_path):
     monkeypatch.setattr(
         daily,
         "_write_restorable_backup",
-        lambda alias, target, run: append_record(stock_database(target), run, run.time_ms),
+        lambda alias, target, attempt: append_record(
+            stock_database(target), attempt.run, attempt.next_time_ms()
+        ),
     )
     monkeypatch.setattr(daily, "record_backup", lambda *args, **kwargs: None)
 

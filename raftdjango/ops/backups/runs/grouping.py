@@ -11,7 +11,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftdjango.conf import backed_up_aliases, is_shard
+from raftdjango.conf import backed_up_aliases
+from raftdjango.ops.backups.order import prerequisites
 from raftdjango.ops.backups.runs.names import series_of_run, time_of_run, writer_of_run
 from raftdjango.shards.databases import KEYS_ALIAS
 
@@ -62,18 +63,31 @@ class Run:
 
     def missing(self, aliases: Sequence[str]) -> list[str]:
         """Return those of the databases for which this run has no usable file."""
-        usable = set(self.files)
-        if self._has_outdated_shard_keys():
-            usable.remove(KEYS_ALIAS)
-        return [alias for alias in aliases if alias not in usable]
+        return [alias for alias in aliases if alias not in self.files or self.is_outdated(alias)]
 
-    def _has_outdated_shard_keys(self) -> bool:
-        """Return whether a retry has saved a shard, but not the keys of the shard's new rows."""
-        keys = self.files.get(KEYS_ALIAS)
-        if keys is None or not self.is_daily:
+    def is_outdated(self, alias: str) -> bool:
+        """Return whether a retry has saved rows, but not their uploads or keys in this database."""
+        if alias not in self.files or not self.is_daily:
             return False
-        shards = [file for file in self.files.values() if is_shard(file.alias)]
-        return any(shard.is_time_known and shard.time_ms > keys.time_ms for shard in shards)
+        rows = [self.files[other] for other in prerequisites(alias) if other in self.files]
+        return any(
+            file.is_time_known
+            and file.time_ms > self.files[alias].time_ms
+            and not _always_follows(file, alias)
+            for file in rows
+        )
+
+
+def _always_follows(file: BackupFile, alias: str) -> bool:
+    """Return whether the file's writer made it after the backup of `alias` even without a retry.
+
+    Up to release 0.7, the uploads were backed up in the order of `DATABASES`. If that made a run
+    incomplete, a site with shards could be left without any complete run from those releases.
+    """
+    order = file.record.run.databases if file.record else backed_up_aliases()
+    if alias == KEYS_ALIAS or alias not in order:
+        return False
+    return file.alias in order[order.index(alias) :]
 
 
 def is_same_run(first: Record, second: Record) -> bool:
@@ -187,7 +201,7 @@ def _claimed_run(file: BackupFile) -> str:
 
 
 def _position(file: BackupFile) -> tuple[bool, int]:
-    """Return the sort key for the order in which every release backs up the databases."""
+    """Return the sort key for the order in which releases before 0.8 back up the databases."""
     aliases = [*backed_up_aliases(), file.alias]
     return file.alias == KEYS_ALIAS, aliases.index(file.alias)
 

@@ -70,6 +70,11 @@ def writer_of_run(run_name: str) -> str:
     return (series_of_run(run_name) or "").partition("-")[0]
 
 
+def cluster_of_run(run_name: str) -> str:
+    """Return the digits of the cluster id in a run's name, or "" if the name has none."""
+    return (series_of_run(run_name) or "").partition("-")[2]
+
+
 def time_of_run(run_name: str, zone: tzinfo | None = UTC) -> int:
     """Return the time at the start of a name, in milliseconds. Raise `ValueError` if it has none.
 

@@ -47,7 +47,10 @@ class RunInfo:
     name: str
     time_ms: int
     databases: list[str]
-    """The aliases of all databases that the run was meant to back up."""
+    """The aliases of all databases that the run was meant to back up.
+
+    A daily run lists them in the order of their backups, except that 0.7 misplaces the shard keys.
+    """
 
     @classmethod
     def start(cls, series: str, databases: list[str], zone: tzinfo | None = UTC) -> RunInfo:

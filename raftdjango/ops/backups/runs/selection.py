@@ -16,6 +16,7 @@ from raftdjango.conf import backed_up_aliases
 from raftdjango.ops.backups.runs.grouping import group_into_runs
 from raftdjango.ops.backups.runs.names import (
     CLUSTER_ID_DIGITS,
+    cluster_of_run,
     local_cluster_id,
     now_ms,
     series_of_run,
@@ -34,6 +35,10 @@ if TYPE_CHECKING:
 LATEST = "latest"
 DAYS_AGO = {"today": 0, "yesterday": 1}
 FAILED_RUN = "The run may have failed, may still be in progress, or may predate those databases."
+OUTDATED_FILES = (
+    "A retry has backed up some rows again, but not the uploads or shard keys that they refer to."
+)
+OWN_FILES = "To restore this run anyway, although some rows may lack their uploads or keys, run:"
 UNPAIRED_FILES = (
     "These files do not record a run of the whole site, so they had to be paired by their times."
 )
@@ -136,6 +141,8 @@ class RunSelector:
     def _check_complete(self, run: Run) -> None:
         if missing := run.missing(self._aliases):
             explanation = FAILED_RUN if run.info else UNPAIRED_FILES
+            if all(map(run.is_outdated, missing)):
+                explanation = OUTDATED_FILES
             raise ChoiceRequired(
                 f"The backup run from {_time_of(run)} is incomplete. It has no matching file for "
                 f"these databases: {', '.join(missing)}. {explanation}",
@@ -152,6 +159,8 @@ class RunSelector:
             )
         if run is self.runs[-1] and self._can_use_newest_files():
             yield Alternative(MIXED_FILES, ["--newest-files"])
+        elif all(map(run.is_outdated, missing)):
+            yield Alternative(OWN_FILES, ["--run", run.name, "--newest-files"])
         if len(missing) < len(self._aliases):
             yield from _offer_exclusion(missing, ["--run", run.name])
 
@@ -263,7 +272,7 @@ def _offer_exclusion(aliases: list[str], arguments: list[str]) -> Iterator[Alter
 
 
 def _may_share_cluster(*runs: Run) -> bool:
-    clusters = {(series_of_run(run.name) or "").partition("-")[2] for run in runs}
+    clusters = {cluster_of_run(run.name) for run in runs}
     return len(clusters - {""}) <= 1
 
 

@@ -42,13 +42,13 @@ def migration():
 def failing_aliases(monkeypatch, migration):
     failing = {}
 
-    def write(alias, target, run):
+    def write(alias, target, attempt):
         if alias in failing:
             raise failing[alias]
         with closing(sqlite3.connect(target)) as backup:
             sql = "CREATE TABLE django_migrations AS SELECT ? AS app, ? AS applied"
             backup.execute(sql, (alias, migration["applied"]))
-        append_record(target, run, run.time_ms)
+        append_record(target, attempt.run, attempt.next_time_ms())
         return 7
 
     monkeypatch.setattr(daily, "backup_order", lambda: ["default", "other"])

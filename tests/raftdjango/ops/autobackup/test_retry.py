@@ -9,8 +9,8 @@ from django.core.management import CommandError, call_command
 from raftdjango.models import JobRun
 from raftdjango.node.status.audit_trail.files import new_event, wall_time
 from raftdjango.ops.autobackup import daily, retention, retry
+from raftdjango.ops.backups import order
 from raftdjango.ops.backups.runs import catalog, grouping
-from raftdjango.ops.backups.runs.names import now_ms
 from raftdjango.ops.backups.runs.record import append_record
 from raftdjango.ops.subcommands import services
 from raftdjango.shards.databases import KEYS_ALIAS
@@ -18,15 +18,15 @@ from tests.raftdjango.ops.databases import stock_database
 
 pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
 
-ALIASES = ["default", "shard", KEYS_ALIAS]
+ALIASES = ["default", "shard", "files", KEYS_ALIAS]
 
 
 @pytest.fixture
 def site(monkeypatch, settings):
-    def write(alias, target, run):
+    def write(alias, target, attempt):
         if alias in site.failing:
             raise OSError("The disk is full.")
-        append_record(stock_database(target), run, now_ms())
+        append_record(stock_database(target), attempt.run, attempt.next_time_ms())
         site.written.append(alias)
 
     def record(alias, index, target, asked_by):
@@ -49,12 +49,12 @@ def site(monkeypatch, settings):
     monkeypatch.setattr(daily, "_write_restorable_backup", write)
     monkeypatch.setattr(daily, "record_backup", record)
     monkeypatch.setattr(retry, "read_audit_trail", events.get)
-    monkeypatch.setattr(retry, "replicated_aliases", lambda: ALIASES)
-    monkeypatch.setattr(catalog, "group_of", str)
-    for module in (daily, retention):
+    for module in (catalog, order):
+        monkeypatch.setattr(module, "group_of", str)
+    for module in (daily, retention, order):
         monkeypatch.setattr(module, "backed_up_aliases", lambda: ALIASES)
-    for module in (retry, daily, grouping):
-        monkeypatch.setattr(module, "is_shard", lambda alias: alias == "shard")
+    monkeypatch.setattr(order, "is_shard", lambda alias: alias == "shard")
+    monkeypatch.setattr(order, "storage_databases", lambda: {"default": "files"})
     monkeypatch.setattr(services, "record_event", record_event)
     return site
 
@@ -74,24 +74,25 @@ def test_retry_completes_the_failed_run(site):
             autobackup(site, *options)
     assert site.written == []
     site.failing = set()
-    assert autobackup(site, "--retry") == ["shard", KEYS_ALIAS]
+    assert autobackup(site, "--retry") == ["shard", "files", KEYS_ALIAS]
     assert autobackup(site, "--retry") == []
     (run,), _ = storages["bucket"].listdir("")
     assert len(storages["bucket"].listdir(run)[1]) == 2 * len(ALIASES)
 
 
-def test_run_is_incomplete_until_the_keys_of_a_retried_shard_are_saved(site):
+@pytest.mark.parametrize("dependent", ["files", KEYS_ALIAS])
+def test_run_is_incomplete_until_what_a_retried_shard_needs_is_saved(site, dependent):
     def missing():
         (run,) = grouping.group_into_runs(catalog.Catalog.open(".", "bucket").files(ALIASES))
         return run.missing(ALIASES)
 
-    for alias, options in (("shard", []), (KEYS_ALIAS, ["--retry"])):
+    for alias, options in (("shard", []), (dependent, ["--retry"])):
         site.failing = {alias}
         with pytest.raises(CommandError, match="disk is full"):
             autobackup(site, *options)
         assert missing() == [alias]
     site.failing = set()
-    assert autobackup(site, "--retry") == [KEYS_ALIAS]
+    assert autobackup(site, "--retry") == [dependent]
     assert missing() == []
 
 

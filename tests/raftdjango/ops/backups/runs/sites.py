@@ -23,12 +23,13 @@ from django.core.files.storage import InMemoryStorage, storages
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
+from raftdjango.checks.storages import BACKEND
 from raftdjango.management.commands.raftctl import Command
 from raftdjango.ops.autobackup import daily
 from raftdjango.ops.backups.runs import names, record, selection
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.subcommands import backups, restoring
+from raftdjango.ops.subcommands import backup_runs, backups, restoring
 from raftdjango.ops.timelines.resolver import Scope
 
 ALIASES = ["default", "other", "files"]
@@ -70,6 +71,10 @@ class Site:
         self.migrated = "2025-01-01"
         self.label = ""
         self.failing = ()
+        self.killed_at = None
+        """The database during whose backup the process is killed."""
+        self.written = []
+        """The alias of each file that has been written, in order."""
         self.output = ""
 
     @property
@@ -83,11 +88,14 @@ class Site:
     @contextmanager
     def installed(self):
         patch = mock.patch.object
-        bucket = {"bucket": {"BACKEND": f"{__name__}.Bucket"}}
+        more_storages = {
+            "bucket": {"BACKEND": f"{__name__}.Bucket"},
+            "uploads": {"BACKEND": BACKEND},
+        }
         replacements = [
             mock.patch.dict(settings.DATABASES, files=settings.DATABASES["other"]),
             override_settings(
-                STORAGES=settings.STORAGES | bucket,
+                STORAGES=settings.STORAGES | more_storages,
                 RAFTDJANGO={"BACKUPS": self.where, "DATA_DIR": self.root / "raft"},
                 TIME_ZONE="UTC",
             ),
@@ -95,6 +103,7 @@ class Site:
             patch(record, "get_settings", lambda: self),
             patch(daily, "begin_restore"),
             patch(backups, "local_cluster_id", lambda: self.cluster_id),
+            patch(backup_runs, "local_cluster_id", lambda: self.cluster_id),
             patch(restoring, "plan_restore", self._read_source),
             patch(restoring, "execute"),
         ]
@@ -116,6 +125,9 @@ class Site:
         self.now += 1
         if database.name in self.failing:
             raise OperationAborted("The disk is full.")
+        if database.name == self.killed_at:
+            raise KeyboardInterrupt
+        self.written.append(database.name)
         target.write_bytes(self.content(self.label))
         finish(target)
         return 7
@@ -124,21 +136,23 @@ class Site:
         with closing(sqlite3.connect(":memory:")) as database:
             sql = "CREATE TABLE django_migrations AS SELECT ? AS name, ? AS applied"
             database.execute(sql, (label, self.migrated))
+            database.execute(f"PRAGMA user_version = {len(self.written)}")
             return database.serialize()
 
     @contextmanager
     def _read_source(self, request, listener):
         aliases = request.source.aliases if request.all_databases else []
         reader = SourceReader(request.source, Scope.RESTORE_SITE, aliases)
-        self._restored = []
+        self.restored = []
+        self.restored_order = []
+        """For each restored file, how many files had been written before it."""
         for alias in aliases or [request.alias]:
             listener.database_started(alias)
             with reader.open(alias, listener) as file:
                 uri = f"{file.path.as_uri()}?mode=ro"
                 with closing(sqlite3.connect(uri, uri=True)) as backup:
-                    self._restored += backup.execute(
-                        "SELECT name FROM django_migrations"
-                    ).fetchone()
+                    self.restored += backup.execute("SELECT name FROM django_migrations").fetchone()
+                    self.restored_order += backup.execute("PRAGMA user_version").fetchone()
         yield
 
     def raftctl(self, *arguments):
@@ -190,7 +204,7 @@ class Site:
         """Return the label of each database's restored file."""
         where = [".", "--storage", "bucket"] if self.uses_bucket else [self.directory]
         self.raftctl("restore", *where, *scope, *options)
-        return self._restored
+        return self.restored
 
     def alternatives(self, reason, *options):
         """Expect a restore to stop, and return what each of the advised commands restores."""
@@ -202,5 +216,5 @@ class Site:
                 arguments = shlex.split(line.partition(" raftctl ")[2])
                 self.raftctl(*arguments)
                 if arguments[0] == "restore":
-                    results.append(self._restored)
+                    results.append(self.restored)
         return results

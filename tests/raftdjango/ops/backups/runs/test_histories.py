@@ -1,4 +1,7 @@
-"""After any history of backups, a restore gives one complete run, or stops and says why."""
+"""After any history of backups, a restore gives one complete run, or stops and says why.
+
+The uploads of a complete run are never older than its rows.
+"""
 
 import tempfile
 from dataclasses import dataclass, field
@@ -22,10 +25,15 @@ class Run:
     is_daily: bool
     started_at: float
     aliases: set = field(default_factory=set)
+    has_outdated_uploads: bool = False
+
+    @property
+    def usable(self):
+        return self.aliases - {"files"} if self.has_outdated_uploads else self.aliases
 
     @property
     def is_complete(self):
-        return self.aliases == set(ALIASES)
+        return self.usable == set(ALIASES)
 
 
 class Model:
@@ -62,19 +70,34 @@ class Model:
         attempts = [run for run in self.history if run.is_daily]
         if attempts and not attempts[-1].is_complete:
             run = attempts[-1] if attempts[-1].aliases else self.start(is_daily=True)
-            self.write(run, failing - run.aliases, attempts[-1].started_at)
+            self.write(run, failing, attempts[-1].started_at)
 
     def write(self, run, failing, retry_since):
-        self.site.daily(run.label, failing, keep=self.keep, retry_since=retry_since)
-        written = set(ALIASES) - failing - run.aliases
+        attempted = set(ALIASES) - run.usable
+        has_new_rows = bool(attempted - failing - {"files"})
+        if has_new_rows:
+            attempted.add("files")
+        self.site.daily(run.label, failing & attempted, keep=self.keep, retry_since=retry_since)
+        written = attempted - failing
+        if written:
+            run.has_outdated_uploads = "files" in run.aliases - written
         run.aliases |= written
         self.last_written |= dict.fromkeys(written, run.label)
+        self.prune(written)
+
+    def prune(self, written):
         daily = [run for run in self.runs if run.is_daily]
-        protected = [run for run in daily if run.is_complete][-1:]
+        complete = [run for run in daily if run.is_complete]
+        protected = complete[-1:] + [run for run in daily if run.aliases == set(ALIASES)][-1:]
         for alias in written:
-            for expired in [run for run in daily if alias in run.aliases][: -self.keep]:
-                if expired not in protected:
-                    expired.aliases.remove(alias)
+            runs = [run for run in daily if alias in run.aliases]
+            kept = protected + runs[-self.keep :]
+            days = sorted({run.started_at // DAY for run in runs})
+            for day in days[-self.keep :] if self.keep > 1 else []:
+                kept.append(next(run for run in complete + runs if run.started_at // DAY == day))
+            for run in runs:
+                if run not in kept:
+                    run.aliases.remove(alias)
 
 
 @pytest.mark.parametrize("uses_bucket", [False, True])
@@ -83,6 +106,8 @@ class Model:
 @example(steps=[("manual", set(), 1), ("daily", set(), DAY)], keep=3)
 @example(steps=[("daily", set(), 1), *[("daily", {"other"}, DAY)] * 2], keep=1)
 @example(steps=[("daily", {"default"}, 1), ("manual", set(), 1), ("retry", set(), HOUR)], keep=1)
+@example(steps=[("daily", {"other"}, 1), ("retry", {"files"}, HOUR), ("retry", set(), 1)], keep=1)
+@example(steps=[("daily", set(), 1), ("daily", set(), DAY), *[("daily", set(), 1)] * 3], keep=2)
 def test_restore_gives_one_complete_run_or_stops(uses_bucket, steps, keep):
     with (
         tempfile.TemporaryDirectory() as root,
@@ -98,18 +123,25 @@ def test_restore_gives_one_complete_run_or_stops(uses_bucket, steps, keep):
             assert set(listed["files"]) == run.aliases
             if run.is_complete:
                 assert site.restore("--run", listed["name"]) == [run.label] * 3
+                check_uploads_are_newest(site)
             else:
                 site.alternatives("is incomplete", "--run", listed["name"])
+
+
+def check_uploads_are_newest(site):
+    *rows, uploads = site.restored_order
+    assert uploads > max(rows)
 
 
 def check_newest(site, model):
     newest = model.runs[-1]
     if newest.is_complete:
         assert site.restore() == [newest.label] * 3
+        check_uploads_are_newest(site)
         return
     expected = [[run.label] * 3 for run in model.runs if run.is_complete][-1:]
     if len(model.last_written) == len(ALIASES):
         expected.append([model.last_written[alias] for alias in ALIASES])
-    if newest.aliases == {"default", "other"}:
+    if newest.usable == {"default", "other"}:
         expected.append([newest.label] * 2)
     assert site.alternatives("is incomplete") == expected

@@ -114,6 +114,7 @@ def test_site_that_started_empty_neither_hides_nor_deletes_the_lost_site(site, w
 def test_backup_is_downloaded_only_to_verify_it(site):
     for _ in range(4):
         site.daily("", keep=2)
+        site.now += DAY
     assert len(site.runs()) == 2
     assert site.bucket.downloads.total() == 4 * 3
     directories, _ = site.bucket.listdir("")
@@ -241,8 +242,10 @@ class TestEarlierReleases:
             ("dof:0 dof:24", "111"),
             ("dof:0 dof:0.001", "111"),
             ("f:0 dof:1 dof:2", "222"),
-            ("dof:0 of:24 d:25", "211"),
-            ("dof:0 df:24 o:25", "121"),
+            ("dof:0 do:24 f:25", "112"),
+            ("dof:0 o:24 df:25", "212"),
+            ("dof:0 of:24 d:25", None),
+            ("dof:0 df:24 o:25", None),
             ("dof:0 df:24", None),
             ("dof:0 d:0.01", None),
             ("d:0 of:24", None),

@@ -41,6 +41,7 @@ class SegmentFolder:
         durable.
         """
         self._lock: io.FileIO | None = None
+        self._smallest_sequence = FIRST_SEQUENCE
 
     def take(self) -> None:
         """Create the directory if necessary and lock it. Raise `LogLocked` if another process holds
@@ -117,8 +118,16 @@ class SegmentFolder:
             self._not_prepared = False
         return path
 
+    def restart_growth(self, sequence: int) -> None:
+        """Size the segments from `sequence` on like those of a new log.
+
+        Otherwise a log whose segments end before they are full would grow to the largest size.
+        """
+        self._smallest_sequence = sequence
+
     def _planned_bytes(self, sequence: int) -> int:
-        earlier = min(sequence - FIRST_SEQUENCE, 16)  # Larger shifts are never needed.
+        # Larger shifts are never needed.
+        earlier = min(max(sequence - self._smallest_sequence, 0), 16)
         return min(self._segment_bytes, FIRST_SEGMENT_BYTES << 2 * earlier)
 
     def remove_before(self, sequence: int) -> None:

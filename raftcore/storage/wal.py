@@ -88,6 +88,7 @@ class WriteAheadLog:
         self._offset = state.offset
         self._size = state.size
         self._file: io.FileIO | None = None
+        self._should_end_segment = False
 
     @classmethod
     def open(
@@ -160,6 +161,23 @@ class WriteAheadLog:
         distinguish a truncated log from a torn write.
         """
         return self._sequence, self._offset
+
+    @property
+    def segment_first_index(self) -> int:
+        """The index at which the newest segment begins.
+
+        A compaction of all earlier entries removes the files of all earlier segments.
+        """
+        with self._lock:
+            return self._segments[self._sequence].header.first_index
+
+    def end_segment(self) -> None:
+        """Make the next write begin a new segment. Any thread may call this.
+
+        A compacted entry stays on disk until its whole segment is obsolete. Use this method to
+        limit how long that takes in a log that grows slowly.
+        """
+        self._should_end_segment = True
 
     def term(self, index: int) -> int:
         """Return the term of the entry at `index`, or 0 for index 0."""
@@ -248,13 +266,16 @@ class WriteAheadLog:
         """Return whether this much more data fits in the current segment. Only the writer may call
         this.
         """
-        return self._offset + data_bytes + FRAME_MARGIN_BYTES <= self._size
+        return self._fits(data_bytes + FRAME_MARGIN_BYTES)
+
+    def _fits(self, frame_bytes: int) -> bool:
+        return not self._should_end_segment and self._offset + frame_bytes <= self._size
 
     def _write_frame(self, entries: Sequence[Entry]) -> None:
         """Write and sync one frame with `entries`, which are the oldest pending entries."""
         hard_state = self._hard_state if self._hard_state_pending else None
         payload = encode_record(hard_state, entries)
-        if self._offset + FRAME_OVERHEAD_BYTES + sum(map(len, payload)) > self._size:
+        if not self._fits(FRAME_OVERHEAD_BYTES + sum(map(len, payload))):
             # Each segment begins with the hard state, so that it does not depend on earlier
             # segments.
             payload = encode_record(self._hard_state, entries)
@@ -280,6 +301,10 @@ class WriteAheadLog:
         first = self._pending[0].index if self._pending else self._index.last_index + 1
         seal = Seal.drawn(self._disk.noise(SEAL_BYTES))
         header = Header(self._sequence + 1, first, self._chain, seal)
+        if self._should_end_segment:
+            self._should_end_segment = False
+            # The new segment is already preallocated, so its successor is the first to be small.
+            self._folder.restart_growth(header.sequence + 1)
         file, size = self._folder.begin(header, bytes_min, self._contents())
         if self._file is not None:
             self._file.close()

@@ -19,6 +19,7 @@ from raftcore.storage import (
 from raftcore.storage import log_base as base_module
 from raftcore.storage.disk import Disk
 from raftcore.storage.log_base import Base, read_base
+from raftcore.storage.segment_folder import FIRST_SEGMENT_BYTES
 from raftcore.types import HardState
 from tests.raftcore.storage.disks import FailingDisk, QuickDisk
 from tests.raftcore.storage.logs import content, entry, files, open_log, run, snapshot, write
@@ -52,6 +53,22 @@ def test_fully_compacted_segments_are_removed(tmp_path: Path, log: WriteAheadLog
     assert segments(tmp_path) == [10]
     write(log, run(21, 22))
     assert content(log) == run(21, 22)
+
+
+def test_ended_segment_is_removed_although_it_is_not_full(tmp_path: Path) -> None:
+    for index in range(2, 16, 2):
+        with closing(WriteAheadLog.open(tmp_path, disk=QuickDisk())) as log:
+            write(log, [entry(index - 1, data=b"secret")], HardState(1, "n1"))
+            log.end_segment()
+            assert not log.has_room(1)
+            write(log, [entry(index)])
+            assert log.segment_first_index == index
+            log.compact(snapshot(index), index - 1)
+        assert not any(b"secret" in data for data in files(tmp_path).values())
+    with closing(open_log(tmp_path)) as log:
+        assert content(log) == [entry(14)]
+        assert log.hard_state == HardState(1, "n1")
+        assert log.size_bytes == 2 * FIRST_SEGMENT_BYTES
 
 
 def test_saved_torn_tail_is_removed_with_its_segment(tmp_path: Path, log: WriteAheadLog) -> None:

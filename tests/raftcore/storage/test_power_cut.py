@@ -33,6 +33,15 @@ def written(hard_state: HardState, entries: list[Entry]) -> Step:
     return step
 
 
+def in_new_segment(write_step: Step) -> Step:
+    def step(log: LogStore) -> None:
+        if isinstance(log, WriteAheadLog):
+            log.end_segment()
+        write_step(log)
+
+    return step
+
+
 def compacted(meta: SnapshotMeta, through: int) -> Step:
     return lambda log: log.compact(meta, through)
 
@@ -69,6 +78,8 @@ class Story:
                 for index in range(first, first + rng.randrange(1, 6))
             ]
             steps.append(written(HardState(term, rng.choice((None, "n1"))), entries))
+            if term % 4 == 0:
+                steps[-1] = in_new_segment(steps[-1])
             steps[-1](twin)
             if not snapshots or rng.random() < 0.5:
                 continue

@@ -75,6 +75,8 @@ def _configure(connection: sqlite3.Connection, *, for_applier: bool, timeout_s: 
     # Commits need not be synced to disk. After a power failure, any lost transactions are reapplied
     # from the Raft log, which is durable.
     connection.execute("PRAGMA synchronous = NORMAL")
+    # Overwrite deleted rows with zeros. Only some builds of SQLite do that by default.
+    connection.execute("PRAGMA secure_delete = ON").fetchall()
     connection.execute("PRAGMA cache_size = -16384")
     # Shrink the write-ahead log again after a large entry has made it grow.
     connection.execute(f"PRAGMA journal_size_limit = {WAL_SIZE_LIMIT_BYTES}")

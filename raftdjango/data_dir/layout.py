@@ -87,6 +87,8 @@ TERMS = "terms"
 APPLYING = "applying"
 # Stores the state of `raftctl reject`. See node/raft/stuck/record.py.
 REJECTIONS = "rejected.json"
+# Stores which entries expire next, and when. See node/expiry/schedule.py.
+EXPIRY = "expiry.json"
 
 # Files that describe the state of the database.
 
@@ -123,7 +125,8 @@ RECEIVED_SNAPSHOT = "copy.taken"
 
 # Holds the database files that were uploaded for pending restores.
 UPLOADS_DIR = "given"
-# The backup that is taken before a restore. The placeholder is a timestamp.
+# The backup that is taken before a restore. The placeholder is a timestamp. See
+# data_dir/undo_backups.py.
 UNDO_BACKUP = "before-restore-{}.sqlite3"
 # Holds the base backups that have not been archived yet.
 ARCHIVE_DIR = "archive"

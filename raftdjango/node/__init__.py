@@ -7,6 +7,7 @@ layers, and each may import only the layers listed below it:
 
     replica/     following a source, feeding replicas, relaying their requests, the replica tree
     app_socket/  requests from this machine's application processes
+    expiry/      removing old log entries and other copies of deleted data
     status/      readiness, health, reports, application activity and the audit trail
     archiving/   the feed of applied entries and their results, and writing it to the archive
     members/     forming and joining a cluster, and healing from other members

@@ -18,6 +18,8 @@ from raftdjango.node.context import Components
 from raftdjango.node.database.local import LocalDatabase
 from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.database.uploads import UploadedFiles, Uploads
+from raftdjango.node.expiry.log import LogExpiry
+from raftdjango.node.expiry.unused_uploads import UnusedUploads
 from raftdjango.node.guards.lost_writes import LostWritesGuard
 from raftdjango.node.guards.split_brain import SplitBrainGuard
 from raftdjango.node.link.calls import GetStatus
@@ -133,6 +135,8 @@ class Group:
             SlownessMonitor(state, database, fairness),
             self._readiness,
             self._reports,
+            LogExpiry(state, raft),
+            UnusedUploads(state, raft.proposals),
         )
         state.handlers = {**self._components.handlers, GetStatus: self._handle_get_status}
         if retained.is_from_snapshot:

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import sqlite3
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from raftdjango.data_dir.database_lock import check_not_in_use
@@ -22,7 +23,7 @@ from raftdjango.node.context import Process
 from raftdjango.node.errors import StartupError
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.http.server import HttpServer
-from raftdjango.node.tasks import Tasks
+from raftdjango.node.tasks import Tasks, offload
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,6 +32,9 @@ if TYPE_CHECKING:
     from raftdjango.conf import Settings
 
 logger = logging.getLogger("raftdjango.node")
+
+LEFTOVERS_INTERVAL_S = 3600.0
+"""Interval between searches for the temporary files of killed processes, which may contain rows."""
 
 LifeCycleT = TypeVar("LifeCycleT", bound=LifeCycle[Any])
 
@@ -85,6 +89,8 @@ class Node(Process, ABC, Generic[LifeCycleT]):
         self._life_cycle_tasks = [
             asyncio.ensure_future(group.run()) for group in self.groups.values()
         ]
+        if owns_process:
+            self.tasks.start(self._remove_leftovers_regularly())
         logger.info(
             "Started %s %s at %s (groups: %s; data directory: %s).",
             self.kind,
@@ -93,6 +99,12 @@ class Node(Process, ABC, Generic[LifeCycleT]):
             ", ".join(sorted(self.databases)),
             settings.data_dir,
         )
+
+    async def _remove_leftovers_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(LEFTOVERS_INTERVAL_S)
+            with suppress(OSError):
+                await offload(remove_leftovers, self.settings.data_dir)
 
     def _lock_data_dir(self) -> None:
         """Validate the node's files, and lock the data directory and the databases."""

@@ -180,7 +180,8 @@ class Bucket:
     def _purge_unused(self) -> None:
         """Purge a batch of unused chunks before a write.
 
-        A purge can delete more chunks than a write adds, so no scheduled cleanup job is needed.
+        A purge can delete more chunks than a write adds, so purging keeps up with any workload. The
+        raftnode purges what the last writes leave (see `node/expiry/unused_uploads.py`).
         """
         if not connections[self.database].in_atomic_block:
             with suppress(CommitUncertain):  # The write doesn't depend on the purge's outcome.

@@ -44,6 +44,7 @@ NODE_LAYERS = [
     "process",
     "life_cycle",
     "app_socket",
+    "expiry",
     "archiving status",
     "members",
     "raft",

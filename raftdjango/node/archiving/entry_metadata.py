@@ -59,7 +59,9 @@ class EntryMetadataStore:
 
     def delete_before(self, index: int) -> None:
         """Delete the batches that end before `index`. Some earlier entries may remain."""
-        self._execute("DELETE FROM notes WHERE last < ?", index)
+        if self._execute("DELETE FROM notes WHERE last < ?", index).rowcount:
+            # An apply result can contain a row's values, which must not outlive the log entry.
+            self._execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
     def delete_after(self, index: int) -> None:
         """Delete every batch that ends after `index`, even if it starts at or before `index`."""
@@ -87,7 +89,7 @@ class EntryMetadataStore:
             # syncs are cheap, because a background thread stores a batch about once a second.
             self._connection.executescript(
                 "PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
-                "PRAGMA wal_autocheckpoint = 100;"
+                "PRAGMA wal_autocheckpoint = 100; PRAGMA secure_delete = ON;"
                 "CREATE TABLE IF NOT EXISTS notes (last INTEGER PRIMARY KEY, first, data, crc)"
             )
         return self._connection.execute(sql, parameters)

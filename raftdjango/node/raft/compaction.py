@@ -11,6 +11,9 @@ discarded entries. An applied entry is retained as long as any of the following 
   If the member falls further behind, it downloads a snapshot (see `node/members/plans.py`).
 * The archive, up to a size limit (see `node/archiving/feed.py`).
 
+A compaction is due once it would free enough space, or once entries have expired (see
+`node/expiry/log.py`).
+
 No other information is lost with the entries. The database stores the apply results, the proposal
 ids, the members and the cluster time. The log's new base stores the core's membership.
 """
@@ -81,6 +84,8 @@ class LogCompactor(Component):
         """The index up to which the core knows the database to be durable."""
         self._unneeded_index = 0
         """The index up to which no member needs the log. This value is not kept across restarts."""
+        self.expired_index = 0
+        """The entries up to this index are discarded when possible, however small they are."""
 
     def update_unneeded_index(self, status: Status, leadership_age_ms: int) -> int:
         """On the leader, compute and return the index up to which no member needs the log.
@@ -165,13 +170,14 @@ class LogCompactor(Component):
 
     def _compact_if_due(self) -> None:
         index = self._core.applied_index
-        if (
-            self._task is None
-            and self._may_compact
-            and index > self._synced_index
-            and self._bytes_through(self._discardable_index(index)) >= LOG_COMPACT_BYTES
-        ):
-            self._start_task(self._sync(index))
+        if self._task is not None or not self._may_compact or index <= self._synced_index:
+            return
+        discardable_index = self._discardable_index(index)
+        if self._bytes_through(discardable_index) >= LOG_COMPACT_BYTES:
+            self._start_task(self._sync(index, through_max=index))
+        elif self._store.first_index <= self.expired_index <= min(discardable_index, index - 1):
+            # Keep the later entries, from which a replica that was offline can still catch up.
+            self._start_task(self._sync(index, through_max=self.expired_index))
 
     def _discardable_index(self, index: int) -> int:
         # Retain one extra entry. A leader needs the term of the preceding entry to send an entry,
@@ -187,7 +193,7 @@ class LogCompactor(Component):
     def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         self._task = asyncio.get_running_loop().create_task(work)
 
-    async def _sync(self, index: int) -> None:
+    async def _sync(self, index: int, *, through_max: int) -> None:
         """Sync the database up to `index` and notify the core, which then emits `Compact`."""
         state = self._state
         is_synced = await self._syncer.sync()
@@ -197,7 +203,8 @@ class LogCompactor(Component):
             return
         meta = self._core.snapshot_meta(index)
         assert meta is not None, "The Raft core already has a newer snapshot."
-        self._core.snapshot_taken(meta, monotonic_ms(), through=self._discardable_index(index))
+        through = min(self._discardable_index(index), through_max)
+        self._core.snapshot_taken(meta, monotonic_ms(), through=through)
         self._synced_index = index
         self._raft_loop.schedule_step()
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
@@ -18,7 +17,7 @@ from django.utils.translation import gettext
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.data_dir import layout
+from raftdjango.data_dir.undo_backups import new_undo_backup, undo_backups
 from raftdjango.fileio import unsynced
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.database.corruption import check_file
@@ -147,7 +146,7 @@ def create_undo_point(
         )
     try:
         check.wait(check_progress)
-        file = directory / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
+        file = new_undo_backup(directory)
         index = write_backup(database, file, copy_progress, skip_integrity_check=True)
     except CorruptCopy as error:
         # Do not report the corruption, because the raftnode would go out of service and would then
@@ -160,9 +159,7 @@ def create_undo_point(
 
 
 def _prune_undo_backups(newest: Path) -> None:
-    # Match the whole timestamp, so that a backup that an operator has renamed is kept.
-    pattern = layout.UNDO_BACKUP.format(f"{'[0-9]' * 8}T{'[0-9]' * 12}")
-    older_backups = sorted(set(newest.parent.glob(pattern)) - {newest}, reverse=True)
+    older_backups = sorted(undo_backups(newest.parent).keys() - {newest}, reverse=True)
     for backup in older_backups[UNDO_BACKUPS_MAX - 1 :]:
         unsynced.remove(backup)
 

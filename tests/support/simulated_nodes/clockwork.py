@@ -384,6 +384,9 @@ class Event:
         for waiter in waiters:
             waiter.wake_later()
 
+    def clear(self) -> None:
+        self._is_set = False
+
     def wait(self, timeout=None) -> bool:
         if not self._is_set and (timeout is None or timeout > 0):
             self._waiters.append(waiter := _waiter(timeout))

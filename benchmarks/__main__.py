@@ -36,6 +36,9 @@ SUBJECTS = {
     "Operations": [
         Benchmark("backups", "operations.backups", "How long do backups, restores and joins take?"),
         Benchmark(
+            "restores", "operations.restores", "What does checking a restore's uploads cost?"
+        ),
+        Benchmark(
             "migrations",
             "operations.migrating.benchmark",
             "How long does a large migration block writes?",

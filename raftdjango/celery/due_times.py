@@ -11,6 +11,7 @@ import logging
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
+from uuid import NAMESPACE_URL, uuid5
 
 from celery import schedules
 from django.utils.functional import cached_property
@@ -51,6 +52,10 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
             return None
         return self._due_after(self._reference_time)
 
+    def task_id(self, due: datetime) -> str:
+        """Return the id of the task for a due time, which is the same on every machine."""
+        return str(uuid5(NAMESPACE_URL, f"{self.name} {due.isoformat()}"))
+
     def mark_sent(self, due: datetime) -> None:
         """Advance `next_due` past the given due time, without writing to the database."""
         self.last_run_at = due
@@ -66,12 +71,12 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
         if due is not None and due <= now - catch_up and not self.is_one_off:
             due = self._due_after(now - catch_up)
             if due is None or due > now:
-                due = self._last_due_until(now - catch_up)
+                due = self.last_due_until(now - catch_up)
         while due is not None and due <= now:
             yield due
             due = None if self.is_one_off else self._due_after(due)
 
-    def _last_due_until(self, until: datetime) -> datetime | None:
+    def last_due_until(self, until: datetime) -> datetime | None:
         """Return the last unsent due time that is not later than `until`.
 
         This uses binary search because millions of due times may have been missed.

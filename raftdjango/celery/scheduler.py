@@ -18,7 +18,6 @@ from datetime import datetime, timedelta
 from itertools import islice, repeat
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
-from uuid import NAMESPACE_URL, uuid5
 
 from celery import schedules
 from django.conf import settings
@@ -318,14 +317,13 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
 
     def _build_message(self, entry: DueEntry, due: datetime) -> Message:
         assert self._lock is not None
-        key = f"{entry.name} {due.isoformat()}"
         headers = {
             **entry.options.get("headers", {}),
             "celery_beat_task": True,
             "due": due.isoformat(),
             "fencing_token": self._lock.token,
         }
-        options = {**entry.options, "headers": headers, "task_id": str(uuid5(NAMESPACE_URL, key))}
+        options = {**entry.options, "headers": headers, "task_id": entry.task_id(due)}
         if entry.model.expire_seconds is not None:
             options["expires"] = due + timedelta(seconds=entry.model.expire_seconds)
         signature = self.app.signature(entry.task, args=entry.args, kwargs=entry.kwargs, **options)

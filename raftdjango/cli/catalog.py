@@ -36,6 +36,7 @@ GROUPS = {
     "On this computer": [
         Command("init", "Set up a Django project.", Needs.NOTHING),
         Command("convert", "Copy a PostgreSQL or MySQL database to SQLite.", Needs.NOTHING),
+        Command("load", "Replace your databases with a backup of the site.", Needs.DEVELOPMENT),
         Command("reset", "Continue after you deleted or replaced a database.", Needs.DEVELOPMENT),
         Command("help", "Explain a command or a problem.", Needs.NOTHING),
     ],
@@ -61,6 +62,7 @@ GROUPS = {
 COMMANDS = {command.name: command for commands in GROUPS.values() for command in commands}
 SYNONYMS = {
     "init": "setup install",
+    "load": "pull clone",
     "deploy": "push up update upgrade redeploy migrate",
     "rollback": "revert",
     "status": "health check ps info",
@@ -82,7 +84,7 @@ def format_overview() -> str:
     lines = ["Usage: raftdjango COMMAND [OPTIONS]    or: raftdjango --version"]
     for title, commands in GROUPS.items():
         lines += [f"{title}:", *(f"  {name:<10}{summary}" for name, summary, _ in commands)]
-    lines += ["", "For examples and options, run: raftdjango COMMAND --help"]
+    lines.append("For examples and options, run: raftdjango COMMAND --help")
     return "\n".join(lines)
 
 

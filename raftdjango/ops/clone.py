@@ -46,7 +46,6 @@ from raftdjango.data_dir.database_marker import recorded_database
 from raftdjango.data_dir.identity import Identity, open_identity
 from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.progress import no_progress
-from raftdjango.models import LockPlace
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stored_state import read_stored_state
@@ -57,7 +56,6 @@ from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.adoption.in_place import make_cluster_database
 from raftdjango.ops.backups.shard_files import check_has_shards, check_source_shard
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.history.terms import TASK_TABLES
 from raftdjango.ops.repair.recover import (
     BUSY_TIMEOUT_S,
     PROBE_TIMEOUT_S,
@@ -67,7 +65,6 @@ from raftdjango.ops.repair.recover import (
 from raftdjango.ops.repair.set_aside import site_paths
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.sql.integrity import may_be_corruption
-from raftdjango.sql.schema import has_table
 from raftdjango.wire.advice import MANAGE, SET_ASIDE_ALL
 from raftdjango.wire.peer_pb2 import ClusterInfo
 
@@ -82,8 +79,6 @@ INTERRUPTED_MESSAGE = (
     "A 'raftctl clone' or 'raftctl restore --all' command was interrupted on this machine. Run "
     "that command again."
 )
-PENDING_WORK_TABLES = (LockPlace._meta.db_table, *TASK_TABLES)
-"""Tables that a clone must empty, because their rows are pending work of the original site."""
 
 
 def find_cloned_database(alias: str) -> Path | None:
@@ -251,28 +246,14 @@ def copy_cloned_database(
     return None
 
 
-def make_database(
-    alias: str,
-    source: Path,
-    directory: Path,
-    progress: ProgressCallback,
-    *,
-    is_same_site: bool = False,
-) -> Path:
-    """Build a database for a new cluster from the rows of `source`, and return its path.
-
-    Pending work, such as the tasks in the outbox, is discarded unless `is_same_site` is true.
-    """
+def make_database(alias: str, source: Path, directory: Path, progress: ProgressCallback) -> Path:
+    """Build a database for a new cluster from the rows of `source`, and return its path."""
     prepared = directory / "prepared"
     prepare_file(source, prepared, alias, progress)
     connections[alias].close()
     check_source_shard(alias, prepared)
     if alias == KEYS_ALIAS:
         check_has_shards(prepared)
-    if not is_same_site:
-        with open_for_editing(prepared) as connection:
-            tables = [table for table in PENDING_WORK_TABLES if has_table(connection, table)]
-            connection.executescript("".join(f"DELETE FROM {table};" for table in tables))
     return _build_from_prepared(alias, prepared)
 
 

@@ -65,6 +65,7 @@ OPS_LAYERS = [
     "missing_rows",
     "adoption site_locations",
     "backups repair timelines",
+    "inert",
     "certificates conversion health media packages text",
     "arguments cron dialog local_node parallel repeated_options site_databases",
     "errors",
@@ -76,6 +77,7 @@ HOSTING_LAYERS = [
     "deploy",
 ]
 SHARED = {
+    "raftdjango.celery.due_times": ("raftdjango.ops.restore.periodic_tasks",),
     "raftdjango.hosting.deploy.remote.paths": ("raftdjango.",),
     "raftdjango.hosting.deploy.remote.site": ("raftdjango.ops.health.",),
     "raftdjango.management.migration_lease": ("raftdjango.hosting.cutover.",),

@@ -71,6 +71,8 @@ def adopt() -> None:
     if needs_adopting("default"):
         adopted = adopt_in_place("default", no_progress)
         say(f"The original file is kept as {adopted.original}.")
+        for message in adopted.removed_work:
+            say(message)
 
 
 def migrate(*, labels: tuple[str, ...] | None) -> None:

@@ -22,6 +22,7 @@ import sqlite3
 from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
+from django.conf import settings as django_settings
 from django.db import connections
 from django.utils.translation import gettext
 
@@ -29,8 +30,8 @@ from raftcore.storage.errors import StorageError
 from raftdjango.applier import Applier, EnvironmentFault, LogEntry, open_database
 from raftdjango.applier.restoring import match_page_size
 from raftdjango.client import proposal_ids
-from raftdjango.client.local_database import adoption_instructions
-from raftdjango.conf import database_path, get_settings, group_of
+from raftdjango.client.local_database import adoption_instructions, connect_read_only
+from raftdjango.conf import database_path, get_settings, group_of, raw_settings
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.lock import DataDirLock
@@ -49,7 +50,10 @@ from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.sole_member import check_logs
 from raftdjango.ops.adoption.adopt import prepare_file
+from raftdjango.ops.backups.database_mark import is_marked
+from raftdjango.ops.backups.runs.record import read_record
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.inert import make_inert
 from raftdjango.ops.repair.recover import start_new_cluster
 
 if TYPE_CHECKING:
@@ -69,6 +73,8 @@ class Adopted(NamedTuple):
     database: Path
     original: Path
     old_log: Path | None
+    removed_work: list[str]
+    """Messages about the tasks and schedules that a copy of another site omits."""
 
 
 def needs_adopting(alias: str) -> bool:
@@ -108,11 +114,16 @@ def adopt_in_place(alias: str, progress: ProgressCallback) -> Adopted:
                 gettext("The database has already been adopted by another command.")
             )
         check_logs(settings, [group])
-        return adopt_while_locked(alias, progress)
+        # A single server may have no `NODES` either. There, adopting a backup is a recovery.
+        is_development = django_settings.DEBUG and not raw_settings().get("NODES")
+        return adopt_while_locked(alias, progress, is_copy=is_development and is_backup(database))
 
 
-def adopt_while_locked(alias: str, progress: ProgressCallback) -> Adopted:
-    """Adopt the file of a cluster's only member. The caller must have locked the node's files."""
+def adopt_while_locked(alias: str, progress: ProgressCallback, *, is_copy: bool) -> Adopted:
+    """Adopt the file of a cluster's only member. The caller must have locked the node's files.
+
+    If the file is a copy of another site, its queued tasks and its schedules will not run.
+    """
     settings = get_settings()
     group = group_of(alias)
     database = database_path(alias)
@@ -127,6 +138,7 @@ def adopt_while_locked(alias: str, progress: ProgressCallback) -> Adopted:
         version = _data_version(live)
         prepare_file(database, work_dir / "prepared", alias, progress, is_open=True)
         connections[alias].close()
+        removed_work = make_inert(work_dir / "prepared") if is_copy else []
         make_cluster_database(work_dir / "new", work_dir / "prepared", live, group)
         _lock_exclusively(live, database, version)
         original = _back_up_original(file, database)
@@ -135,7 +147,15 @@ def adopt_while_locked(alias: str, progress: ProgressCallback) -> Adopted:
         # Switching to WAL mode deletes the rollback journal, and SQLite does not sync the deletion.
         live.close()
         sync_directory(database.resolve().parent)
-    return Adopted(database, original, old_log)
+    return Adopted(database, original, old_log, removed_work)
+
+
+def is_backup(database: Path) -> bool:
+    """Return whether raftdjango wrote this ordinary SQLite file as a backup."""
+    if read_record(database):
+        return True
+    with closing(connect_read_only(database)) as connection:
+        return is_marked(connection)
 
 
 @contextmanager

@@ -5,6 +5,7 @@ A raftnode trusts its log more than its database file. This command declares tha
 * If the file is missing or empty, the log is set aside, so the next write forms a new cluster.
 * An ordinary SQLite file is adopted.
 * A replicated file gets a new cluster, as in a recovery, except that the log is not applied.
+* A backup, or a replicated file of another site, is adopted without its tasks and schedules.
 
 A database that matches its log is left alone, so an interrupted command can simply be run again.
 """
@@ -30,6 +31,7 @@ from raftdjango.conf import (
     raw_settings,
     replicated_aliases,
 )
+from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.identity import cluster_ids, open_identity
 from raftdjango.data_dir.replica_marker import check_not_replica
@@ -40,7 +42,7 @@ from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_user
 from raftdjango.node.raft.opening import open_log
 from raftdjango.node.sole_member import check_databases, check_logs
 from raftdjango.node.startup_checks import check_applied_state
-from raftdjango.ops.adoption.in_place import adopt_while_locked
+from raftdjango.ops.adoption.in_place import adopt_while_locked, is_backup
 from raftdjango.ops.adoption.leftover_wal import set_aside_leftover_wal
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair.recover import files_locked, start_new_cluster
@@ -68,17 +70,12 @@ class Change(Enum):
     DELETED = auto()
     ORDINARY_COPY = auto()
     REPLICATED_COPY = auto()
+    COPY_OF_A_SITE = auto()
 
 
 def reset(dialog: Dialog) -> None:
     """Reset each database that does not match its log, or raise `OperationAborted`."""
-    if raw_settings().get("NODES"):
-        raise OperationAborted(
-            "Nothing was changed, because RAFTDJANGO['NODES'] is set, and this command is only for "
-            f"development. To replace a cluster's data, see '{help_command('guides/undo')}'."
-        )
-    if not replicated_aliases():
-        raise OperationAborted("There is nothing to reset, because no database is replicated.")
+    check_is_development()
     connections.close_all()  # An app may have queried a database while Django was starting.
     try:
         check_not_replica(get_settings().data_dir)
@@ -89,16 +86,32 @@ def reset(dialog: Dialog) -> None:
         raise OperationAborted(f"The databases could not be reset. {sentence(error)}") from error
 
 
-def _prepare_files(dialog: Dialog) -> None:
-    """Check that no other process or machine needs the files, and make them safe to open."""
-    settings = get_settings()
-    databases = {group_of(alias): database_path(alias) for alias in replicated_aliases()}
-    for database in databases.values():
+def check_is_development() -> None:
+    """Raise `OperationAborted` unless these are the settings of a developer's computer."""
+    if raw_settings().get("NODES"):
+        raise OperationAborted(
+            "Nothing was changed, because RAFTDJANGO['NODES'] is set, and this command is only for "
+            f"development. To replace a cluster's data, see '{help_command('guides/undo')}'."
+        )
+    if not replicated_aliases():
+        raise OperationAborted("Nothing was changed, because no database is replicated.")
+
+
+def check_not_in_use() -> None:
+    """Raise `OperationAborted` if another process has a database open."""
+    for database in map(database_path, replicated_aliases()):
         if process := describe_sqlite_user(database):
             raise OperationAborted(
                 f"Nothing was changed, because {process} has {database} open. Stop the "
                 "development server and any workers or shells, and run this command again."
             )
+
+
+def _prepare_files(dialog: Dialog) -> None:
+    """Check that no other process or machine needs the files, and make them safe to open."""
+    settings = get_settings()
+    databases = {group_of(alias): database_path(alias) for alias in replicated_aliases()}
+    check_not_in_use()
     _finish_setting_aside(dialog)
     check_logs(settings, databases)
     ids = cluster_ids(settings.data_dir)
@@ -145,7 +158,7 @@ def _find_change(alias: str) -> Change | None:
     state, has_tables = _read_file(database)
     if state is None or not state.cluster_id:
         if has_tables:
-            return Change.ORDINARY_COPY
+            return Change.COPY_OF_A_SITE if is_backup(database) else Change.ORDINARY_COPY
         return Change.DELETED if cluster_id else None
     if state.group_name != group:
         raise OperationAborted(
@@ -154,7 +167,12 @@ def _find_change(alias: str) -> Change | None:
         )
     if state.cluster_id == cluster_id and _matches_log(database, state, group):
         return None
-    return Change.REPLICATED_COPY
+    return _classify_replicated_copy(state.cluster_id, cluster_id)
+
+
+def _classify_replicated_copy(file_cluster_id: bytes, cluster_id: bytes | None) -> Change:
+    has_same_origin = cluster_id and cluster_id[-ORIGIN_BYTES:] == file_cluster_id[-ORIGIN_BYTES:]
+    return Change.REPLICATED_COPY if has_same_origin else Change.COPY_OF_A_SITE
 
 
 def _read_file(database: Path) -> tuple[AppliedState | None, bool]:
@@ -198,10 +216,14 @@ def _continue_after(change: Change | None, alias: str, dialog: Dialog) -> None:
             dialog.say(f"Database {alias} is unchanged, and keeps its data in {database}.")
         case Change.DELETED:
             _start_empty(alias, dialog)
-        case Change.ORDINARY_COPY:
-            _, original, old_log = adopt_while_locked(alias, dialog.step("Checking the file"))
+        case Change.ORDINARY_COPY | Change.COPY_OF_A_SITE:
+            _, original, old_log, removed_work = adopt_while_locked(
+                alias, dialog.step("Checking the file"), is_copy=change is Change.COPY_OF_A_SITE
+            )
             dialog.say(f"Database {alias} continues from {database}.")
             dialog.say(f"  The original file is kept as {original}.")
+            for message in removed_work:
+                dialog.warn(message)
         case Change.REPLICATED_COPY:
             old_log = start_new_cluster(get_settings(), group_of(alias), database)
             dialog.say(f"Database {alias} continues from {database}.")

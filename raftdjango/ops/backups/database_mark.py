@@ -43,8 +43,13 @@ def mark(backup: sqlite3.Connection, group: str) -> None:
 
 def unmark(backup: sqlite3.Connection) -> None:
     """Remove the mark from a backup that is being turned into a live database."""
-    if _application_id(backup) >> CHECKSUM_BITS == MARK_PREFIX:
+    if is_marked(backup):
         backup.execute("PRAGMA application_id = 0")
+
+
+def is_marked(backup: sqlite3.Connection) -> bool:
+    """Return whether a file has the mark of any database's backup."""
+    return _application_id(backup) >> CHECKSUM_BITS == MARK_PREFIX
 
 
 def check_source_database(alias: str, path: Path) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from typing import TYPE_CHECKING, assert_never
 
 from raftdjango.checks.storages import storage_databases
@@ -12,8 +12,9 @@ from raftdjango.ops import clone
 from raftdjango.ops.errors import RestoreUncertain
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable
+from raftdjango.ops.local_node import node_client
 from raftdjango.ops.restore import caches, empty_machine
-from raftdjango.ops.restore.deleted_uploads import reporting_deleted_uploads
+from raftdjango.ops.restore.interference import InterferenceCheck
 from raftdjango.ops.restore.plan import (
     AwaitClusterPlan,
     NewClusterPlan,
@@ -26,19 +27,21 @@ from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.wire.advice import START_RAFTNODE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
     from contextlib import AbstractContextManager
 
     from raftdjango.ops.restore.listener import RestoreListener
-    from raftdjango.ops.restore.plan import Replacement, RestorePlan
+    from raftdjango.ops.restore.plan import PreparedDatabase, Replacement, RestorePlan
+
+    Uploads = dict[str, tuple[bytes, list[str]]]
+    """The digest of each database's file, and the errors of the members that don't have it."""
 
 
 def execute(plan: RestorePlan, listener: RestoreListener) -> None:
     """Carry out a plan. Call this inside the `plan_restore()` context that produced the plan."""
     match plan:
         case ReplacementPlan():
-            with checking_uploads(plan):
-                _replace_databases(plan, listener)
+            _replace(plan, listener)
         case NewClusterPlan():
             _start_new_cluster(plan, listener)
         case AwaitClusterPlan():
@@ -47,62 +50,48 @@ def execute(plan: RestorePlan, listener: RestoreListener) -> None:
             assert_never(plan)
 
 
-def checking_uploads(plan: ReplacementPlan) -> AbstractContextManager[None]:
-    """Return a context that fails if the site deletes a restored upload while the plan runs."""
-    return reporting_deleted_uploads(sorted(plan.replacements, key=_commit_order))
-
-
-def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None:
-    """Upload all files first, and then replace the databases one at a time.
-
-    Each database has its own log, so the replacements cannot be one atomic step. A failed upload is
-    the most likely error, and uploading first ensures that it leaves every database unchanged.
-    """
-    restored_aliases: list[str] = []
-    uploads = _send_files(plan, listener)
-    for replacement in sorted(plan.replacements, key=_commit_order):
-        alias = replacement.alias
-        with _error_context(plan, alias, restored_aliases):
-            listener.database_started(alias)
-            undo_point = _undo_point_for(replacement, listener)
-            index = _commit(replacement, *uploads[alias], listener)
-            restored_aliases.append(alias)
-            report_undo(alias, undo_point, index, listener)
-    caches.empty_caches(restored_aliases, listener)
-
-
-def replace_without_pause(
-    plan: ReplacementPlan, listener: RestoreListener, before_first_change: Callable[[], None]
-) -> None:
+def _replace(plan: ReplacementPlan, listener: RestoreListener) -> None:
     """Replace the databases, with no question and no slow step between the first and the last.
 
-    Unlike `execute()`, this creates all undo points first. The site is then half restored for as
-    short a time as possible, and an operator who is no longer connected cannot be needed.
+    Each database has its own log, so the replacements cannot be one atomic step. Everything that
+    is slow or likely to fail therefore comes first. The site is then half restored for as short a
+    time as possible, and an operator who is no longer connected cannot be needed.
     """
-    uploads = _send_files(plan, listener)
-    undo_points = {}
-    # An undo backup omits the writes that follow it, so the main database comes last.
-    for replacement in reversed(plan.replacements):
-        listener.database_started(replacement.alias)
-        undo_points[replacement.alias] = _undo_point_for(replacement, listener)
-    before_first_change()
-    indexes: dict[str, int] = {}
-    try:
-        for replacement in sorted(plan.replacements, key=_commit_order):
-            alias = replacement.alias
-            state = local_state(database_path(alias))
-            with annotate_errors(alias, list(indexes)):
-                try:
-                    indexes[alias] = _commit(replacement, *uploads[alias], listener)
-                except RestoreUncertain:
-                    # The undo command must cover this database too, from the last known entry.
-                    if state is not None:
-                        indexes[alias] = state.applied_index + 1
-                    raise
-        caches.empty_caches(list(indexes), listener)
-    finally:
-        for alias, index in indexes.items():
-            report_undo(alias, undo_points[alias], index, listener)
+    replacements = sorted(plan.databases, key=_commit_order)
+    listener.pause_workers()
+    for replacement in replacements:
+        # The last tasks may have finished on another machine.
+        node_client(replacement.alias).refresh(timeout_s=plan.timeout_s)
+    _settle_tasks(replacements, listener)
+    with ExitStack() as cleanup:
+        files = {} if listener.pauses_site else {item.alias: item.path for item in replacements}
+        check = InterferenceCheck(files, cleanup, may_repeat_tasks=listener.may_repeat_tasks)
+        uploads = _send_files(plan, listener)
+        undo_points = _create_undo_points(plan, listener)
+        check.before_first_change()
+        listener.pause_web_servers([replacement.alias for replacement in replacements])
+        indexes: dict[str, int] = {}
+        try:
+            for replacement in replacements:
+                with _error_context(plan, replacement.alias, list(indexes)):
+                    if files and indexes:
+                        check.before_commit(replacement.alias)
+                    _commit(replacement, uploads, indexes, listener)
+            caches.empty_caches(list(indexes), listener)
+        finally:
+            for alias, index in indexes.items():
+                report_undo(alias, undo_points[alias], index, listener)
+        check.after_last_change()
+
+
+def _settle_tasks(databases: Sequence[PreparedDatabase], listener: RestoreListener) -> None:
+    """Compare the tasks again, because more of them may have run since the preview."""
+    tasks = [database.update_tasks(hold=False) for database in databases]
+    for database, current in zip(databases, tasks, strict=True):
+        listener.tasks_compared(database.preview, current)
+    if listener.should_hold(tasks):
+        for database in databases:
+            listener.tasks_held(database.alias, database.update_tasks(hold=True))
 
 
 def _commit_order(replacement: Replacement) -> tuple[bool, bool]:
@@ -121,13 +110,11 @@ def _error_context(
     return annotate_errors(alias, restored_aliases) if plan.all_databases else nullcontext()
 
 
-def _send_files(
-    plan: ReplacementPlan, listener: RestoreListener
-) -> dict[str, tuple[bytes, list[str]]]:
+def _send_files(plan: ReplacementPlan, listener: RestoreListener) -> Uploads:
     # Upload in reverse order so that the shard keys are sent last. `send()` checks the keys again,
     # and that check should run as close as possible to the time when the keys are replaced.
     uploads = {}
-    for replacement in reversed(plan.replacements):
+    for replacement in reversed(plan.databases):
         with _error_context(plan, replacement.alias):
             uploads[replacement.alias] = replacement.pending.send(
                 listener.step("Reading the file"), listener.step("Sending the file to the members")
@@ -135,32 +122,49 @@ def _send_files(
     return uploads
 
 
-def _undo_point_for(replacement: Replacement, listener: RestoreListener) -> UndoPoint:
+def _create_undo_points(plan: ReplacementPlan, listener: RestoreListener) -> dict[str, UndoPoint]:
     # The database of shard keys gets no undo point, because undoing the restore would remove shard
     # keys, which is not allowed.
-    if replacement.alias == KEYS_ALIAS:
-        return UndoPoint()
-    return create_undo_point_or_ask(replacement.alias, replacement.pending, listener)
+    undo_points = {KEYS_ALIAS: UndoPoint()}
+    # An undo backup omits the writes that follow it, so the main database comes last.
+    for replacement in reversed(plan.databases):
+        alias = replacement.alias
+        if alias != KEYS_ALIAS:
+            undo_points[alias] = create_undo_point_or_ask(alias, replacement.pending, listener)
+    return undo_points
 
 
 def _commit(
-    replacement: Replacement, digest: bytes, failures: list[str], listener: RestoreListener
-) -> int:
+    replacement: Replacement, uploads: Uploads, indexes: dict[str, int], listener: RestoreListener
+) -> None:
+    """Replace one database, and add the log index of its restore to `indexes`."""
+    alias = replacement.alias
+    digest, failures = uploads[alias]
+    state = local_state(database_path(alias))
     listener.begin("Replacing the database")
-    caches.announce_restore(replacement.alias)
-    index = replacement.pending.commit(digest)
-    listener.database_replaced(replacement.preview, index, failures)
-    return index
+    caches.announce_restore(alias)
+    try:
+        indexes[alias] = replacement.pending.commit(digest)
+    except RestoreUncertain:
+        # The undo command must cover this database too, from the last known entry.
+        if state is not None:
+            indexes[alias] = state.applied_index + 1
+        raise
+    listener.database_replaced(replacement.preview, indexes[alias], failures)
 
 
 def _start_new_cluster(plan: NewClusterPlan, listener: RestoreListener) -> None:
-    # The other machines may have formed a cluster during planning or confirmation.
-    empty_machine.check_no_running_cluster()
-    clone.replace_files(plan.databases)
-    for alias, path in plan.databases.items():
+    event = f"This site was cloned from another site on {plan.node_id}."
+    if not plan.is_copy:
+        event = f"The site was restored as a new cluster on {plan.node_id}."
+        # The other machines may have formed a cluster during planning or confirmation.
+        empty_machine.check_no_running_cluster()
+        _settle_tasks(plan.databases, listener)
+    listener.files_set_aside(clone.replace_files(plan.files))
+    for alias, path in plan.files.items():
         state = local_state(path)
         listener.database_created(alias, state.applied_index if state else 0)
-        record_event(alias, "restore", f"The site was restored as a new cluster on {plan.node_id}.")
+        record_event(alias, "restore", event)
 
 
 def _await_cluster(plan: AwaitClusterPlan) -> None:

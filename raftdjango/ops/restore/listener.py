@@ -9,11 +9,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
     from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.restore.preview import DatabasePreview
+    from raftdjango.ops.restore.tasks import RestoredTasks
     from raftdjango.ops.restore.undo import ArchiveUndo
     from raftdjango.ops.timelines.restore_points import RestorePoint
 
@@ -48,16 +50,42 @@ class RestoreListener(SourceListener, Protocol):
     def replacement_previewed(self, preview: DatabasePreview) -> None:
         """Report what replacing a database of the running cluster would change."""
 
-    def new_database_previewed(self, preview: DatabasePreview) -> None:
-        """Report what a database of the new cluster would contain."""
+    def new_database_previewed(self, preview: DatabasePreview, removed_work: list[str]) -> None:
+        """Report what a database of the new cluster would contain, and what a copy omits."""
 
     def shard_keys_planned(self, *, are_replaced: bool) -> None:
         """Report whether `--all` replaces the database of shard keys."""
 
     # Execution
 
-    def confirm_without_undo(self, reason: OperationAborted) -> None:
+    @property
+    def pauses_site(self) -> bool:
+        """Whether the `pause_*()` methods stop every process that can write to the databases."""
+
+    @property
+    def may_repeat_tasks(self) -> bool:
+        """Whether the operator has agreed that tasks which have already run will run again."""
+
+    def pause_workers(self) -> None:
+        """Stop the workers, so that no further task can start."""
+
+    def pause_web_servers(self, aliases: list[str]) -> None:
+        """Stop the web servers before these databases change. This is the last chance to cancel."""
+
+    def tasks_compared(self, preview: DatabasePreview, tasks: RestoredTasks) -> None:
+        """Report a database's tasks as they are now that the workers have stopped."""
+
+    def should_hold(self, tasks: Sequence[RestoredTasks]) -> bool:
+        """Return whether to hold the tasks that would run again. This may ask the operator."""
+
+    def tasks_held(self, alias: str, tasks: RestoredTasks) -> None:
+        """Report the tasks that have been held in a database's file."""
+
+    def confirm_without_undo(self, alias: str, reason: OperationAborted) -> None:
         """Ask the operator whether to continue even though the restore cannot be undone."""
+
+    def files_set_aside(self, paths: list[Path]) -> None:
+        """Report where the machine's earlier files were moved to make way for a new cluster."""
 
     def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:
         """Report the log index of a restore, and the members that did not receive the file."""

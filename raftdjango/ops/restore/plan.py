@@ -5,14 +5,18 @@
     | one database, or `--all` with a running raftnode            | `ReplacementPlan`  |
     | `--all` on an empty machine that has the lowest id in NODES | `NewClusterPlan`   |
     | `--all` on any other empty machine                          | `AwaitClusterPlan` |
+    | `clone` and `raftdjango load`, on the first machine         | `NewClusterPlan`   |
+
+Each database is prepared by itself. The plan then checks the site as a whole, because a row's file,
+or the release that fits the data, can depend on another database.
 
 A plan is valid only inside `plan_restore()`, which holds the necessary locks and temporary files.
 """
 
 from __future__ import annotations
 
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,6 +33,7 @@ from raftdjango.ops.backups.shard_files import (
 )
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, wait_for_leader
+from raftdjango.ops.inert import make_inert
 from raftdjango.ops.missing_rows.files import (
     find_file_storage_aliases,
 )
@@ -43,6 +48,7 @@ from raftdjango.ops.restore.preview import (
 from raftdjango.ops.restore.releases import prepare_for_release
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.restore.tasks import RestoredTasks, prepare_tasks
+from raftdjango.ops.restore.uploads import UploadReport, check_uploads
 from raftdjango.ops.timelines.resolver import Scope, scope_for_one_database
 from raftdjango.shards.databases import KEYS_ALIAS
 
@@ -52,6 +58,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.restore.listener import RestoreListener
     from raftdjango.ops.restore.pending import PendingRestore
     from raftdjango.ops.restore.request import RestoreRequest
+    from raftdjango.ops.restore.source import Origin, Reader
 
 CLUSTER_FORMATION_TIMEOUT_S = 30.0
 """Minimum timeout for the cluster to form. It applies only if this machine has no tables yet."""
@@ -62,48 +69,67 @@ NO_DATABASE = Path(":memory:")
 """Placeholder for the current database on an empty machine."""
 
 
-@dataclass(frozen=True)
-class Replacement:
-    """A verified file that is ready to replace one database."""
+@dataclass(frozen=True, kw_only=True)
+class PreparedDatabase:
+    """A verified file that is ready to become one of the site's databases."""
 
     preview: DatabasePreview
-    pending: PendingRestore
+    path: Path
+    origin: Origin | None
+    current: Path = NO_DATABASE
 
     @property
     def alias(self) -> str:
-        """The alias of the database to replace."""
+        """The alias of the database."""
         return self.preview.alias
 
     def update_tasks(self, *, hold: bool) -> RestoredTasks:
-        """Compare the tasks again, because more of them may have run since the preview."""
-        return _prepare_tasks(database_path(self.alias), self.pending.path, hold=hold)
+        """Compare the tasks with the current database, and optionally hold the repeated tasks."""
+        return _prepare_tasks(self.current, self.path, hold=hold)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Replacement(PreparedDatabase):
+    """A file that is ready to replace a database of the running cluster."""
+
+    pending: PendingRestore
+
+
+@dataclass(frozen=True)
+class Findings:
+    """The results of checking the restored site as a whole."""
+
+    uploads: UploadReport = field(default_factory=UploadReport)
+    release_warning: str | None = None
+    """What to deploy after the restore, if the deployed release does not fit the data."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReplacementPlan:
     """A plan to replace one or all databases on every node of the running cluster."""
 
-    replacements: tuple[Replacement, ...]
+    databases: tuple[Replacement, ...]
     """The replacements in the order of the preview. `execution.py` commits the uploads earlier."""
+    findings: Findings
     all_databases: bool
     overwrites_rows: bool
     """Whether any affected table currently contains rows. If so, the operator must confirm."""
+    timeout_s: float
     file_storage_aliases: tuple[str, ...] = ()
     """Other databases that store uploaded files for the restored rows. They are not restored."""
-    release_warning: str | None = None
-    """What to deploy after the restore, if the deployed release does not fit the data."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class NewClusterPlan:
-    """A plan to start a new cluster on this empty machine. The other machines join it later."""
+    """A plan to start a new cluster on this machine. The other machines join it later."""
 
+    databases: tuple[PreparedDatabase, ...]
+    findings: Findings
+    files: Mapping[str, Path]
+    """The new database files by alias, including those that start empty."""
     node_id: str
-    databases: Mapping[str, Path]
-    """The new database files by alias."""
-    has_other_nodes: bool
-    release_warning: str | None = None
-    """What to deploy after the restore, if the deployed release does not fit the data."""
+    is_copy: bool
+    """Whether the cluster is another site than the one that the data comes from."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -156,11 +182,12 @@ def _plan_one_database(
     reader = SourceReader(request.source, scope)
     replacement = _prepare_replacement(alias, pending, reader, request, listener)
     return ReplacementPlan(
-        replacements=(replacement,),
+        databases=(replacement,),
+        findings=_check_replacements([replacement], listener),
         all_databases=False,
         overwrites_rows=replacement.preview.overwrites_rows,
+        timeout_s=request.timeout_s,
         file_storage_aliases=tuple(find_file_storage_aliases(alias, pending.path)),
-        release_warning=prepare_for_release({alias: pending.path}),
     )
 
 
@@ -192,13 +219,31 @@ def _plan_all_databases(
                 check_shard_keys_preserved(pending.path)
                 listener.shard_keys_planned(are_replaced=True)
             replacements.append(replacement)
-    files = {replacement.alias: replacement.pending.path for replacement in replacements}
     return ReplacementPlan(
-        replacements=tuple(replacements),
+        databases=tuple(replacements),
+        findings=_check_replacements(replacements, listener),
         all_databases=True,
         overwrites_rows=overwrites_rows,
-        release_warning=prepare_for_release(files),
+        timeout_s=request.timeout_s,
     )
+
+
+def _check_replacements(replacements: list[Replacement], listener: RestoreListener) -> Findings:
+    files = {replacement.alias: replacement.path for replacement in replacements}
+    uploads = _check_uploads(files, replacements, listener, has_current_data=True)
+    return Findings(uploads, prepare_for_release(files))
+
+
+def _check_uploads(
+    files: Mapping[str, Path],
+    databases: Sequence[PreparedDatabase],
+    listener: RestoreListener,
+    *,
+    has_current_data: bool,
+) -> UploadReport:
+    listener.begin("Checking the uploads")
+    origins = {database.alias: database.origin for database in databases if database.origin}
+    return check_uploads(files, origins, listener, has_current_data=has_current_data)
 
 
 def _wait_for_cluster(request: RestoreRequest) -> None:
@@ -244,18 +289,16 @@ def _prepare_replacement(
             "already has that data, there is nothing to adopt."
         )
     listener.begin("Comparing the file with the database")
-    changes = _prepare_tasks_and_preview(
-        alias, file.name, database, pending.path, hold_tasks=request.hold_tasks
-    )
+    changes = _preview(alias, file.name, database, pending.path)
     listener.replacement_previewed(changes)
-    return Replacement(changes, pending)
+    return Replacement(
+        preview=changes, path=pending.path, origin=file.origin, current=database, pending=pending
+    )
 
 
-def _prepare_tasks_and_preview(
-    alias: str, source_name: str, database: Path, new_path: Path, *, hold_tasks: bool
-) -> DatabasePreview:
+def _preview(alias: str, source_name: str, database: Path, new_path: Path) -> DatabasePreview:
     """Adjust the tasks in `new_path`, and compare it with `database`."""
-    tasks = _prepare_tasks(database, new_path, hold=hold_tasks)
+    tasks = _prepare_tasks(database, new_path, hold=False)
     return DatabasePreview(alias, source_name, preview(database, new_path), tasks)
 
 
@@ -291,24 +334,47 @@ def _plan_new_cluster(
 
     aliases = request.source.aliases
     reader = SourceReader(request.source, Scope.NEW_CLUSTER, aliases)
-    databases = {
+    return plan_new_cluster(reader, aliases, directory, listener, is_copy=False)
+
+
+def plan_new_cluster(
+    reader: Reader,
+    aliases: Sequence[str],
+    directory: Path,
+    listener: RestoreListener,
+    *,
+    is_copy: bool,
+) -> NewClusterPlan:
+    """Build the databases of a new cluster in `directory`. Those not in `aliases` start empty."""
+    files = {
         alias: clone.make_empty_database(alias, directory)
         for alias in replicated_aliases()
         if alias not in aliases
     }
+    databases = []
     for alias in aliases:
         listener.database_started(alias)
-        with annotate_errors(alias), reader.open(alias, listener) as file:
-            progress = listener.step("Checking the file")
-            new_path = clone.make_database(alias, file.path, directory, progress, is_same_site=True)
-        contents = _prepare_tasks_and_preview(
-            alias, file.name, NO_DATABASE, new_path, hold_tasks=request.hold_tasks
-        )
-        listener.new_database_previewed(contents)
-        databases[alias] = new_path
+        errors = nullcontext() if is_copy else annotate_errors(alias)
+        with errors, reader.open(alias, listener) as file:
+            path = clone.make_database(
+                alias, file.path, directory, listener.step("Checking the file")
+            )
+        if is_copy:
+            removed_work = make_inert(path)
+            contents = DatabasePreview(alias, file.name, tables=[], tasks=RestoredTasks())
+        else:
+            removed_work = []
+            contents = _preview(alias, file.name, NO_DATABASE, path)
+        listener.new_database_previewed(contents, removed_work)
+        databases.append(PreparedDatabase(preview=contents, path=path, origin=file.origin))
+        files[alias] = path
+    uploads = _check_uploads(files, databases, listener, has_current_data=False)
+    # The releases that the original site has retired say nothing about a copy's code.
+    release_warning = None if is_copy else prepare_for_release(files, is_new_cluster=True)
     return NewClusterPlan(
-        node_id=settings.node_id,
-        databases=databases,
-        has_other_nodes=len(settings.nodes) > 1,
-        release_warning=prepare_for_release(databases, is_new_cluster=True),
+        databases=tuple(databases),
+        findings=Findings(uploads, release_warning),
+        files=files,
+        node_id=get_settings().node_id,
+        is_copy=is_copy,
     )

@@ -59,7 +59,6 @@ class RestoreRequest:
     """Whether to restore the deleted uploads that the missing rows refer to."""
     skip_conflicts: bool = False
     trust_migrations: bool = False
-    hold_tasks: bool = False
     is_adoption: bool = False
     """Whether the request comes from `raftctl adopt FILE`."""
     timeout_s: float

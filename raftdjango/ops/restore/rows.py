@@ -25,7 +25,7 @@ from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.ops.restore import caches
 from raftdjango.ops.restore.nearby_uploads import add_nearby_uploads
 from raftdjango.ops.restore.pending import begin_restore
-from raftdjango.ops.restore.source import SourceFile, SourceReader
+from raftdjango.ops.restore.source import SourceFile, SourceReader, replayed_file
 from raftdjango.ops.restore.undo import UndoPoint
 from raftdjango.ops.restore.undo_steps import create_undo_point_or_ask, report_undo
 from raftdjango.ops.text.escaping import escape_unprintable
@@ -141,8 +141,7 @@ def _revert_change(
         on_applied=listener.step("Replaying the log"),
     )
     listener.archive_replayed(alias, describe_skipped_files(timeline))
-    time_ms = point.requested_ms or point.position.time_ms
-    return SourceFile(path, f"log index {point.position.index}", time_ms, timeline.name)
+    return replayed_file(source, point, path)
 
 
 def _plan_uploads(
@@ -170,7 +169,7 @@ def _plan_uploads(
             # Another process may have deleted the files before the change ended.
             file = _open_source(request, listener, copies)
         progress = listener.general.step("Searching for the deleted files")
-        add_nearby_uploads(alias, file, uploads, request.source.archive, progress)
+        add_nearby_uploads(alias, file, uploads, progress)
         files_request = replace(request, alias=alias, missing_rows=(FILE_TABLE,), deleted_by=None)
         rows = _plan_rows(files_request, file, listener, copies, uploads)
         yield MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
@@ -220,7 +219,6 @@ def write_rows(plan: MissingRowsPlan, listener: RowsListener, *, empties_cache: 
     parts = [part for part in (*plan.uploads, plan) if part.has_rows]
     undo_points = {}
     for alias, pending in {part.alias: part.pending for part in parts}.items():
-        listener.general.database_started(alias)
         undo_points[alias] = create_undo_point_or_ask(alias, pending, listener.general)
     try:
         for part in parts:

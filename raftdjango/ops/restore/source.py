@@ -7,12 +7,13 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import back_up_as_of, describe_skipped_files
+from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, series_of_run
 from raftdjango.ops.backups.runs.record import RunInfo, append_record, read_record
 from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.errors import OperationAborted, OutOfSpace
@@ -28,16 +29,61 @@ if TYPE_CHECKING:
     from raftdjango.ops.restore.request import Source
 
 
+class Origin(NamedTuple):
+    """Where and when the data of a file comes from, for finding what the file omits."""
+
+    source: Source
+    time_ms: int
+    cluster: str
+    """The first digits of the cluster's id, or "" if they are not known."""
+    timeline: str = ""
+    """The timeline from which the file was replayed, or "" for a backup."""
+    directory: str | None = None
+    """The directory of backups from which the file was chosen."""
+
+
 class SourceFile(NamedTuple):
     """A local SQLite file with the data for one database."""
 
     path: Path
     name: str
     """The label for the source in messages: either the backup's file name or a log index."""
-    time_ms: int | None = None
-    """The point in time, if the file was replayed from the archive."""
-    timeline: str = ""
-    """The name of the timeline from which the file was replayed."""
+    origin: Origin | None = None
+    """This is None for a file that does not record its time."""
+
+    @property
+    def time_ms(self) -> int | None:
+        """The time of the file's data, if it is known."""
+        return self.origin.time_ms if self.origin else None
+
+
+def replayed_file(source: Source, point: restore_points.RestorePoint, path: Path) -> SourceFile:
+    """Describe a file that has been replayed from the archive up to a restore point."""
+    timeline = point.position.timeline.name
+    time_ms = point.requested_ms or point.position.time_ms
+    origin = Origin(source, time_ms, timeline[:CLUSTER_ID_DIGITS], timeline)
+    return SourceFile(path, f"log index {point.position.index}", origin)
+
+
+def cluster_of_run(run_name: str) -> str:
+    """Return the digits of the cluster's id in a run's name, or "" if the name has none."""
+    return (series_of_run(run_name) or "").partition("-")[2]
+
+
+def local_copy(
+    storage: str | None, name: str, listener: SourceListener
+) -> AbstractContextManager[Path]:
+    """Return a context that provides a backup as a local file."""
+    if storage is None:
+        return nullcontext(Path(name))
+    return downloaded(find_storage(storage), name, listener.step("Downloading the file"))
+
+
+class Reader(Protocol):
+    """Provides the data of a new cluster."""
+
+    def open(self, alias: str, listener: SourceListener) -> AbstractContextManager[SourceFile]:
+        """Return a context that provides the file for a database."""
 
 
 class SourceReader:
@@ -79,34 +125,32 @@ class SourceReader:
         if source.as_of:
             with scratch_directory() as directory:
                 path = directory / "as-of.sqlite3"
-                point = self.replay(alias, path, listener)
-                time_ms = point.requested_ms or point.position.time_ms
-                yield SourceFile(
-                    path, f"log index {point.position.index}", time_ms, point.position.timeline.name
-                )
+                yield replayed_file(source, self.replay(alias, path, listener), path)
             return
         if self._chosen is None and (source.run or source.newest_files):
             self._chosen = ChosenFiles(source, [alias])
         name = self._chosen.name(alias) if self._chosen else source.file
         assert name is not None
-        with self._local_copy(name, listener) as path:
-            self._identify(alias, name, path, listener)
-            yield SourceFile(path, name)
+        with local_copy(source.storage, name, listener) as path:
+            yield SourceFile(path, name, self._identify(alias, name, path, listener))
 
-    def _local_copy(self, name: str, listener: SourceListener) -> AbstractContextManager[Path]:
-        if self._source.storage is None:
-            return nullcontext(Path(name))
-        progress = listener.step("Downloading the file")
-        return downloaded(find_storage(self._source.storage), name, progress)
-
-    def _identify(self, alias: str, name: str, path: Path, listener: SourceListener) -> None:
+    def _identify(
+        self, alias: str, name: str, path: Path, listener: SourceListener
+    ) -> Origin | None:
         """Report the age of a file, and check that it is still the file that was chosen."""
+        directory = self._source.file if self._chosen else str(Path(name).parent)
         if record := read_record(path):
             if self._chosen:
                 self._chosen.check(alias, record)
             listener.backup_selected(alias, name, record.time_ms, is_time_known=True)
-        elif self._chosen and (file := self._chosen.files.get(alias)):
+            cluster = cluster_of_run(record.run.name)
+            return Origin(self._source, record.time_ms, cluster, directory=directory)
+        if self._chosen and (file := self._chosen.files.get(alias)):
             listener.backup_selected(alias, name, file.time_ms, is_time_known=file.is_time_known)
+            if file.is_time_known:
+                cluster = cluster_of_run(file.run_in_name)
+                return Origin(self._source, file.time_ms, cluster, directory=directory)
+        return None
 
     def replay(
         self, alias: str, path: Path, listener: SourceListener, run: RunInfo | None = None

@@ -11,21 +11,28 @@ Comparing the backup with the current database by task id puts each task in one 
 
 Holding a repeated task moves it to the dead-letter queue instead of deleting it, because only the
 operator can know whether it has run. `raftctl` must work without Celery, so this module uses SQL.
+
+`periodic_tasks.py` does the same for the runs that the scheduler would send again.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import closing
-from dataclasses import dataclass, field
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
+
+from django.apps import apps
 
 from raftdjango.applier import open_database, open_for_editing
 from raftdjango.sql.schema import names
 
 if TYPE_CHECKING:
     import sqlite3
+    from collections.abc import Iterator
     from pathlib import Path
+
+    from raftdjango.ops.restore.periodic_tasks import RepeatedRun
 
 QUEUE_TABLE = "raft_queued_task"
 OUTBOX_TABLE = "raft_outbox"
@@ -70,10 +77,40 @@ class RestoredTasks:
     held: Counter[str] = field(default_factory=Counter)
     lost: Counter[str] = field(default_factory=Counter)
     kept: Counter[str] = field(default_factory=Counter)
+    repeated_runs: dict[str, RepeatedRun] = field(default_factory=dict)
+    """The periodic tasks that would run again, by name."""
+    held_runs: dict[str, RepeatedRun] = field(default_factory=dict)
+
+    def as_held(self) -> RestoredTasks:
+        """Return the groups as they are once the repeated tasks have been held."""
+        return replace(
+            self,
+            repeated=Counter(),
+            held=self.repeated,
+            repeated_runs={},
+            held_runs=self.repeated_runs,
+        )
 
     def as_json(self) -> dict[str, Any]:
         """Return the value of the key `tasks` in the output of `raftctl restore --json`."""
-        return {group: dict(counts) for group, counts in vars(self).items()}
+        return {
+            "repeated": dict(self.repeated),
+            "held": dict(self.held),
+            "lost": dict(self.lost),
+            "kept": dict(self.kept),
+            "periodic_repeated": _format_runs(self.repeated_runs),
+            "periodic_held": _format_runs(self.held_runs),
+        }
+
+
+def _format_runs(runs: dict[str, RepeatedRun]) -> dict[str, str]:
+    return {name: run.due.isoformat() for name, run in runs.items()}
+
+
+def compare_tasks(file: sqlite3.Connection, database: Path) -> RestoredTasks:
+    """Compare the tasks of an open replacement file with those in `database`."""
+    with _comparing(file, database):
+        return _group_tasks(file)
 
 
 def prepare_tasks(database: Path, new_path: Path, *, hold: bool) -> RestoredTasks:
@@ -88,33 +125,62 @@ def prepare_tasks(database: Path, new_path: Path, *, hold: bool) -> RestoredTask
     """
     with closing(open_database(new_path, for_applier=False)) as connection:
         connection.execute("PRAGMA query_only = OFF")  # Only temporary tables are written.
-        connection.execute("ATTACH ? AS old", (str(database),))
-        connection.execute("BEGIN")  # Read the queues and the outbox from the same snapshot.
-        _collect_tasks(connection, "main", into="backup")
-        _collect_tasks(connection, "old", into="present")
-        repeated = _count_by_name(connection, _REPEATED_TASKS_SQL)
-        lost = _count_by_name(connection, _LOST_TASKS_SQL)
-        kept = _count_by_name(connection, _KEPT_TASKS_SQL)
-        tasks_to_hold = []
-        if hold:
-            tasks_to_hold = connection.execute(
+        with _comparing(connection, database):
+            tasks = _group_tasks(connection)
+            repeated = connection.execute(
                 f"SELECT source, id FROM {_REPEATED_TASKS_SQL}"
             ).fetchall()
-        workers = _current_workers(connection)
+            workers = _current_workers(connection)
         tables = names(connection, "table")
-    if QUEUE_TABLE in tables or OUTBOX_TABLE in tables:
+    if QUEUE_TABLE in tables or OUTBOX_TABLE in tables or tasks.repeated_runs:
         with open_for_editing(new_path) as copy:
             copy.execute("BEGIN")
-            for table, key in tasks_to_hold:
-                copy.execute(_HOLD_SQL[table], (HELD_REASON, key))
+            if hold:
+                _hold(copy, repeated, tasks)
             if QUEUE_TABLE in tables:
                 copy.execute(_RELEASE_SQL.format(workers=", ".join("?" * len(workers))), workers)
             if NOTICE_TABLE in tables:
                 copy.execute(f"DELETE FROM {NOTICE_TABLE}")
             copy.execute("COMMIT")
-    if hold:
-        return RestoredTasks(held=repeated, lost=lost, kept=kept)
-    return RestoredTasks(repeated=repeated, lost=lost, kept=kept)
+    return tasks.as_held() if hold else tasks
+
+
+@contextmanager
+def _comparing(file: sqlite3.Connection, database: Path) -> Iterator[None]:
+    """Attach `database` as `old`, and provide the temporary tables `backup` and `present`."""
+    file.execute("ATTACH ? AS old", (str(database),))
+    try:
+        file.execute("BEGIN")  # Read the queues and the outbox from the same snapshot.
+        _collect_tasks(file, "main", into="backup")
+        _collect_tasks(file, "old", into="present")
+        yield
+    finally:
+        file.rollback()
+        file.execute("DETACH old")
+
+
+def _group_tasks(connection: sqlite3.Connection) -> RestoredTasks:
+    runs = []
+    if apps.is_installed("django_celery_beat"):
+        from raftdjango.ops.restore.periodic_tasks import find_repeated_runs
+
+        waiting_ids = {task_id for (task_id,) in connection.execute(_WAITING_TASK_IDS_SQL)}
+        runs = find_repeated_runs(connection, waiting_ids)
+    return RestoredTasks(
+        repeated=_count_by_name(connection, _REPEATED_TASKS_SQL),
+        lost=_count_by_name(connection, _LOST_TASKS_SQL),
+        kept=_count_by_name(connection, _KEPT_TASKS_SQL),
+        repeated_runs={run.name: run for run in runs},
+    )
+
+
+def _hold(copy: sqlite3.Connection, rows: list[tuple[str, int]], tasks: RestoredTasks) -> None:
+    for table, key in rows:
+        copy.execute(_HOLD_SQL[table], (HELD_REASON, key))
+    if tasks.repeated_runs:
+        from raftdjango.ops.restore.periodic_tasks import skip_runs
+
+        skip_runs(copy, tasks.repeated_runs.values())
 
 
 def _collect_tasks(connection: sqlite3.Connection, schema: str, *, into: str) -> None:

@@ -22,7 +22,7 @@ def create_undo_point_or_ask(
         return create_undo_point(alias, pending.size, pending.check, check_progress, copy_progress)
     except OperationAborted as error:
         pending.check.close()
-        listener.confirm_without_undo(error)
+        listener.confirm_without_undo(alias, error)
         return UndoPoint()
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftdjango.applier import remove_database
 from raftdjango.conf import get_settings
@@ -12,18 +13,25 @@ from raftdjango.ops import clone
 from raftdjango.ops.arguments import ARCHIVE, EXCLUDE, NEWEST_FILES, TIMELINE, YES, Argument
 from raftdjango.ops.backups.storage import find_storage
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.repair.recover import node_stopped
-from raftdjango.ops.restore.source import SourceReader
+from raftdjango.ops.restore.execution import execute
+from raftdjango.ops.restore.plan import NewClusterPlan, plan_new_cluster
+from raftdjango.ops.restore.source import SourceFile, SourceReader
+from raftdjango.ops.site_locations import check_locations_are_own
 from raftdjango.ops.subcommands.backup_runs import RUN
 from raftdjango.ops.subcommands.backups import AS_OF, STORAGE, FileOperation
-from raftdjango.ops.subcommands.restore_text import SourcePrinter
+from raftdjango.ops.subcommands.restore_text import RestorePrinter
+from raftdjango.ops.subcommands.upload_text import print_uploads
 from raftdjango.ops.text.times import parse_index
 from raftdjango.ops.timelines.resolver import Scope
 from raftdjango.wire.advice import MANAGE, START_RAFTNODE
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
+
+    from raftdjango.ops.dialog import Dialog
+    from raftdjango.ops.restore.listener import SourceListener
+    from raftdjango.ops.restore.preview import DatabasePreview
 
 NODE_RUNNING_MESSAGE = (
     "Nothing was changed because the raftnode or another raftctl command is running on this "
@@ -66,40 +74,49 @@ class Clone(FileOperation):
     works_on_replica = True
     interrupt_message = "Run the command again to finish cloning."
 
+    running_message = NODE_RUNNING_MESSAGE
+
     def run(self) -> None:
         settings = get_settings()
         dialog = self.dialog
-        node_id = settings.node_id
         first_node = self.options.first or min(settings.nodes)
+        is_first = settings.node_id == first_node
         self._check_options(first_node)
-        with node_stopped(NODE_RUNNING_MESSAGE), clone.work_directory() as directory:
+        printer = ClonePrinter(dialog, self.result)
+        with node_stopped(self.running_message), clone.work_directory() as directory:
             cloned_files = {alias: clone.find_cloned_database(alias) for alias in self.aliases}
-            if old_urls := clone.check_site_is_separate(
-                cloned_files, is_first=node_id == first_node
-            ):
-                dialog.say(f"This machine has files from the site at {', '.join(old_urls)}.")
-            if node_id == first_node:
-                new_files = self._create_databases(cloned_files, directory)
-                dialog.say(f"Node {node_id} will start the new site with this data.")
+            self._check_site_is_separate(cloned_files, is_first=is_first)
+            if is_first:
+                plan = self._plan(cloned_files, directory, printer)
+                print_uploads(dialog, plan.findings.uploads)
+                self._confirm(f"Node {settings.node_id} will start the new site with this data.")
+                execute(plan, printer)
             else:
-                new_files = {}
-                dialog.say(
-                    f"Node {node_id} will receive all data from {first_node}, so run this command "
-                    f"on {first_node} too. If the data is on a different node, specify that node "
-                    "with --first on every machine."
+                self._confirm(
+                    f"Node {settings.node_id} will receive all data from {first_node}, so run this "
+                    f"command on {first_node} too. If the data is on a different node, specify "
+                    "that node with --first on every machine."
                 )
-            dialog.confirm(f"Move the existing files aside and make {node_id} part of a new site?")
-            old_files = clone.replace_files(new_files)
-            for alias in new_files:
-                record_event(
-                    alias, "restore", f"This site was cloned from another site on {node_id}."
-                )
-        dialog.report(
-            {"first": first_node, "databases": self.result, "kept": list(map(str, old_files))}
-        )
-        for path in old_files:
+                printer.files_set_aside(clone.replace_files({}))
+        kept = list(map(str, printer.old_files))
+        dialog.report({"first": first_node, "databases": self.result, "kept": kept})
+        for path in kept:
             dialog.say(f"Old data was moved to {path}. Delete it once the new site is working.")
         self._print_next_steps(first_node)
+
+    def _check_site_is_separate(
+        self, cloned_files: Mapping[str, Path | None], *, is_first: bool
+    ) -> None:
+        if old_urls := clone.check_site_is_separate(cloned_files, is_first=is_first):
+            self.dialog.say(f"This machine has files from the site at {', '.join(old_urls)}.")
+        if is_first:
+            check_locations_are_own()
+
+    def _confirm(self, effect: str) -> None:
+        self.dialog.say(effect)
+        self.dialog.confirm(
+            f"Move the existing files aside and make {get_settings().node_id} part of a new site?"
+        )
 
     def _print_next_steps(self, first_node: str) -> None:
         settings = get_settings()
@@ -158,65 +175,79 @@ class Clone(FileOperation):
             return False, True
         return storage.exists(name), False
 
-    def _create_databases(
-        self, cloned_files: Mapping[str, Path | None], directory: Path
-    ) -> dict[str, Path]:
-        """Create the new site's database files in `directory`, and return their paths by alias."""
+    def _plan(
+        self, cloned_files: Mapping[str, Path | None], directory: Path, printer: ClonePrinter
+    ) -> NewClusterPlan:
         if self.options.file or self.options.as_of:
-            return self._create_from_backup_or_archive(directory)
+            return self._plan_from_backup_or_archive(directory, printer)
         if self.options.exclude:
             raise UsageError("--exclude requires a backup or --as-of.")
-        return self._create_from_cloned_disk(cloned_files, directory)
-
-    def _create_from_backup_or_archive(self, directory: Path) -> dict[str, Path]:
-        for alias in self.source.aliases:
-            clone.check_can_connect(alias)
-        all_aliases = self.source.aliases if self.options.all else ()
-        reader = SourceReader(self.source, Scope.READ_SITE, all_aliases)
-        printer = SourcePrinter(self.dialog, self.result)
-        new_files = {}
-        for alias in self.aliases:
-            self.result[alias] = {}
-            if alias not in self.source.aliases:
-                new_files[alias] = clone.make_empty_database(alias, directory)
-                self.result[alias]["source"] = None
-                self.dialog.say(f"Database {alias} will start empty.")
-                continue
-            with reader.open(alias, printer) as file:
-                progress = self.dialog.step("Checking the file")
-                new_files[alias] = clone.make_database(alias, file.path, directory, progress)
-            self._report_source(alias, file.name)
-        return new_files
-
-    def _create_from_cloned_disk(
-        self, cloned_files: Mapping[str, Path | None], directory: Path
-    ) -> dict[str, Path]:
         clone.check_has_data(cloned_files)
-        dialog = self.dialog
-        new_files = {}
-        for alias in self.aliases:
-            self.result[alias] = {}
-            cloned_file = cloned_files[alias]
-            if cloned_file is None or clone.is_corrupt_cache(alias, cloned_file):
-                new_files[alias] = clone.make_empty_database(alias, directory)
+        usable = {}
+        for alias, path in cloned_files.items():
+            if path is None or clone.is_corrupt_cache(alias, path):
                 # This text is part of the released JSON output, so it must not be reworded.
-                self.result[alias]["source"] = "nothing, since it is new"
-                dialog.say(f"Database {alias} has no usable file and will start empty.")
-                continue
-            source = directory / f"copy of {alias}"
-            if error := clone.copy_cloned_database(
-                alias, cloned_file, source, dialog.step("Copying")
-            ):
-                dialog.warn(f"The most recent writes to {alias} may be missing: {error}")
-            progress = dialog.step("Checking the file")
-            new_files[alias] = clone.make_database(alias, source, directory, progress)
-            remove_database(source)
-            self._report_source(alias, str(cloned_file))
-        return new_files
+                self.result[alias] = {"source": "nothing, since it is new"}
+                self.dialog.say(f"Database {alias} has no usable file and will start empty.")
+            else:
+                usable[alias] = path
+        reader = ClonedDiskReader(usable, directory, self.dialog)
+        return plan_new_cluster(reader, list(usable), directory, printer, is_copy=True)
 
-    def _report_source(self, alias: str, source_name: str) -> None:
-        self.result[alias]["source"] = source_name
-        self.dialog.say(f"Database {alias} will be created from {source_name}.")
+    def _plan_from_backup_or_archive(
+        self, directory: Path, printer: ClonePrinter
+    ) -> NewClusterPlan:
+        aliases = self.source.aliases
+        for alias in aliases:
+            clone.check_can_connect(alias)
+        reader = SourceReader(self.source, Scope.READ_SITE, aliases if self.options.all else ())
+        for alias in self.aliases:
+            if alias not in aliases:
+                self.result[alias] = {"source": None}
+                self.dialog.say(f"Database {alias} will start empty.")
+        return plan_new_cluster(reader, aliases, directory, printer, is_copy=True)
+
+
+class ClonedDiskReader:
+    """Provides the databases that this machine's disk had when it was cloned."""
+
+    def __init__(self, files: Mapping[str, Path], directory: Path, dialog: Dialog) -> None:
+        self._files = files
+        self._directory = directory
+        self._dialog = dialog
+
+    @contextmanager
+    def open(self, alias: str, listener: SourceListener) -> Iterator[SourceFile]:
+        """Yield a copy of a database, which includes the entries that it had not applied."""
+        file = self._files[alias]
+        path = self._directory / f"copy of {alias}"
+        if error := clone.copy_cloned_database(alias, file, path, listener.step("Copying")):
+            self._dialog.warn(f"The most recent writes to {alias} may be missing: {error}")
+        yield SourceFile(path, str(file))
+        remove_database(path)
+
+
+class ClonePrinter(RestorePrinter):
+    """The `RestoreListener` implementation for a copy of a site."""
+
+    def __init__(self, dialog: Dialog, results: dict[str, dict[str, Any]]) -> None:
+        super().__init__(dialog, results, all_databases=True, undo_needs_database=True)
+        self.old_files: list[Path] = []
+
+    def database_started(self, alias: str) -> None:
+        self.results[alias] = {}
+
+    def new_database_previewed(self, preview: DatabasePreview, removed_work: list[str]) -> None:
+        self.results[preview.alias]["source"] = preview.source_name
+        self._dialog.say(f"Database {preview.alias} will be created from {preview.source_name}.")
+        for message in removed_work:
+            self._dialog.warn(message)
+
+    def files_set_aside(self, paths: list[Path]) -> None:
+        self.old_files = paths
+
+    def database_created(self, alias: str, index: int) -> None:
+        pass
 
 
 def _check_nodes(first_node: str) -> None:

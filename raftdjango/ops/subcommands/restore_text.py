@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.conf import get_settings
 from raftdjango.node.problems import sentence
+from raftdjango.ops.inert import OTHER_QUEUES
+from raftdjango.ops.missing_rows.files import find_unreplicated_file_fields
 from raftdjango.ops.restore.plan import (
     AwaitClusterPlan,
     NewClusterPlan,
@@ -12,10 +15,12 @@ from raftdjango.ops.restore.plan import (
 )
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
 from raftdjango.ops.subcommands import backup_text, task_text
+from raftdjango.ops.subcommands.upload_text import print_uploads
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.wire.advice import MANAGE, START_RAFTNODE
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
     from raftdjango.fileio.progress import ProgressCallback
@@ -23,6 +28,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.restore.plan import RestorePlan
     from raftdjango.ops.restore.preview import DatabasePreview
+    from raftdjango.ops.restore.tasks import RestoredTasks
     from raftdjango.ops.restore.undo import ArchiveUndo
     from raftdjango.ops.timelines.restore_points import RestorePoint
 
@@ -55,7 +61,7 @@ class SourcePrinter:
 
 
 class RestorePrinter(SourcePrinter):
-    """The `RestoreListener` implementation for `restore` and `adopt`."""
+    """The `RestoreListener` implementation for `restore` and `adopt`, which pause nothing."""
 
     def __init__(
         self,
@@ -64,11 +70,16 @@ class RestorePrinter(SourcePrinter):
         *,
         all_databases: bool,
         undo_needs_database: bool,
+        holds_tasks: bool | None = False,
     ) -> None:
-        """If `undo_needs_database` is true, the suggested undo command includes `--database`."""
+        """If `undo_needs_database` is true, the suggested undo command includes `--database`.
+
+        `holds_tasks` is None if the operator has not decided about the tasks that would run again.
+        """
         super().__init__(dialog, results)
         self._all_databases = all_databases
         self._undo_needs_database = undo_needs_database
+        self._holds_tasks = holds_tasks
 
     def begin(self, label: str) -> None:
         self._dialog.begin(label)
@@ -88,7 +99,7 @@ class RestorePrinter(SourcePrinter):
             self._dialog.say(backup_text.format_preview(preview.tables))
         self._print_tasks(preview)
 
-    def new_database_previewed(self, preview: DatabasePreview) -> None:
+    def new_database_previewed(self, preview: DatabasePreview, removed_work: list[str]) -> None:
         self._record_preview(preview)
         self.results[preview.alias].update(away=[], undo=None)
         row_count = sum(table.after or 0 for table in preview.tables)
@@ -108,40 +119,65 @@ class RestorePrinter(SourcePrinter):
 
     def _record_preview(self, preview: DatabasePreview) -> None:
         self.results[preview.alias].update(
-            tasks=preview.tasks.as_json(), tables=[table._asdict() for table in preview.tables]
+            tasks=self._as_planned(preview.tasks).as_json(),
+            tables=[table._asdict() for table in preview.tables],
         )
 
+    def _as_planned(self, tasks: RestoredTasks) -> RestoredTasks:
+        return tasks.as_held() if self._holds_tasks else tasks
+
     def _print_tasks(self, preview: DatabasePreview) -> None:
-        for paragraph in task_text.format_tasks(preview.tasks):
+        for paragraph in self._format_tasks(preview.tasks):
             self._dialog.say(paragraph)
+        for table in preview.tables:
+            if table.name in OTHER_QUEUES:
+                self._dialog.warn(
+                    f"The task queue in {table.name} is restored like any other table. The tasks "
+                    "that were waiting at that time will run, even if they have run since, and "
+                    "later tasks will be lost. --hold-tasks applies only to Celery."
+                )
+
+    def _format_tasks(self, tasks: RestoredTasks) -> list[str]:
+        return task_text.format_tasks(self._as_planned(tasks))
 
     # Confirmation
 
     def preview_plan(self, plan: RestorePlan) -> None:
         """Print the rest of the preview, which planning began. This method asks no question."""
-        match plan:
-            case ReplacementPlan() if plan.file_storage_aliases:
-                self._dialog.say(
-                    f"The uploaded files in {', '.join(plan.file_storage_aliases)} will not be "
-                    "restored, so restored rows may refer to files that have since been deleted or "
-                    "replaced. Use restore --all to restore the files too."
-                )
-            case AwaitClusterPlan():
-                self._dialog.say(
-                    f"Only {plan.first_node_id} reads the backup or the archive, so a preview of "
-                    "the data is available only on that machine."
-                )
-        if isinstance(plan, ReplacementPlan | NewClusterPlan) and plan.release_warning:
-            self._dialog.warn(plan.release_warning)
+        if isinstance(plan, AwaitClusterPlan):
+            self._dialog.say(
+                f"Only {plan.first_node_id} reads the backup or the archive, so a preview of "
+                "the data is available only on that machine."
+            )
+            return
+        if isinstance(plan, ReplacementPlan) and plan.file_storage_aliases:
+            self._dialog.say(
+                f"The uploaded files in {', '.join(plan.file_storage_aliases)} will not be "
+                "restored, so restored rows may refer to files that have since been deleted or "
+                "replaced. Use restore --all to restore the files too."
+            )
+        if fields := find_unreplicated_file_fields():
+            self._dialog.warn(
+                f"The uploaded files of {', '.join(fields)} will not be restored, because they are "
+                "not in a ReplicatedStorage. Restored rows may refer to files that have since been "
+                "deleted or replaced."
+            )
+        for database in plan.databases:
+            self.results[database.alias]["uploads"] = plan.findings.uploads.as_json()
+        print_uploads(self._dialog, plan.findings.uploads)
+        self._print_release_warning(plan.findings.release_warning)
+
+    def _print_release_warning(self, warning: str | None) -> None:
+        if warning:
+            self._dialog.warn(warning)
 
     def confirm_plan(self, plan: RestorePlan) -> None:
-        """Preview the plan and ask for confirmation. Raise `OperationAborted` if it is declined."""
-        self.preview_plan(plan)
+        """Ask for confirmation after the preview. Raise `OperationAborted` if it is declined."""
         match plan:
             case ReplacementPlan(overwrites_rows=True, all_databases=True):
                 self._dialog.confirm("Replace these databases on all nodes?")
             case ReplacementPlan(overwrites_rows=True):
-                source_name = plan.replacements[0].preview.source_name
+                source_name = plan.databases[0].preview.source_name
                 self._dialog.confirm(f"Replace the database on all nodes with {source_name}?")
             case NewClusterPlan():
                 self._dialog.confirm(
@@ -150,13 +186,52 @@ class RestorePrinter(SourcePrinter):
 
     # Execution
 
-    def confirm_without_undo(self, reason: OperationAborted) -> None:
-        self._dialog.warn(f"This restore cannot be undone. {reason}", is_error=True)
+    @property
+    def pauses_site(self) -> bool:
+        return False
+
+    @property
+    def may_repeat_tasks(self) -> bool:
+        return self._holds_tasks is False
+
+    def pause_workers(self) -> None:
+        pass
+
+    def pause_web_servers(self, aliases: list[str]) -> None:
+        pass
+
+    def tasks_compared(self, preview: DatabasePreview, tasks: RestoredTasks) -> None:
+        self.results[preview.alias]["tasks"] = tasks.as_json()
+        if more := tasks.repeated - preview.tasks.repeated:
+            self._dialog.say(
+                f"Restored Celery tasks that have run since the preview: {more.total():,}\n"
+                f"{task_text.format_task_names(more)}"
+            )
+        names = tasks.repeated_runs.keys() - preview.tasks.repeated_runs.keys()
+        if runs := {name: tasks.repeated_runs[name] for name in names}:
+            self._dialog.say(task_text.format_repeated_runs(runs))
+
+    def should_hold(self, tasks: Sequence[RestoredTasks]) -> bool:
+        return bool(self._holds_tasks)
+
+    def tasks_held(self, alias: str, tasks: RestoredTasks) -> None:
+        self.results[alias]["tasks"] = tasks.as_json()
+
+    def confirm_without_undo(self, alias: str, reason: OperationAborted) -> None:
+        subject = f"The restore of database {alias}" if self._all_databases else "This restore"
+        self._dialog.warn(f"{subject} cannot be undone. {reason}", is_error=True)
+        self._confirm_no_undo(alias)
+
+    def _confirm_no_undo(self, alias: str) -> None:
         self._dialog.confirm("Continue anyway?")
+
+    def files_set_aside(self, paths: list[Path]) -> None:
+        """Do nothing, because a restore creates a cluster only on a machine without data."""
 
     def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:
         self.results[preview.alias].update(away=failures, index=index, undo=None)
         self._print_failed_uploads(failures)
+        self.database_started(preview.alias)
         self._dialog.say(
             f"The database was restored on all nodes from {preview.source_name}. The restore has "
             f"log index {index:,}. Transactions that were in progress during the restore will "
@@ -204,19 +279,23 @@ class RestorePrinter(SourcePrinter):
         database = alias if self._undo_needs_database else None
         command = backup_text.restore_command(*arguments, database=database, timeline=timeline)
         self.results[alias]["undo"] = command
-        self._dialog.say(f"To undo this restore and all writes made after it, run:\n    {command}")
+        subject = f"the restore of database {alias}" if self._all_databases else "this restore"
+        self._dialog.say(f"To undo {subject} and all writes made after it, run:\n    {command}")
+
+    def print_undo_command(self) -> None:
+        """Do nothing, because each database's command has been printed already."""
 
     def print_next_steps(self, plan: RestorePlan) -> None:
         """Print the steps that the operator must take after the plan has been executed."""
-        if isinstance(plan, ReplacementPlan) and plan.release_warning:
-            self._dialog.say(plan.release_warning)
+        if isinstance(plan, ReplacementPlan) and plan.findings.release_warning:
+            self._dialog.say(plan.findings.release_warning)
         if not isinstance(plan, NewClusterPlan):
             return
         self._dialog.say(
             f"The site has been restored on {plan.node_id}. Start its raftnode with: "
             f"{START_RAFTNODE}"
         )
-        if plan.has_other_nodes:
+        if len(get_settings().nodes) > 1:
             self._dialog.say(
                 "The other machines will join the cluster when they start. If another machine "
                 "might start first, run this command there too, so that the machine waits for the "

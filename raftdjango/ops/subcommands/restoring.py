@@ -86,25 +86,37 @@ class Restore(FileOperation):
 
     def run(self, *, is_adoption: bool = False) -> None:
         request = self._parse_request(is_adoption=is_adoption)
-        printer = RestorePrinter(
+        printer = self._create_printer(request)
+        try:
+            if request.missing_rows:
+                restore_rows(request, printer, self.dialog, dry_run=self.options.dry_run)
+            else:
+                self._restore_databases(request, printer)
+        finally:
+            printer.print_undo_command()
+        if self.options.dry_run:
+            self.dialog.say("This was a dry run, so nothing was changed.")
+        self._report()
+
+    def _restore_databases(self, request: RestoreRequest, printer: RestorePrinter) -> None:
+        with plan_restore(request, printer) as plan:
+            printer.preview_plan(plan)
+            if self.options.dry_run:
+                return
+            printer.confirm_plan(plan)
+            execute(plan, printer)
+        printer.print_next_steps(plan)
+
+    def _create_printer(self, request: RestoreRequest) -> RestorePrinter:
+        return RestorePrinter(
             self.dialog,
             self.result if request.all_databases else {request.alias: self.result},
             all_databases=request.all_databases,
             undo_needs_database=request.all_databases or bool(self.options.database),
+            holds_tasks=self.options.hold_tasks,
         )
-        dry_run = self.options.dry_run
-        if request.missing_rows:
-            restore_rows(request, printer, self.dialog, dry_run=dry_run)
-        else:
-            with plan_restore(request, printer) as plan:
-                if dry_run:
-                    printer.preview_plan(plan)
-                else:
-                    printer.confirm_plan(plan)
-                    execute(plan, printer)
-                    printer.print_next_steps(plan)
-        if dry_run:
-            self.dialog.say("This was a dry run, so nothing was changed.")
+
+    def _report(self) -> None:
         self.dialog.report(self.result)
 
     def _parse_request(self, *, is_adoption: bool) -> RestoreRequest:
@@ -121,6 +133,10 @@ class Restore(FileOperation):
             )
         if options.exclude and not options.all:
             raise UsageError("--exclude requires --all.")
+        return self._build_request(is_adoption=is_adoption)
+
+    def _build_request(self, *, is_adoption: bool) -> RestoreRequest:
+        options = self.options
         self.check_usage()
         return RestoreRequest(
             source=self.source,
@@ -130,7 +146,6 @@ class Restore(FileOperation):
             deleted_by=options.deleted_by,
             skip_conflicts=options.skip_conflicts,
             trust_migrations=options.trust_migrations,
-            hold_tasks=options.hold_tasks,
             is_adoption=is_adoption,
             timeout_s=options.timeout,
         )
@@ -190,13 +205,16 @@ class Adopt(Operation):
         dialog = self.dialog
         adopted = []
         for alias in filter(needs_adopting, aliases):
-            database, original, old_log = adopt_in_place(alias, dialog.step("Checking the file"))
+            progress = dialog.step("Checking the file")
+            database, original, old_log, removed_work = adopt_in_place(alias, progress)
             adopted.append({"database": str(database), "original": str(original)})
             dialog.say(f"{database} has been adopted. The original file is kept as {original}.")
             if old_log is not None:
                 dialog.say(
                     f"The old log was moved to {old_log}. Delete it once the cluster is working."
                 )
+            for message in removed_work:
+                dialog.warn(message)
         dialog.report({"adopted": adopted})
         if not adopted:
             files = ", ".join(str(database_path(alias)) for alias in aliases)

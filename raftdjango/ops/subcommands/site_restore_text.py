@@ -1,14 +1,15 @@
-"""The messages of a restore that the operator runs from their own computer."""
+"""The messages and questions of a restore that the operator runs from their own computer."""
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from typing import TYPE_CHECKING
+from collections import defaultdict
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings, main_alias
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
-from raftdjango.ops.missing_rows.files import find_unreplicated_file_fields
-from raftdjango.ops.restore import site_sources
+from raftdjango.ops.health.status import get_status
+from raftdjango.ops.restore import outcome, site_sources
 from raftdjango.ops.restore.plan import ReplacementPlan
 from raftdjango.ops.restore.tasks import RestoredTasks
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
@@ -18,91 +19,154 @@ from raftdjango.ops.subcommands.restore_text import RestorePrinter
 from raftdjango.wire.advice import site_command
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
     from raftdjango.ops.dialog import Dialog
-    from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.restore.plan import RestorePlan
     from raftdjango.ops.restore.preview import DatabasePreview
     from raftdjango.ops.restore.undo import ArchiveUndo
 
-OTHER_QUEUE_TABLES = {"django_tasks_database_dbtaskresult", "django_q_ormq", "background_task"}
-"""The queues of django-tasks-db, Django Q and django-background-tasks."""
+CONFIRMED_EVENT = "restore_confirmed"
+"""The workers must stop now."""
+COMMITTING_EVENT = "restore_committing"
+"""The web servers must stop now, and this is the last chance to cancel.
+
+The event's data is the argument for `await-restore`.
+"""
+
+
+class SiteOptions(NamedTuple):
+    """The options that decide which questions the operator gets."""
+
+    holds_tasks: bool | None = None
+    may_skip_undo: bool = False
+    assumes_yes: bool = False
+    is_import: bool = False
+    """Whether the operator has supplied the files, instead of choosing a time or a run."""
+    is_before_deploy: bool = False
+    timeout_s: float = 30
 
 
 class SiteRestorePrinter(RestorePrinter):
-    """Prints one undo command for all databases. `--yes` does not waive an undo point here."""
+    """Has the site paused, and prints one undo command. `--yes` does not waive an undo point."""
 
-    def __init__(self, dialog: Dialog, *, may_skip_undo: bool, selects_run: bool) -> None:
-        super().__init__(dialog, defaultdict(dict), all_databases=True, undo_needs_database=True)
-        self._may_skip_undo = may_skip_undo
-        self._selects_run = selects_run
-        self._alias = main_alias()
+    def __init__(self, dialog: Dialog, options: SiteOptions) -> None:
+        super().__init__(
+            dialog,
+            defaultdict(dict),
+            all_databases=True,
+            undo_needs_database=True,
+            holds_tasks=options.holds_tasks,
+        )
+        self._options = options
+        self._is_attended = False
+        """Whether there is a question anyway, so that a further question breaks no script."""
+        self._unmanaged_machines: list[str] = []
         self._undo_points: list[str] = []
         self._has_undo_backup = False
         self._aliases_without_undo: list[str] = []
-        self._is_previewing = True
-
-    def database_started(self, alias: str) -> None:
-        self._alias = alias
-        if self._is_previewing:
-            super().database_started(alias)
 
     def backup_selected(self, alias: str, name: str, time_ms: int, *, is_time_known: bool) -> None:
-        if self._selects_run:  # An imported file would appear to be as recent as its upload.
+        if not self._options.is_import:  # An imported file would appear as recent as its upload.
             super().backup_selected(alias, name, time_ms, is_time_known=is_time_known)
 
-    def preview_plan(self, plan: RestorePlan) -> None:
-        self._is_previewing = False
-        if isinstance(plan, ReplacementPlan) and (fields := find_unreplicated_file_fields()):
+    def _format_tasks(self, tasks: RestoredTasks) -> list[str]:
+        groups = {
+            "Restored Celery tasks that may have already run": tasks.repeated,
+            "Celery tasks that will stay queued": tasks.kept,
+            "Celery tasks that were queued later and will be lost": tasks.lost,
+        }
+        paragraphs = [
+            f"{heading}: {counts.total():,}\n{task_text.format_task_names(counts)}"
+            for heading, counts in groups.items()
+            if counts
+        ]
+        if tasks.repeated_runs:
+            paragraphs.append(task_text.format_repeated_runs(tasks.repeated_runs))
+        return paragraphs
+
+    def _print_release_warning(self, warning: str | None) -> None:
+        if not self._options.is_before_deploy:
+            super()._print_release_warning(warning)
+
+    # Confirmation
+
+    def confirm_plan(self, plan: RestorePlan) -> None:
+        if not isinstance(plan, ReplacementPlan):
+            raise OperationAborted(
+                "Nothing was changed, because the raftnode has stopped. Run the command again."
+            )
+        question = self._final_question(plan)
+        self._is_attended = question is not None and not self._options.assumes_yes
+        self.should_hold([database.preview.tasks for database in plan.databases])
+        self._unmanaged_machines = _find_unmanaged_machines(plan.timeout_s)
+        if self._unmanaged_machines:
             self._dialog.warn(
-                f"The uploaded files of {', '.join(fields)} will not be restored, because they are "
-                "not in a ReplicatedStorage. Restored rows may refer to files that have since been "
-                "deleted or replaced."
+                f"This command cannot stop the site on {', '.join(self._unmanaged_machines)}. Stop "
+                "the web servers and workers there, and start them again afterward."
             )
-        super().preview_plan(plan)
+            self._dialog.confirm("Have you stopped them?")
+        if question:
+            self._dialog.confirm(question)
 
-    # Tasks
+    def _final_question(self, plan: ReplacementPlan) -> str | None:
+        if plan.overwrites_rows or not self._options.is_before_deploy:
+            return (
+                "Replace the site's data on all machines? This also discards any writes made since "
+                "the preview."
+            )
+        return None if self._options.is_import else "Start the site with this data?"
 
-    def _print_tasks(self, preview: DatabasePreview) -> None:
-        tasks = preview.tasks
-        self._list_tasks("Restored Celery tasks that may have already run", tasks.repeated)
-        self._list_tasks("Celery tasks that will stay queued", tasks.kept)
-        self._list_tasks("Celery tasks that were queued later and will be lost", tasks.lost)
-        for table in preview.tables:
-            if table.name in OTHER_QUEUE_TABLES:
+    def should_hold(self, tasks: Sequence[RestoredTasks]) -> bool:
+        if self._holds_tasks is None:
+            has_runs = any(item.repeated_runs for item in tasks)
+            if any(item.repeated for item in tasks) or (has_runs and self._is_attended):
+                self._holds_tasks = self._ask_about_tasks()
+            elif has_runs:
+                # Scripts were written before periodic tasks caused a question, and must not fail.
                 self._dialog.warn(
-                    f"The task queue in {table.name} is restored like any other table. The tasks "
-                    "that were waiting at that time will run, even if they have run since, and "
-                    "later tasks will be lost. --hold-tasks applies only to Celery."
+                    "The periodic tasks will not repeat these runs. To let them, add --run-tasks."
                 )
+                self._holds_tasks = True
+        return bool(self._holds_tasks)
 
-    def more_tasks_repeated(self, counts: Counter[str]) -> None:
-        self._list_tasks("Restored Celery tasks that have run since the preview", counts)
-
-    def tasks_held(self, counts: Counter[str]) -> None:
-        for paragraph in task_text.format_tasks(RestoredTasks(held=counts)):
-            self._dialog.say(paragraph)
-
-    def _list_tasks(self, heading: str, counts: Counter[str]) -> None:
-        if counts:
-            self._dialog.say(
-                f"{heading}: {counts.total():,}\n{task_text.format_task_names(counts)}"
-            )
+    def _ask_about_tasks(self) -> bool:
+        flag = self._dialog.choose(
+            "What should happen to the Celery tasks that may have already run?",
+            {
+                "--hold-tasks": "Hold them, so that you can review and resend them in the admin.",
+                "--run-tasks": "Run them again.",
+            },
+        )
+        return flag == "--hold-tasks"
 
     # Execution
+
+    @property
+    def pauses_site(self) -> bool:
+        return not self._unmanaged_machines
+
+    def pause_workers(self) -> None:
+        self._dialog.notify(CONFIRMED_EVENT)
+
+    def pause_web_servers(self, aliases: list[str]) -> None:
+        versions = outcome.read_versions(aliases, self._options.timeout_s)
+        self._dialog.notify(COMMITTING_EVENT, versions)
+
+    def tasks_held(self, alias: str, tasks: RestoredTasks) -> None:
+        held = RestoredTasks(held=tasks.held, held_runs=tasks.held_runs)
+        for paragraph in task_text.format_tasks(held):
+            self._dialog.say(paragraph)
 
     def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:
         self._print_failed_uploads(failures)
         self._dialog.say(f"Database {preview.alias} has been restored.")
 
-    def confirm_without_undo(self, reason: OperationAborted) -> None:
-        self._dialog.warn(
-            f"The restore of database {self._alias} cannot be undone. {reason}", is_error=True
-        )
-        if not self._may_skip_undo:
+    def _confirm_no_undo(self, alias: str) -> None:
+        if not self._options.may_skip_undo:
             self._dialog.require("Continue without an undo point?", flag="--allow-no-undo")
-        self._aliases_without_undo.append(self._alias)
+        self._aliases_without_undo.append(alias)
 
     def undo_point_archived(self, alias: str, undo: ArchiveUndo) -> None:
         if not undo.is_archived:
@@ -140,3 +204,19 @@ class SiteRestorePrinter(RestorePrinter):
             self._dialog.say(
                 f"That command does not cover {', '.join(self._aliases_without_undo)}."
             )
+
+    def print_next_steps(self, plan: RestorePlan) -> None:
+        """Leave the next steps to the operator's computer, which resumes the site."""
+        assert isinstance(plan, ReplacementPlan)
+        warning = None if self._options.is_before_deploy else plan.findings.release_warning
+        self._dialog.report({"release_warning": warning})
+
+
+def _find_unmanaged_machines(timeout_s: float) -> list[str]:
+    """Describe the machines that can write to the databases but are not in `NODES`."""
+    status = get_status(main_alias(), timeout_s=timeout_s)
+    members = {member["id"] for member in status["members"]}
+    others = sorted(members - set(get_settings().nodes))
+    if "replicas" in status and status["replicas"]["count"]:
+        others.append("the replicas")
+    return others

@@ -82,8 +82,8 @@ def test_restore_without_an_undo_point_needs_a_second_confirmation(site):
 import django, io
 from unittest import mock
 django.setup()
-from raftdjango.ops.restore import execution
-execution.create_undo_point = mock.Mock(side_effect=execution.OperationAborted("No space."))
+from raftdjango.ops.restore import undo_steps
+undo_steps.create_undo_point = mock.Mock(side_effect=undo_steps.OperationAborted("No space."))
 sys.stdin = io.StringIO({!r})
 sys.stdin.isatty = lambda: True
 """

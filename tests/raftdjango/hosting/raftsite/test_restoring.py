@@ -9,7 +9,7 @@ from raftdjango.hosting.deploy import retained
 from raftdjango.hosting.raftsite import restore_steps
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import UsageError
-from raftdjango.ops.subcommands.site_restore import COMMITTING_EVENT, CONFIRMED_EVENT
+from raftdjango.ops.subcommands.site_restore_text import COMMITTING_EVENT, CONFIRMED_EVENT
 from raftdjango.ops.text import times
 from raftdjango.wire.relay import MESSAGE_PREFIX, QUESTION_PREFIX
 from tests.raftdjango.cli.script import parse, raftdjango

@@ -9,16 +9,16 @@ from django.test.utils import isolate_apps
 
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.missing_rows import files
-from raftdjango.ops.restore.plan import ReplacementPlan
+from raftdjango.ops.restore.plan import Findings, ReplacementPlan
 from raftdjango.ops.restore.preview import DatabasePreview
 from raftdjango.ops.restore.tasks import RestoredTasks
-from raftdjango.ops.subcommands.site_restore_text import SiteRestorePrinter
+from raftdjango.ops.subcommands.site_restore_text import SiteOptions, SiteRestorePrinter
 from raftdjango.storage import ReplicatedStorage
 
 
 def make_printer():
     dialog = mock.Mock(Dialog)
-    return SiteRestorePrinter(dialog, may_skip_undo=False, selects_run=False), dialog
+    return SiteRestorePrinter(dialog, SiteOptions()), dialog
 
 
 def test_uploads_in_another_storage(monkeypatch):
@@ -33,7 +33,10 @@ def test_uploads_in_another_storage(monkeypatch):
 
     monkeypatch.setattr(files, "apps", SimpleNamespace(get_models=lambda: [Invoice]))
     printer, dialog = make_printer()
-    printer.preview_plan(ReplacementPlan(replacements=(), all_databases=True, overwrites_rows=True))
+    plan = ReplacementPlan(
+        databases=(), findings=Findings(), all_databases=True, overwrites_rows=True, timeout_s=1
+    )
+    printer.preview_plan(plan)
     assert "files of shop.Invoice.scan will not be restored" in dialog.warn.call_args.args[0]
 
 

@@ -80,6 +80,8 @@ def test_preview_lists_repeated_and_lost_tasks(files) -> None:
         "held": {},
         "lost": {"reminder\x1b": 5, "dead since": 1},
         "kept": {"renewal": 1, "invoice": 1},
+        "periodic_repeated": {},
+        "periodic_held": {},
     }
     repeated, lost, _ = format_tasks(tasks)
     assert "may have already run and will be queued again: 12\n  * mail: 10\n" in repeated

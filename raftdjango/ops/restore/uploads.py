@@ -1,0 +1,179 @@
+"""Checks that every row of the restored site has its uploaded file, and repairs what it can.
+
+A row and its file are written in separate transactions, and usually in separate databases. Each
+database can therefore be restored correctly while rows are left without their files.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import defaultdict
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.apps import apps
+from django.core.exceptions import SuspiciousFileOperation
+from django.db import models
+
+from raftdjango.applier import open_database
+from raftdjango.conf import backed_up_aliases, database_path
+from raftdjango.ops.missing_rows.files import Upload
+from raftdjango.ops.restore.nearby_uploads import UploadSearch
+from raftdjango.sql.quoting import quote
+from raftdjango.sql.schema import names, read_table
+from raftdjango.storage.backend import bucket_of
+from raftdjango.storage.bucket import normalize_name
+from raftdjango.storage.tables import FILE_TABLE, display_name
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping
+    from pathlib import Path
+
+    from raftdjango.ops.restore.listener import SourceListener
+    from raftdjango.ops.restore.source import Origin
+
+    Key = tuple[str, Upload]
+
+
+class MissingUpload(NamedTuple):
+    """A file that rows refer to, but that its database does not contain."""
+
+    alias: str
+    """The database of the file's storage."""
+    upload: Upload
+    field: str
+    rows: int
+
+    @property
+    def key(self) -> Key:
+        """What identifies the file, which several fields may refer to."""
+        return self.alias, self.upload
+
+    @property
+    def name(self) -> str:
+        """The file's name for messages."""
+        return display_name(*self.upload)
+
+
+@dataclass(frozen=True)
+class UploadReport:
+    """The uploads that the backup or the restore point does not contain."""
+
+    fetched: list[MissingUpload] = field(default_factory=list)
+    """The files that were found elsewhere, and have been added to the prepared databases."""
+    missing: list[MissingUpload] = field(default_factory=list)
+    """The files that will be missing after the restore. Those that are missing today come last."""
+    errors: list[str] = field(default_factory=list)
+    """The reasons why the check or the search is incomplete."""
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the value of the key `uploads` in the output of `raftctl restore --json`."""
+        return {
+            group: [{"name": item.name, "field": item.field, "rows": item.rows} for item in items]
+            for group, items in {"fetched": self.fetched, "missing": self.missing}.items()
+        }
+
+
+def check_uploads(
+    prepared: Mapping[str, Path],
+    origins: Mapping[str, Origin],
+    listener: SourceListener,
+    *,
+    has_current_data: bool,
+) -> UploadReport:
+    """Add the missing uploads to the prepared files, as far as they can be found.
+
+    Any other database counts with its current data, if the site has any.
+    """
+    current = _current_databases() if has_current_data else {}
+    errors: list[str] = []
+    missing = list(_find_missing(current | dict(prepared), prepared.keys(), errors))
+    if not missing:
+        return UploadReport(errors=errors)
+    # A file that is missing today too may have been erased on purpose, so it is not brought back.
+    missing_today = {item.key for item in _find_missing(current, current, [])}
+    wanted = {item.key for item in missing} - missing_today
+    search = UploadSearch(origins, listener)
+    found = set()
+    for alias in origins:
+        found |= _fetch(search, wanted, alias, prepared[alias], current.get(alias))
+    missing.sort(key=lambda item: (item.key in missing_today, item))
+    return UploadReport(
+        fetched=[item for item in missing if item.key in found],
+        missing=[item for item in missing if item.key not in found],
+        errors=errors + search.errors,
+    )
+
+
+def _fetch(
+    search: UploadSearch, wanted: set[Key], alias: str, path: Path, current: Path | None
+) -> set[Key]:
+    uploads = {upload for upload_alias, upload in wanted if upload_alias == alias}
+    if not uploads:
+        return set()
+    return {(alias, upload) for upload in search.fetch(alias, uploads, path, current)}
+
+
+def _current_databases() -> dict[str, Path]:
+    paths = {alias: database_path(alias) for alias in backed_up_aliases()}
+    return {alias: path for alias, path in paths.items() if path.exists()}
+
+
+def _find_missing(
+    site: Mapping[str, Path], aliases: Collection[str], errors: list[str]
+) -> Iterator[MissingUpload]:
+    """Yield a site's missing uploads whose row or storage is in one of these databases."""
+    for file_field in _file_fields():
+        bucket = bucket_of(file_field.storage)
+        if bucket is None:
+            continue
+        label = f"{file_field.model._meta.label}.{file_field.name}"
+        for alias, path in site.items():
+            if alias not in aliases and bucket.database not in aliases:
+                continue
+            try:
+                counts = _count_rows(path, file_field, site.get(bucket.database), bucket.name)
+            except sqlite3.Error as error:
+                # An unreadable database must not prevent the restore of another.
+                errors.append(f"{label} could not be read in database {alias}: {error}.")
+                continue
+            for name, rows in counts.items():
+                yield MissingUpload(bucket.database, Upload(bucket.name, name), label, rows)
+
+
+def _file_fields() -> Iterator[Any]:
+    for model in apps.get_models():
+        yield from (item for item in model._meta.local_fields if isinstance(item, models.FileField))
+
+
+def _count_rows(path: Path, file_field: Any, files: Path | None, bucket: str) -> dict[str, int]:
+    """Return the number of rows that refer to each file that the bucket does not contain."""
+    with closing(open_database(path, for_applier=False)) as connection:
+        connection.text_factory = lambda data: data.decode(errors="replace")
+        table = read_table(connection, file_field.model._meta.db_table)
+        if table is None or file_field.column not in table.column_names:
+            return {}
+        connection.execute("ATTACH ? AS files", (str(files or ":memory:"),))
+        exists = "SELECT 1 WHERE 0 AND :bucket AND {}"
+        if FILE_TABLE in names(connection, "table", database="files"):
+            exists = f"SELECT 1 FROM files.{FILE_TABLE} WHERE bucket = :bucket AND name = {{}}"
+        column = f"CAST(r.{quote(file_field.column)} AS text)"
+        rows = connection.execute(
+            f"SELECT {column}, count(*) FROM main.{quote(table.name)} AS r"
+            f" WHERE {column} != '' AND NOT EXISTS ({exists.format(column)}) GROUP BY 1",
+            {"bucket": bucket},
+        )
+        counts: dict[str, int] = defaultdict(int)
+        for stored_name, count in rows:
+            name = _normalize(stored_name)
+            parameters = {"bucket": bucket, "name": name}
+            if not connection.execute(exists.format(":name"), parameters).fetchall():
+                counts[name] += count
+        return counts
+
+
+def _normalize(name: str) -> str:
+    with suppress(SuspiciousFileOperation):
+        return normalize_name(name)
+    return name

@@ -18,13 +18,14 @@ decides whether they may continue in its locations.
 from __future__ import annotations
 
 import glob
+import os
 from typing import TYPE_CHECKING, NamedTuple, TypedDict
 from urllib.parse import urlsplit
 
 from raftdjango.archive import open_archive
 from raftdjango.archive.reader import has_data, is_after_start
 from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, main_alias
-from raftdjango.fileio.locations import LocationError, is_alias
+from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.ops.backups.runs.catalog import Catalog
 from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, series_of_run, writer_of_run
@@ -33,6 +34,7 @@ from raftdjango.ops.text.times import format_time
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
+    from pathlib import Path
 
     from raftdjango.archive import Timeline
     from raftdjango.ops.backups.runs.catalog import BackupFile
@@ -105,10 +107,12 @@ def find_occupants(settings: Collection[str] = SETTINGS) -> list[Occupant]:
 
 def _find_occupants() -> Iterator[Occupant]:
     settings = get_settings()
-    if not settings.archive and not settings.backups:
+    has_archive = _may_have_files(settings.archive)
+    has_backups = _may_have_files(settings.backups)
+    if not has_archive and not has_backups:
         return
     own = _local_clusters().own
-    timelines = open_archive(group_of(main_alias())).timelines() if settings.archive else []
+    timelines = open_archive(group_of(main_alias())).timelines() if has_archive else []
     own_timelines = [item for item in timelines if _short_id(item.cluster_id) in own]
     for timeline in timelines:
         if _is_continued_by(timeline, own_timelines):
@@ -121,8 +125,16 @@ def _find_occupants() -> Iterator[Occupant]:
                 last_write_ms=timeline.end.latest_ms,
                 has_data=has_data(timeline),
             )
-    if settings.backups:
+    if has_backups:
         yield from _occupants_of_backups(str(settings.backups), own)
+
+
+def _may_have_files(where: str | Path | None) -> bool:
+    if not where:
+        return False
+    location = open_location(where)
+    # Listing a missing directory is an error, but a new site may not have created it yet.
+    return not isinstance(location, DirectoryLocation) or os.path.lexists(location.root)
 
 
 def _is_continued_by(timeline: Timeline, own_timelines: list[Timeline]) -> bool:

@@ -36,7 +36,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     for argument in (
         YES,
         ALLOW_NO_UNDO,
-        *deploy_arguments("--skip", "--env-file", "--env"),
+        *deploy_arguments("--skip", "--env-file", "--env", "--same-site"),
         EXCLUDE,
         NEWEST_FILES,
     ):
@@ -50,6 +50,7 @@ def deploy_request(context: Context, options: Namespace) -> DeployRequest:
         copied_variables=options.copied,
         env_file=env_file and str(context.directory / Path(env_file).expanduser()),
         skipped_nodes=options.skipped,
+        same_site=options.same_site,
         allow_downtime=True,  # Only a site that has never started is deployed.
         trust_new_hosts=options.trust_new_hosts,
         safe_defaults=True,

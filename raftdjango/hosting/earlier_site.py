@@ -18,16 +18,15 @@ from raftdjango.ops.backups.site_origin import migration_times
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, polling
 from raftdjango.ops.timelines.local_cluster import cluster_state
-from raftdjango.wire.advice import MANAGE
+from raftdjango.wire.advice import MANAGE, is_deployed_machine, site_command
 
 STATUS_TIMEOUT_S = 10.0
 WITHDRAWAL_TIMEOUT_S = 10.0
 """The time that the other members get to apply a restore and withdraw their warnings."""
 EMPTY_CLUSTER_MESSAGE = (
     "This cluster has no data, but the {setting} location contains a site's data. If the data "
-    "disks are only unmounted, mount them. If they are lost, run '{manage} raftctl restore --all "
-    "{source}'. To start an empty site instead, configure new locations for ARCHIVE and BACKUPS, "
-    "and restart all raftnodes."
+    "disks are only unmounted, mount them. If they are lost, run '{command}'. To start an empty "
+    "site instead, configure new locations for ARCHIVE and BACKUPS, and restart all raftnodes."
 )
 
 
@@ -57,9 +56,10 @@ def _check_locations() -> None:
             "This cluster has no data, and the archive or the backups cannot be checked for an "
             f"earlier site's data. {error} Make the location readable."
         ) from None
-    raise OperationAborted(
-        EMPTY_CLUSTER_MESSAGE.format(setting=setting, manage=MANAGE, source=source)
-    )
+    command = f"{MANAGE} raftctl restore --all {source}"
+    if is_deployed_machine():  # Only such a site can be reached and paused over SSH.
+        command = site_command(f"restore {source.removeprefix('--as-of ')}")
+    raise OperationAborted(EMPTY_CLUSTER_MESSAGE.format(setting=setting, command=command))
 
 
 def _archive_has_site() -> bool:

@@ -23,6 +23,7 @@ from raftdjango.init.requirements.drivers import (
 from raftdjango.init.settings_edits import SettingsEditor
 from raftdjango.init.site_record import PRODUCTION, read_sites, record_production
 from raftdjango.init.text import Edit, read_if_exists
+from raftdjango.wire.advice import STAGING_WORDS
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
     from raftdjango.init.requirements import RequirementsPlan
     from raftdjango.init.survey import Survey
 
-STAGING_WORDS = {"staging", "stage", "preprod", "preview", "qa", "uat"}
 EXTRAS = {"celery", "channels"}
 """The features that need the extra of the same name."""
 WINDOWS_NOTE = (

@@ -19,6 +19,8 @@ SERVICE_VARIABLE = "RAFTDJANGO_SERVICE"
 """The environment variable that names the raftnode's systemd service, for use in messages."""
 SITE_OPTION_VARIABLE = "RAFTDJANGO_SITE_OPTION"
 """Set by the console script to the option that selects its site, which is "" for production."""
+STAGING_WORDS = frozenset({"staging", "stage", "preprod", "preview", "qa", "uat"})
+PRODUCTION_WORDS = frozenset({"production", "prod"})
 PLAIN_MANAGE = "manage.py"
 PLAIN_START = "manage.py raftnode"
 
@@ -49,6 +51,15 @@ def site_option() -> str:
     """Return the option with which the console script selects the site of this process."""
     module = os.environ.get("DJANGO_SETTINGS_MODULE") or "SITE"
     return os.environ.get(SITE_OPTION_VARIABLE, f"--site {shlex.quote(module)}")
+
+
+def is_production() -> bool:
+    """Return whether the operator has selected production, as opposed to a site like staging."""
+    words = set(re.findall(r"[a-z]+", site_option().rpartition(".")[2].lower()))
+    if words & STAGING_WORDS:
+        return False
+    # `manage.py` has no default site, so only the name of the settings module tells.
+    return not words or not is_for_console_script() or bool(words & PRODUCTION_WORDS)
 
 
 def site_command(arguments: str) -> str:

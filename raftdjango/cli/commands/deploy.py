@@ -36,7 +36,9 @@ INTERRUPT_MESSAGE = DEPLOY_INTERRUPTED
 def add_arguments(parser: ArgumentParser) -> None:
     """Add the options that the help lists after the everyday options."""
     add_migration_arguments(parser)
-    add_repair_arguments(parser, "--raftnodes-only", "--restart-raftnodes", "--new-certificates")
+    add_repair_arguments(
+        parser, "--same-site", "--raftnodes-only", "--restart-raftnodes", "--new-certificates"
+    )
 
 
 def check(options: Namespace) -> None:
@@ -47,6 +49,7 @@ def check(options: Namespace) -> None:
         trust_new_hosts=options.trust_new_hosts,
         drop_data=options.drop_data,
         env_file=options.env_file and str(local_path(options.env_file)),
+        same_site=options.same_site,
         raftnodes_only=options.raftnodes_only,
         restart_raftnodes=options.restart_raftnodes,
         new_certificates=options.new_certificates,
@@ -58,5 +61,5 @@ def run(context: Context, options: Namespace) -> None:
     from raftdjango.hosting.deploy.deployment import deploy
     from raftdjango.hosting.raftsite.secrets_offer import offer_to_save_secrets
 
-    result = deploy(options.request, context.terminal, on_first_start=offer_to_save_secrets)
+    result = deploy(options.request, context.terminal, on_started=offer_to_save_secrets)
     context.terminal.report(result)

@@ -76,5 +76,7 @@ def check(options: Namespace) -> None:
 def run(context: Context, options: Namespace) -> None:
     """Deploy the retained release."""
     from raftdjango.hosting.deploy.deployment import deploy
+    from raftdjango.hosting.raftsite.secrets_offer import offer_to_save_secrets
 
-    context.terminal.report(deploy(options.request, context.terminal))
+    result = deploy(options.request, context.terminal, on_started=offer_to_save_secrets)
+    context.terminal.report(result)

@@ -1,4 +1,7 @@
-"""Make sure that a database can be restored to the moment before a cutover migrates it."""
+"""Make sure that a database can be restored to the moment before a cutover migrates it.
+
+A backup is stored as an undo backup, so that `raftdjango restore --undo` can restore it.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +12,20 @@ from django.db import connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import database_path, get_settings, group_of
+from raftdjango.data_dir import layout
 from raftdjango.fileio import durable
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.health.audit_trail import has_failed_rehearsal
 from raftdjango.ops.health.status import get_status
+from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.hosting.deploy.remote.cutover_command import CutoverRestorePoint
 
-BACKUPS_KEPT = 2
+TIMESTAMP_PATTERN = f"{'[0-9]' * 8}T{'[0-9]' * 12}"
 STATUS_TIMEOUT_S = 10.0
 
 
@@ -29,15 +34,17 @@ def record(alias: str) -> CutoverRestorePoint:
     index = replication_of(connections[alias]).refresh()
     if _is_archived(alias):
         return {"node": None, "source": f"--as-of={index}"}
-    durable.make_directory(_directory(alias), parents=True)
-    path = _directory(alias) / f"{datetime.now(UTC):%Y%m%d-%H%M%S}-{index}.sqlite3"
+    path = _directory(alias) / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
     back_up(database_path(alias), path, no_progress)
     return {"node": get_settings().node_id, "source": str(path)}
 
 
 def prune(alias: str) -> None:
     """Delete this machine's older backups of a database."""
-    for path in sorted(_directory(alias).glob("*.sqlite3"))[:-BACKUPS_KEPT]:
+    directory_of_07 = database_path(alias).parent / "before-migration" / group_of(alias)
+    backups = sorted(directory_of_07.glob("*.sqlite3"))
+    backups += sorted(_directory(alias).glob(layout.UNDO_BACKUP.format(TIMESTAMP_PATTERN)))
+    for path in backups[:-UNDO_BACKUPS_MAX]:
         durable.remove(path)
 
 
@@ -49,4 +56,4 @@ def _is_archived(alias: str) -> bool:
 
 
 def _directory(alias: str) -> Path:
-    return database_path(alias).parent / "before-migration" / group_of(alias)
+    return get_settings().group_dir(group_of(alias))

@@ -37,10 +37,12 @@ joining.py        starts the missing raftnodes, and admits new machines
 restarts.py       decides when the site can spare a machine
 switching.py      switches one machine at a time
 backup_locations.py  checks that backups and the archive can be stored
+occupied_locations.py  checks that those locations do not belong to another site
 background.py     checks that Celery works
 strategy.py       decides between a rolling deploy and a cutover
 skipping.py       pauses the machines that a deploy skips
 cutover.py        migrates while requests wait, and switches all machines at once
+hold_text.py      reports how long requests have waited, and whether any failed
 retained.py       finds the release for a rollback
 rollback_variables.py  decides which variables that release gets
 dry_run.py        describes what a deploy would do

@@ -16,12 +16,12 @@ or reversed automatically, so if no code fits, visitors get the maintenance page
 from __future__ import annotations
 
 import secrets
-import time
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import errors_of, on_each
+from raftdjango.hosting.deploy.hold_text import report_hold
 from raftdjango.hosting.deploy.remote import cutover, cutover_command, releases
 from raftdjango.hosting.deploy.remote.cutover_command import Fit
 from raftdjango.ops.errors import OperationAborted
@@ -110,21 +110,22 @@ class Cutover:
             # This comes last, because a changed value reloads the proxy, which closes WebSockets.
             on_each(self.machines, lambda item: item.call(cutover.set_hold_time, self.hold_s))
 
-        held_at = time.monotonic()
         with ExitStack() as stack:
             for machine in {*self.machines, self.migrating_machine}:
                 stack.enter_context(machine.while_visitors_wait())
             result = self._hold_and_migrate()
             with self._collecting_errors():
                 on_each(self._connected_machines(), lambda machine: self._resume(machine, result))
-        if not self._errors:
-            self.console.say(f"Requests were held for {time.monotonic() - held_at:.1f} seconds.")
         if result and Fit.NEW in self._fit_by_node.values():
+            # A variable such as QUEUE=default must not garble the command.
+            self.console.show_verbatim(f" {alias}:" for alias in result["restore_points"])
             for sentence in cutover.describe_restore_points(self.migrating_machine.site, result):
                 self.console.say(sentence)
 
         with self._collecting_errors():
             on_each(self._connected_machines(), lambda machine: machine.call(cutover.finish))
+        # The proxies log a request when it ends, so the held requests need some time to appear.
+        report_hold(self.machines, self.console)
         if self._errors:
             raise OperationAborted("\n".join([*self._errors, *self._describe_state()]))
         for machine in self.machines:

@@ -11,18 +11,15 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import tempfile
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-from django.conf import ENVIRONMENT_VARIABLE
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango import __version__
-from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
+from raftdjango.conf import SERVICE_VARIABLE
 from raftdjango.hosting.deploy import (
     capacity,
     cutover,
@@ -54,6 +51,7 @@ from raftdjango.hosting.deploy.config import (
     read_config,
 )
 from raftdjango.hosting.deploy.console import Console, on_each
+from raftdjango.hosting.deploy.occupied_locations import OccupancyCheck
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.request import DeployRequest
 from raftdjango.hosting.deploy.rollout import Rollout, check_has_safe_order
@@ -72,15 +70,22 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.remote.survey import MachineState
     from raftdjango.ops.dialog import Dialog
 
-    FirstStartHandler = Callable[[Config, Console, dict[str, dict[str, str]]], None]
-    """Receives each machine's variables after a deploy with `safe_defaults` starts a new site."""
+    VariablesHandler = Callable[[Config, Console, "DeployedVariables"], None]
 
 
-__all__ = ["DeployRequest", "deploy"]
+__all__ = ["DeployRequest", "DeployedVariables", "deploy"]
+
+
+class DeployedVariables(NamedTuple):
+    """The environment variables after a deploy with `safe_defaults` has started a release."""
+
+    by_node: dict[str, dict[str, str]]
+    changed_names: list[str]
+    is_first_start: bool
 
 
 def deploy(
-    request: DeployRequest, dialog: Dialog, *, on_first_start: FirstStartHandler | None = None
+    request: DeployRequest, dialog: Dialog, *, on_started: VariablesHandler | None = None
 ) -> dict[str, object]:
     """Deploy the project, and return the result for `--json`."""
     console = Console(dialog)
@@ -91,8 +96,8 @@ def deploy(
     except OperationAborted as error:
         raise OperationAborted(console.redact(add_machine_advice(str(error)))) from None
     # The locks have been released, so an unanswered question blocks no other deploy.
-    if on_first_start:
-        deployment.report_first_start(on_first_start)
+    if on_started:
+        deployment.report_variables(on_started)
     return result
 
 
@@ -109,7 +114,7 @@ class _Deployment:
         self._copied = environment.read_saved(
             request.env_file, request.removed_variables, console.warn
         )
-        self._copied |= _copy_variables(request.copied_variables)
+        self._copied |= environment.copy_variables(request.copied_variables)
         self._copied[SERVICE_VARIABLE] = f"{self._config.name}-raftnode"
         self._has_static_files = has_static_files()
         self._missing_certificates: dict[str, list[str]] = {}
@@ -117,8 +122,7 @@ class _Deployment:
         self._has_lock_file = False
         self._installed: dict[str, dict[str, str]] = {}
         """The variables that each machine had before the deploy."""
-        self._first_variables: dict[str, dict[str, str]] = {}
-        """The variables of each machine, if this deploy starts the site for the first time."""
+        self._deployed: DeployedVariables | None = None
         self._unbuilt: list[missing_files.Missing] = []
         """The missing files that the build commands may still produce."""
         self._checkout = source.find_checkout()
@@ -162,7 +166,7 @@ class _Deployment:
             self._console.working("Preparing the release"),
             missing_files.named_on_failure(self._unbuilt, self._console.warn),
         ):
-            changes = self._stage(machines, release_by_node)
+            changes = self._stage(machines, states, release_by_node)
         self._report_missing(missing_files.after_build(self._unbuilt, machines, release_by_node))
         preflight.decide_restarts(machines, release_by_node, self._request)
         # Usually, only the built release shows whether the raftnodes must restart.
@@ -187,24 +191,23 @@ class _Deployment:
                 "The earlier node certificates are no longer trusted. If a replica or Prometheus "
                 "has a copy of CA_FILE, update that copy now."
             )
-        self._remind_to_save(release["environment"])
         return {"release": release["id"], "nodes": self._nodes}
 
-    def _remind_to_save(self, variables: Mapping[str, str]) -> None:
-        """Name the changed secrets. Rebuilding from an old copy would bring back a revoked key."""
+    def _record_variables(self, rollout: Rollout) -> None:
+        by_node = {node: item["environment"] for node, item in rollout.release_by_node.items()}
         names: set[str] = set()
-        for installed in filter(None, self._installed.values()):
-            names.update(environment.differing_names(installed, variables))
-        names.difference_update(environment.PUBLIC_VARIABLES)
-        if names and self._request.safe_defaults:
-            self._console.warn(
-                f"These variables have changed: {', '.join(sorted(names))}. To update your saved "
-                f"copy, run: {site_command('secrets')}"
-            )
+        for node, installed in self._installed.items():
+            if installed:
+                names.update(environment.differing_names(installed, by_node[node]))
+        self._deployed = DeployedVariables(
+            by_node=by_node,
+            changed_names=sorted(names.difference(environment.PUBLIC_VARIABLES)),
+            is_first_start=preflight.is_first_start(rollout.machines),
+        )
 
-    def report_first_start(self, handler: FirstStartHandler) -> None:
-        if self._first_variables:
-            handler(self._config, self._console, self._first_variables)
+    def report_variables(self, handler: VariablesHandler) -> None:
+        if self._deployed:
+            handler(self._config, self._console, self._deployed)
 
     def _pack(self) -> str:
         """Write the archive of the checkout, and return a digest of its contents."""
@@ -313,7 +316,10 @@ class _Deployment:
             self._console.warn(problem)
 
     def _stage(
-        self, machines: Sequence[Machine], release_by_node: Mapping[str, Release]
+        self,
+        machines: Sequence[Machine],
+        states: Mapping[str, MachineState],
+        release_by_node: Mapping[str, Release],
     ) -> dict[str, DataChanges]:
         """Build the release, and return what it changes about the data on each machine."""
         installations = staging.install(machines, release_by_node, self._archive)
@@ -333,9 +339,12 @@ class _Deployment:
         staging.stage(
             machines, release_by_node, installations, locations.unavailable, self._console
         )
+        release_id = release_by_node[machines[0].node]["id"]
         if is_rollback:
-            retained.check_staged(machines, release_by_node[machines[0].node]["id"], self._config)
+            retained.check_staged(machines, release_id, self._config)
         else:
+            check = OccupancyCheck(self._config, self._request, self._console, states)
+            check.run(machines, changes, release_id)
             locations.check_are_shared(self._config.shared_directories)
         # A restore only has to read the backups.
         if not self._request.raftnodes_only and not is_rollback:
@@ -430,8 +439,8 @@ class _Deployment:
         if self._request.raftnodes_only:
             self._console.say("The raftnodes are ready. The next step is to restore the data.")
             return
-        if self._request.safe_defaults and preflight.is_first_start(rollout.machines):
-            self._first_variables = {node: shared.for_node(node) for node in self._nodes}
+        if self._request.safe_defaults:
+            self._record_variables(rollout)
         with self._console.working("Planning the migrations"):
             rollout.plan_migrations()
         with self._console.working("Preparing the switch"):
@@ -477,18 +486,3 @@ def _select_nodes(nodes: Mapping[str, str], skipped_nodes: Sequence[str]) -> lis
     if selected := [node for node in nodes if node not in skipped_nodes]:
         return selected
     raise UsageError("--skip names all machines, so there is nothing to deploy to.")
-
-
-def _copy_variables(names: Sequence[str]) -> dict[str, str]:
-    """Return the values that this computer has for the given variables and the settings module."""
-    for name in names:
-        if "=" in name:
-            raise UsageError(
-                "--env takes only the name of a variable, because other users can see a command "
-                "line. Export the variable in your shell, and pass its name."
-            )
-        if name == NODE_ID_VARIABLE:
-            raise UsageError(f"{name} is set automatically on each machine. Remove it from --env.")
-        if name not in os.environ:
-            raise UsageError(f"--env names {name}, which is not set. Export it in your shell.")
-    return {name: os.environ[name] for name in (ENVIRONMENT_VARIABLE, *names)}

@@ -7,6 +7,7 @@ needs no copy of the secrets, and a new machine gets them from the others.
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 from pathlib import Path
@@ -17,11 +18,13 @@ from django.conf import ENVIRONMENT_VARIABLE
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
 from raftdjango.hosting.deploy import dotenv_files
 from raftdjango.hosting.deploy.config import SECRET_VARIABLE
-from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.text.systemd_quoting import format_assignment
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable, Collection, Mapping, Sequence
+
+    from raftdjango.hosting.deploy.config import Config
 
 GENERATED_VARIABLES = (SECRET_VARIABLE, "MONITORING_TOKEN", "SECRET_KEY")
 PUBLIC_VARIABLES = (NODE_ID_VARIABLE, SERVICE_VARIABLE, ENVIRONMENT_VARIABLE)
@@ -88,6 +91,41 @@ def read_saved(
     is_saved = text.startswith(HEADER)
     variables = dotenv_files.parse(text, path, (lambda message: None) if is_saved else warn)
     return {name: value for name, value in variables.items() if name not in ignored}
+
+
+def copy_variables(names: Sequence[str]) -> dict[str, str]:
+    """Return the values that this computer has for the given variables and the settings module."""
+    for name in names:
+        if "=" in name:
+            raise UsageError(
+                "--env takes only the name of a variable, because other users can see a command "
+                "line. Export the variable in your shell, and pass its name."
+            )
+        if name == NODE_ID_VARIABLE:
+            raise UsageError(f"{name} is set automatically on each machine. Remove it from --env.")
+        if name not in os.environ:
+            raise UsageError(f"--env names {name}, which is not set. Export it in your shell.")
+    return {name: os.environ[name] for name in (ENVIRONMENT_VARIABLE, *names)}
+
+
+def site_label(config: Config) -> str:
+    """Return a name that tells production from staging, which often has the same `NAME`."""
+    qualifier = config.domains[0] if config.domains else os.environ.get(ENVIRONMENT_VARIABLE)
+    return "-".join(filter(None, [config.name, qualifier]))
+
+
+def saved_header(config: Config) -> str:
+    """Return the first line of a file in which `raftdjango secrets` saves this site's secrets."""
+    return f"# The secrets of {site_label(config)}, for the --env-file option."
+
+
+def is_saved_for(path: str | None, config: Config) -> bool:
+    """Return whether a file has this site's saved secrets, or is a copy of its machines' file."""
+    if path is None:
+        return False
+    lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
+    module_line = format_assignment(ENVIRONMENT_VARIABLE, os.environ[ENVIRONMENT_VARIABLE])
+    return saved_header(config) in lines or {HEADER, module_line} <= set(lines)
 
 
 def check_keeps_secrets(

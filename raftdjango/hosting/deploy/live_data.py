@@ -50,6 +50,8 @@ class DataChanges:
     """The directories to import into a `ReplicatedStorage`, by the alias of the storage."""
     unchanged: set[str] = field(default_factory=set)
     """The settings that name the same location as in the installed web server."""
+    new_locations: set[str] = field(default_factory=set)
+    """The settings that name a location that no installed service uses."""
 
 
 def check_site_name(machine: Machine) -> None:
@@ -114,6 +116,8 @@ class _Comparison:
             changes.unchanged = set(dict(web["others"].items() & self._new["others"].items()))
             changes.imports = dict(self._find_imports(web))
             self._check_other_locations(web, changes.imports)
+        in_use = {item for old in (raftnode, web) if old for item in old["others"].items()}
+        changes.new_locations = set(dict(self._new["others"].items() - in_use))
         if self._problems:
             raise OperationAborted("\n".join([*self._problems.values(), _MOVE_ADVICE]))
         return changes

@@ -20,6 +20,8 @@ class DeployRequest:
     removed_variables: Sequence[str] = ()
     skipped_nodes: Sequence[str] = ()
     left_behind: Sequence[str] = ()
+    same_site: bool = False
+    """Whether other clusters' files in the archive and the backups are this site's own."""
     dry_run: bool = False
     raftnodes_only: bool = False
     allow_downtime: bool = False

@@ -227,9 +227,12 @@ class Rollout(RolloutContext):
         with errors_of(machine.node):
             if not any(state["has_web_server"] for state in self.states.values()):
                 self._wait_for_archive_scan(machine)
-            if advice := cluster.restore_advice(self.wait_for_statuses(machine)):
+            if cluster.restore_advice(self.wait_for_statuses(machine)):
                 raise OperationAborted(
-                    f"The web servers were not started or changed. {advice} Then deploy again."
+                    "The web servers were not started or changed, because this cluster has no data "
+                    "although its archive contains a site's data. To restore that data, run "
+                    f"'{site_command('restore latest')}'. If this is a different site, give it its "
+                    f"own ARCHIVE. For details, run '{site_command('status')}'."
                 )
 
     def _wait_for_archive_scan(self, machine: Machine) -> None:

@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     from raftdjango.hosting.raftsite.session import Session
     from raftdjango.ops.dialog import Dialog
 
+LAST_PATH_FILE = "last-secrets-path"
+"""Names the file that the operator last chose for the secrets, so that a deploy can update it."""
+
 
 def download_backup(session: Session, destination: Path | None, dialog: Dialog) -> None:
     """Back up all databases to a new directory, which appears only when it is complete."""
@@ -115,29 +118,58 @@ def save_secrets(
     destination: Path | None = None,
 ) -> None:
     """Write the variables that all nodes in `installed` share to a private file."""
-    try:
-        shared = environment.merge(installed, copied={}, removed=environment.PUBLIC_VARIABLES)
-    except OperationAborted as error:
-        raise OperationAborted(f"{error} To save one machine's values, add --node.") from None
-    lines = [format_assignment(name, value) for name, value in shared.variables.items()]
-    # The header keeps the secrets of staging from replacing those of production.
-    header = f"# The secrets of {private_files.site_label(config)}, for the --env-file option."
-    content = "\n".join([header, *lines, ""]).encode()
+    content = format_secrets(config, installed)
     if destination is None:
         private_files.create_site_directory(config)
         destination = default_secrets_path(config)
-    if destination.is_file() and destination.read_bytes().startswith(header.encode()):
+    if _read_own_secrets(config, destination):
         _update_secrets(config, console, destination.resolve(), content)
     else:
         _check_is_new(destination)
         durable.create_file(destination, content)
+    if destination != default_secrets_path(config):
+        with suppress(OSError, UnicodeError):  # A script may have no writable home directory.
+            record = private_files.create_site_directory(config) / LAST_PATH_FILE
+            durable.write_atomically(record, str(destination.absolute()))
     console.show_verbatim([str(destination)])
     console.say(
-        f"Saved {', '.join(shared.variables)} in {destination}, which only you can read. Keep a "
-        "copy elsewhere, such as in a password manager. If you lose all machines, rebuild the site "
-        f"with:\n    {site_command('restore latest')} --env-file {shlex.quote(str(destination))}"
+        f"Saved {', '.join(_shared_variables(installed))} in {destination}, which only you can "
+        "read. Keep a copy elsewhere, such as in a password manager. If you lose all machines, "
+        "rebuild the site with:\n"
+        f"    {site_command('restore latest')} --env-file {shlex.quote(str(destination))}"
     )
     _warn_unless_ignored(console, destination)
+
+
+def format_secrets(config: Config, installed: Mapping[str, Mapping[str, str]]) -> bytes:
+    """Return the contents of a file of saved secrets."""
+    lines = [format_assignment(*item) for item in _shared_variables(installed).items()]
+    return "\n".join([environment.saved_header(config), *lines, ""]).encode()
+
+
+def _shared_variables(installed: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
+    try:
+        shared = environment.merge(installed, copied={}, removed=environment.PUBLIC_VARIABLES)
+    except OperationAborted as error:
+        raise OperationAborted(f"{error} To save one machine's values, add --node.") from None
+    return shared.variables
+
+
+def find_saved_secrets(config: Config) -> dict[Path, bytes]:
+    """Return the contents of the files in which this computer has saved the site's secrets."""
+    paths = [default_secrets_path(config)]
+    with suppress(OSError, UnicodeError):
+        paths.append(Path((private_files.site_directory(config) / LAST_PATH_FILE).read_text()))
+    return {path: content for path in paths if (content := _read_own_secrets(config, path))}
+
+
+def _read_own_secrets(config: Config, path: Path) -> bytes | None:
+    # The header keeps the secrets of staging from replacing those of production.
+    with suppress(OSError):
+        content = path.read_bytes() if path.is_file() else b""
+        if content.startswith(environment.saved_header(config).encode()):
+            return content
+    return None
 
 
 def _update_secrets(config: Config, console: Console, path: Path, content: bytes) -> None:

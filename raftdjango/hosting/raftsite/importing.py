@@ -14,35 +14,45 @@ from __future__ import annotations
 
 import base64
 import sqlite3
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE
 from raftdjango.conf import backed_up_aliases, replicated_aliases
+from raftdjango.hosting.deploy import environment
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.remote import commands, transfers
 from raftdjango.hosting.deploy.remote.releases import parse_json
 from raftdjango.hosting.deploy.remote.system import quote_output
-from raftdjango.hosting.raftsite import manage, restore_steps
+from raftdjango.hosting.raftsite import restore_steps, secret_key
 from raftdjango.ops.backups.paths import database_backup_path
 from raftdjango.ops.backups.runs.catalog import Catalog
 from raftdjango.ops.backups.runs.grouping import group_into_runs
 from raftdjango.ops.backups.runs.record import read_record, size_without_record
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.restore.inert import enabled_schedules
 from raftdjango.ops.site_databases import excludable_aliases
 from raftdjango.ops.subcommands.backup_text import format_backup
 from raftdjango.ops.subcommands.formatting import format_size
+from raftdjango.wire.advice import is_production, site_command
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
+    from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.deployment import DeployRequest
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.raftsite.session import Session
     from raftdjango.ops.dialog import Dialog
 
+T = TypeVar("T")
+
+DISABLE_SCHEDULES = (
+    "shell -c 'from django_celery_beat.models import PeriodicTask, PeriodicTasks; "
+    "PeriodicTask.objects.update(enabled=False); PeriodicTasks.update_changed()'"
+)
 LIST_MIGRATIONS = """
 import json
 from django.db import connections
@@ -86,7 +96,6 @@ class ImportRequest:
     hold_tasks: bool = False
     run_tasks: bool = False
     allow_no_undo: bool = False
-    assume_yes: bool = False
 
 
 def import_backup(session: Session, request: ImportRequest, dialog: Dialog) -> None:
@@ -96,16 +105,34 @@ def import_backup(session: Session, request: ImportRequest, dialog: Dialog) -> N
         if restore_steps.has_started(machines):
             _replace_data(session, machines, request, files, dialog)
             return
+    _warn_about_schedules(files, session.console)
+    deploy = request.deploy
+    copied = environment.read_saved(deploy.env_file, (), lambda warning: None)
+    copied |= environment.copy_variables(deploy.copied_variables)
+    sessions = _read_from_all(files, secret_key.read_sessions)
+    secret_key.confirm_for_new_site(sessions, copied, _installed_values(session), session.console)
 
     def load(machine: Machine) -> None:
-        directory = _upload_all(machine, files, dialog)
-        if request.deploy.safe_defaults:
-            arguments = [directory, *_restore_options(request)]
+        arguments = [_upload_all(machine, files, dialog), *_restore_options(request)]
+        with _released_exit_status(request):
             restore_steps.restore_before_deploy(session, machine, arguments, dialog)
-        else:
-            _restore(session, machine, request, directory)
 
-    restore_steps.start_with_data(session, request.deploy, dialog, load, command_name="import")
+    restore_steps.start_with_data(session, deploy, dialog, load, command_name="import")
+
+
+def _installed_values(session: Session) -> set[str]:
+    return {value for variables in session.variables.values() for value in variables.values()}
+
+
+def _warn_about_schedules(files: dict[str, Path], console: Console) -> None:
+    """Warn instead of disabling the schedules, because an import may also move a real site."""
+    if not is_production() and (names := _read_from_all(files, enabled_schedules)):
+        console.warn(
+            f"These periodic tasks are enabled in the data, and will run as soon as the site "
+            f"starts: {', '.join(names)}. If this site is a copy, make sure that they cannot reach "
+            "real customers. To disable all periodic tasks after the import, run:\n"
+            f"    {site_command(f'manage {DISABLE_SCHEDULES}')}"
+        )
 
 
 def _find_files(request: ImportRequest) -> dict[str, Path]:
@@ -156,16 +183,26 @@ def _check_file(alias: str, path: Path) -> None:
             f"Some of the data of {path} is still in {log.name}. Close any program that uses the "
             "database, or import a backup of it."
         )
-    _read_migrations(path)
+    _read(path, _list_migrations)
 
 
-def _read_migrations(path: Path) -> set[tuple[str, str]]:
+def _list_migrations(database: sqlite3.Connection) -> set[tuple[str, str]]:
+    if not database.execute("PRAGMA table_info(django_migrations)").fetchall():
+        return set()
+    return set(database.execute("SELECT app, name FROM django_migrations"))
+
+
+def _read_from_all(
+    files: dict[str, Path], query: Callable[[sqlite3.Connection], Iterable[T]]
+) -> list[T]:
+    return [item for path in files.values() for item in _read(path, query)]
+
+
+def _read(path: Path, query: Callable[[sqlite3.Connection], T]) -> T:
     uri = f"{path.absolute().as_uri()}?immutable=1"
     try:
         with closing(sqlite3.connect(uri, uri=True)) as database:
-            if not database.execute("PRAGMA table_info(django_migrations)").fetchall():
-                return set()
-            return set(database.execute("SELECT app, name FROM django_migrations"))
+            return query(database)
     except sqlite3.Error as error:
         raise OperationAborted(
             f"{path} cannot be read as a SQLite database ({error}). Make another backup."
@@ -188,22 +225,28 @@ def _replace_data(
     chosen = session.choose(machines)
     with errors_of(chosen.node):
         _check_migrations(chosen, files)
+    _warn_about_schedules(files, session.console)
+    sessions = _read_from_all(files, secret_key.read_sessions)
+    secret_key.confirm_for_running_site(sessions, _installed_values(session), session.console)
     directory = _upload_all(chosen, files, dialog)
     with errors_of(chosen.node):
         _keep_cutover_records(chosen, files, directory)
-    if request.deploy.safe_defaults:
-        arguments = [directory, *_restore_options(request)]
-        restore_steps.restore_running_site(session, machines, chosen, arguments, dialog)
-        return
-    site = restore_steps.PausedSite(session, machines)
+    arguments = [directory, *_restore_options(request)]
+    with _released_exit_status(request):
+        restore_steps.restore_running_site(
+            session, machines, chosen, arguments, dialog, requires_fit=request.deploy.safe_defaults
+        )
+
+
+@contextmanager
+def _released_exit_status(request: ImportRequest) -> Iterator[None]:
+    """Make `raftsite import` exit with status 1 after any failure of the restore."""
     try:
-        site.pause_workers()
-        _restore(session, chosen, request, directory)
-    except OperationAborted:
-        site.resume()
-        raise
-    site.restart_applications()
-    session.console.say(f"The site now has the data from {request.directory}.")
+        yield
+    except UsageError as error:
+        if request.deploy.safe_defaults:
+            raise
+        raise OperationAborted(str(error)) from None
 
 
 def _run_script(machine: Machine, script: str, failure: str) -> str:
@@ -231,7 +274,7 @@ def _check_migrations(machine: Machine, files: dict[str, Path]) -> None:
 def _compare_migrations(
     path: Path, applied: set[tuple[str, ...]], in_code: set[tuple[str, ...]]
 ) -> None:
-    in_backup = _read_migrations(path)
+    in_backup = _read(path, _list_migrations)
     if missing := (applied & in_code) - in_backup:
         raise OperationAborted(
             f"{path} is missing migrations that the running code needs: "
@@ -263,24 +306,9 @@ def _restore_options(request: ImportRequest) -> list[str]:
         "--hold-tasks": request.hold_tasks,
         "--run-tasks": request.run_tasks,
         "--allow-no-undo": request.allow_no_undo,
-        "--yes": request.assume_yes,
     }
     options = [f"--exclude={alias}" for alias in request.excluded_aliases]
     return options + [flag for flag, is_given in flags.items() if is_given]
-
-
-def _restore(session: Session, machine: Machine, request: ImportRequest, directory: str) -> None:
-    """Run the `raftctl restore` of any release, with its own questions and defaults."""
-    options = _restore_options(request)
-    with errors_of(machine.node):
-        arguments = ["raftctl", "restore", directory, "--all", "--timeout=30", *options]
-        status = manage.run_on(session, machine, arguments)
-        machine.call(transfers.delete, directory)
-    if status:
-        raise OperationAborted(
-            "The import did not complete, for the reason shown above. To complete it, run the "
-            "command again."
-        )
 
 
 def _upload_all(machine: Machine, files: dict[str, Path], dialog: Dialog) -> str:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.fileio import durable
+from raftdjango.hosting.deploy.environment import site_label
 
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.config import Config
@@ -24,12 +25,6 @@ def site_directory(config: Config) -> Path:
     if not data_home.is_absolute():
         data_home = Path.home() / ".local/share"
     return data_home / "raftdjango" / site_label(config)
-
-
-def site_label(config: Config) -> str:
-    """Return a name that tells production from staging, which often has the same `NAME`."""
-    qualifier = config.domains[0] if config.domains else os.environ.get("DJANGO_SETTINGS_MODULE")
-    return "-".join(filter(None, [config.name, qualifier]))
 
 
 def create_site_directory(config: Config) -> Path:

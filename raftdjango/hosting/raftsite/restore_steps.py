@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from raftdjango.hosting.deploy import environment, preflight
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.deployment import deploy
+from raftdjango.hosting.deploy.hold_text import report_hold
 from raftdjango.hosting.deploy.remote import inspection, pausing, resuming, visitors
 from raftdjango.hosting.deploy.remote.releases import RETRY_ADVICE
 from raftdjango.hosting.raftsite.relay import run_raftctl
@@ -48,6 +49,7 @@ def locked_machines(session: Session, request: DeployRequest) -> Iterator[list[M
         for machine in machines:
             variables = preflight.read_environment(machine, states[machine.node])
             session.console.hide(environment.secret_values(variables))
+            session.variables[machine.node] = variables
         yield machines
 
 
@@ -112,7 +114,7 @@ def start_with_data(
             f"{command_name}. '{site_command('deploy')}' would start the site without your data."
         ) from None
     try:
-        deploy(request, dialog, on_first_start=offer_to_save_secrets)
+        deploy(request, dialog, on_started=offer_to_save_secrets)
     except OperationAborted as error:
         raise OperationAborted(
             f"{error}\nThe site has your data, so continue with '{site_command('deploy')}' instead "
@@ -133,8 +135,13 @@ def restore_running_site(
     chosen: Machine,
     arguments: Sequence[str],
     dialog: Dialog,
+    *,
+    requires_fit: bool = True,
 ) -> None:
-    """Restore a site. The workers pause after the confirmation, and the web servers pause later."""
+    """Restore a site. The workers pause after the confirmation, and the web servers pause later.
+
+    With `requires_fit`, it is an error if the deployed code may not work with the restored data.
+    """
     site = PausedSite(session, machines)
     events: EventHandlers = {
         CONFIRMED_EVENT: lambda _: site.pause_workers(),
@@ -151,7 +158,7 @@ def restore_running_site(
     with dialog.working("Restarting the site's processes"):
         # Code that does not fit the data would never pass its health checks.
         site.resume_after_restore(chosen, check_health=not warning)
-    if warning:
+    if warning and requires_fit:
         raise OperationAborted(
             "The data has been restored, so don't repeat this command. However, the site may not "
             f"work yet. {warning}"
@@ -173,9 +180,10 @@ class PausedSite:
     def pause_workers(self) -> None:
         self._units = on_each(self._machines, lambda machine: machine.call(pausing.pause_workers))
 
-    def resume(self) -> None:
+    def _resume(self) -> None:
         with suppress(OperationAborted):
             on_each(self._machines, lambda machine: machine.call(pausing.resume_workers))
+        report_hold(self._machines, self._console)
 
     def hold_until_outcome(self, versions: dict[str, int]) -> None:
         """Stop the web servers too, and keep everything stopped until the outcome is known.
@@ -195,7 +203,7 @@ class PausedSite:
     def end_after_failure(self, chosen: Machine) -> str | None:
         """Resume the site if that is safe. Return what the operator needs to know."""
         if self._versions is None:
-            self.resume()
+            self._resume()
             return None
         try:
             witness, outcome = self._find_outcome(chosen, self._versions)
@@ -210,7 +218,7 @@ class PausedSite:
             return "Despite this error, all databases have been restored."
         with suppress(OperationAborted):
             on_each(self._machines, lambda machine: machine.call(resuming.set_outcome, outcome))
-        self.resume()
+        self._resume()
         if outcome == resuming.UNCHANGED:
             return None
         return (
@@ -258,32 +266,18 @@ class PausedSite:
             else:
                 machine.call(pausing.resume_workers)
 
-        self._finish(resume, f"Then run: {site_command('status')}")
+        try:
+            on_each(self._machines, resume)
+        except OperationAborted as error:
+            report_hold(self._machines, self._console)
+            raise OperationAborted(
+                f"{error}\nThe site's data has been replaced, so don't repeat this command. Fix "
+                f"the cause. Then run: {site_command('status')}"
+            ) from None
+        report_hold(self._machines, self._console)
 
     def _catches_up(self, machine: Machine) -> bool:
         assert self._versions is not None
         with suppress(OperationAborted):
             return machine.call(resuming.catch_up, self._versions, CATCH_UP_WAIT_S)
         return False
-
-    def restart_applications(self) -> None:
-        """Resume the workers, and restart web servers that have kept running during a restore."""
-
-        def restart(machine: Machine) -> None:
-            machine.call(pausing.restart_web_server)  # It has cached the ids of content types.
-            machine.call(pausing.resume_and_wait, self._units[machine.node])
-
-        self._finish(
-            restart,
-            "Then reboot the machines named above one at a time, because their processes may have "
-            "cached the previous data.",
-        )
-
-    def _finish(self, step: Callable[[Machine], None], advice: str) -> None:
-        try:
-            on_each(self._machines, step)
-        except OperationAborted as error:
-            raise OperationAborted(
-                f"{error}\nThe site's data has been replaced, so don't repeat this command. Fix "
-                f"the cause. {advice}"
-            ) from None

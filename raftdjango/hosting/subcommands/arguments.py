@@ -137,6 +137,12 @@ DEPLOY_ARGUMENTS = (
         "used multiple times.",
     ),
     Argument(
+        "--same-site",
+        action="store_true",
+        help="Use the locations of the archive and the backups although they have another "
+        "cluster's files, because this site replaces that cluster.",
+    ),
+    Argument(
         "--rolling",
         action="store_true",
         help="Keep the previous code running during the migrations, even if it may fail.",

@@ -44,6 +44,7 @@ class Deploy(Operation):
         request = make_request(
             options,
             env_file=options.env_file,
+            same_site=options.same_site,
             raftnodes_only=options.raftnodes_only,
             trust_new_hosts=options.yes,
             new_certificates=options.new_certificates,

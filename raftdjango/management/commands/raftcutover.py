@@ -18,6 +18,7 @@ from raftdjango.exceptions import ReplicationError
 from raftdjango.hosting.cutover import loading, migrating, records
 from raftdjango.hosting.deploy.remote.preloading import READY_LINE
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.site_locations import find_occupants
 from raftdjango.web.quick_exit import exit_if_safe
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
 ACTIONS: dict[str, Callable[[Any], object]] = {
     "load": loading.load_project,
+    "occupants": find_occupants,
     "reverse": migrating.reverse,
     "migrate": migrating.migrate,
     "conclude": migrating.conclude,

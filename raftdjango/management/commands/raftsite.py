@@ -62,7 +62,8 @@ SUBCOMMANDS: dict[str, tuple[str, list[Argument]]] = {
             NEWEST_FILES,
             EXCLUDE,
             HOLD_TASKS,
-            *deploy_arguments("--env", "--env-file", "--skip", "--allow-downtime", "--yes"),
+            *deploy_arguments("--env", "--env-file", "--skip", "--allow-downtime", "--same-site"),
+            *deploy_arguments("--yes"),
         ],
     ),
     "backup": (
@@ -165,6 +166,7 @@ def _import(session: Session, terminal: Terminal, options: Namespace) -> None:
             copied_variables=options.copied,
             env_file=options.env_file,
             skipped_nodes=options.skipped,
+            same_site=options.same_site,
             allow_downtime=options.allow_downtime,
             trust_new_hosts=options.yes,
         ),
@@ -172,6 +174,7 @@ def _import(session: Session, terminal: Terminal, options: Namespace) -> None:
         may_replace=options.replace,
         may_mix_runs=options.newest_files,
         hold_tasks=options.hold_tasks,
-        assume_yes=options.yes,
+        run_tasks=not options.hold_tasks,
+        allow_no_undo=options.yes,
     )
     import_backup(session, request, terminal)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
+import subprocess
+import sys
 import time
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -28,6 +31,13 @@ def problem(cluster, words):
     return next((text for text in texts if words in text), "")
 
 
+def find_occupants(cluster):
+    """Ask a machine which other clusters have data in its archive, as a deploy does."""
+    command = [sys.executable, "-m", "django", "raftcutover", "occupants"]
+    output = subprocess.check_output(command, input=b'["ARCHIVE"]', env=cluster.environment("n1"))
+    return [item["cluster"] for item in json.loads(output)["result"] if item["has_data"]]
+
+
 def restart(cluster):
     """Restart the node so that it checks the other timelines.
 
@@ -47,6 +57,7 @@ def test_advice_resolves_empty_cluster_and_shared_archive_problems(tmp_path):
         site.worker("n1").call("create_item", "real")
         own = archived(site, "n1", directory)
 
+        assert (find_occupants(site), find_occupants(new)) == ([], [own.cluster_id.hex()[:8]])
         new.start()
         wait_until(lambda: new.await_status("n1")["archive"]["scanned"], "the archive's scan")
         assert restore_advice({"default": new.await_status("n1")})

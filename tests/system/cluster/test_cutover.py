@@ -2,15 +2,20 @@
 
 import json
 import secrets
+import shlex
 import signal
 import subprocess
 import sys
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
+from raftdjango.hosting.deploy.remote.cutover import describe_restore_points
 from raftdjango.hosting.deploy.remote.cutover_command import HAS_APPLIED_SCRIPT
 from raftdjango.hosting.deploy.remote.preloading import PreloadedProcess
+from raftdjango.ops.subcommands.site_restore import RESTORE_SITE
+from tests.raftdjango.cli.script import parse
 from tests.support.harness import STEADY, Cluster, WorkerError
 from tests.support.waiting import TIMEOUT_S, wait_until
 
@@ -62,6 +67,14 @@ def new_job(*, is_backward=False, **fields):
         "retired": [secrets.token_hex(6)],
         **fields,
     }
+
+
+def restore_as_advised(cluster, result):
+    """Run the part of the advised `raftdjango restore` that runs on a machine."""
+    site = SimpleNamespace(command=lambda arguments: f"raftdjango {arguments}")
+    advice = describe_restore_points(site, result)[0]
+    options = parse(*shlex.split(advice.partition("run: raftdjango")[2]))
+    cluster.raftctl(options.node or "n1", RESTORE_SITE, "--undo", *options.undo, "--yes")
 
 
 def has_applied(database, index):
@@ -205,8 +218,7 @@ def test_a_half_migrated_site_can_be_restored_from_its_backup(cluster):
     assert result["fit"] == "neither"
     assert worker.call("prices") == [[500], [5]]
     assert_retired(cluster, old)
-    point = result["restore_points"]["default"]
-    cluster.raftctl(point["node"], "restore", point["source"], "--database=default", "--yes")
+    restore_as_advised(cluster, result)
     worker.call("raftcutover", "reinstate", old)
     assert worker.call("prices") == [[5], [5]]
     assert_in_service(cluster, old)
@@ -293,9 +305,9 @@ def test_an_archive_replaces_the_backup(archived):
     wait_until(lambda: archived.await_status("n1")["archive"]["complete_since"], "a base backup")
 
     job = new_job()
-    point = worker.call("raftcutover", "migrate", job)["restore_points"]["default"]
+    result = worker.call("raftcutover", "migrate", job)
 
-    assert point["node"] is None
-    archived.raftctl("n1", "restore", point["source"], "--database=default", "--yes")
-    assert worker.call("prices") == [[5], [500]]
+    assert result["restore_points"]["default"]["node"] is None
+    restore_as_advised(archived, result)
+    assert worker.call("prices") == [[5], [5]]
     assert archived.worker("n1", RAFTDJANGO_RELEASE=job["release"]).call("visit")["is_retired"]

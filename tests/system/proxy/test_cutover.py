@@ -6,9 +6,11 @@ Each request either reaches the application exactly once, or gets the maintenanc
 import json
 import select
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import pytest
 
+from raftdjango.hosting.deploy.remote import holding, probes
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.proxy.conftest import both_versions
 
@@ -94,3 +96,63 @@ def test_a_booting_machine_prefers_a_peer_until_it_is_known_to_be_up_to_date(sta
     n1.proxy.up_to_date_file.unlink()
     n2.caddy.kill()
     assert n1.echo()["node"] == "n1"
+
+
+def as_site(machine):
+    """Return what the code that runs on a machine needs to know about it."""
+    proxy_file = machine.holding.with_name("caddy.json")
+    return SimpleNamespace(
+        node=machine.node,
+        holding_file=machine.holding,
+        access_log_file=machine.proxy.access_log_file,
+        proxy_file=proxy_file,
+        check_headers={},
+    )
+
+
+def test_a_lagging_machine_holds_requests_until_a_peer_serves(start, monkeypatch):
+    def ask_proxy(site, path):
+        answers.append(n1.request(path).status)
+        return probes.Response(answers[-1], b"")
+
+    n1, n2 = start(2, hold_s=int(TIMEOUT_S))
+    answers = []
+    monkeypatch.setattr(probes, "_ask_proxy", ask_proxy)
+    monkeypatch.setattr(holding, "POLL_INTERVAL_S", 0.01)
+    hold(n1)
+    hold(n2)
+    with closing(n1.connect()) as connection, holding.until_a_peer_serves(as_site(n1)):
+        connection.request("POST", "/pay", "order")
+        wait_until(lambda: len(answers) > 3, "several attempts to find a peer")
+        assert n1.holding.exists()
+
+        n2.maintenance.unlink()
+        n2.holding.unlink()
+
+        assert json.load(connection.getresponse())["node"] == "n2"
+    assert n1.maintenance.exists()
+
+
+@both_versions
+def test_the_requests_that_a_hold_has_failed_are_counted(start):
+    (machine,) = start(1, hold_s=1, access_log=True)
+    site = as_site(machine)
+
+    def wait_for_log(path):
+        wait_until(lambda: path in site.access_log_file.read_text(), f"{path} in the access log")
+
+    machine.request("/crash")
+    wait_for_log("/crash")
+    holding.record_start(site)
+    hold(machine)
+    assert machine.request("/pay", "order").status == 503
+    machine.maintenance.unlink()
+    machine.holding.unlink()
+    machine.echo()
+    holding.record_end(site)
+    machine.request("/busy")
+    wait_for_log("/busy")
+
+    report = holding.report(site)
+    assert (report["limit_s"], report["error_count"]) == (1, 1)
+    assert holding.report(site) is None

@@ -56,6 +56,7 @@ standby.py        a second proxy, which serves while the first one restarts or r
 acme.py           obtains the certificates for the domains, and then opens port 443
 static.py         the links to the static files of the retained releases
 visitors.py       keeps visitors away from a web server that restarts
+holding.py        ends a hold once a peer serves, and measures what the hold has cost visitors
 activation.py     switches the machine to a release, and back if the release does not start
 cutover.py        stops the machine's code for a cutover, and starts the code that fits afterwards
 cutover_command.py  runs the steps of a cutover that need the project's code

@@ -39,6 +39,23 @@ def read(site: Site, options: list[str]) -> list[LogEntry]:
         return list(islice(recent, inspection.PAGE_SIZE))
 
 
+def count_errors(site: Site, start_s: float, end_s: float) -> int:
+    """Return how many of the requests that were running between two Unix times got an error."""
+    with ExitStack() as cleanup:
+        lines = _lines_after(_open_files(site, int(start_s), cleanup), "")
+        return sum(_has_failed_between(line, start_s, end_s) for _, line in lines)
+
+
+def _has_failed_between(line: bytes, start_s: float, end_s: float) -> bool:
+    if b'"status":5' not in line:  # This is much faster than parsing the whole log.
+        return False
+    try:
+        fields = json.loads(line)
+        return bool(start_s <= fields["ts"] <= end_s + fields["duration"])
+    except (ValueError, KeyError, TypeError):
+        return False
+
+
 def _open_files(site: Site, since_s: int, cleanup: ExitStack) -> dict[str, IO[bytes]]:
     """Return the files by inode number, oldest first."""
     files: dict[str, IO[bytes]] = {}

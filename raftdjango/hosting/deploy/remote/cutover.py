@@ -8,6 +8,7 @@ cutover lets the watchdog or the next deploy end it, and is deleted last.
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypedDict
@@ -16,6 +17,7 @@ from . import (
     activation,
     cutover_command,
     durable,
+    holding,
     probes,
     proxy,
     proxy_config,
@@ -35,11 +37,13 @@ if TYPE_CHECKING:
 
     from raftdjango.migration_analysis.reports import Step
 
-    from .cutover_command import CutoverJob, CutoverResult
+    from .cutover_command import CutoverJob, CutoverRestorePoint, CutoverResult
     from .records import Release
     from .site import Site
 
 PARTIAL_STEP_RECORD = "partial-migration"
+UNDO_POINT = re.compile(r"(?<=^--as-of=)\d+|\d{8}T\d{12}(?=\.sqlite3$)")
+"""Finds the log index, or the timestamp of an undo backup, in the source of a restore point."""
 NON_ATOMIC_ADVICE = (
     "A non-atomic migration may be partly applied. A deploy would repeat that part, and a rollback "
     "would not undo it. Unless that is harmless, restore the data first."
@@ -158,7 +162,8 @@ def _find_result(site: Site, record: Record) -> CutoverResult:
     if not record["is_stopped"]:
         return {"fit": Fit.PREVIOUS, "restore_points": {}}
     try:
-        return cutover_command.conclude(site, record["job"])
+        with holding.until_a_peer_serves(site):
+            return cutover_command.conclude(site, record["job"])
     except StepFailed as error:
         problem = (
             f"{error}\nThe machine serves no visitors itself, and keeps trying. Make sure that its "
@@ -206,20 +211,35 @@ def _describe_failure(site: Site, record: Record, result: CutoverResult, error: 
 
 
 def describe_restore_points(site: Site, result: CutoverResult) -> list[str]:
-    """Return a sentence for each restore point, with the command that restores it."""
-    sentences = []
-    for alias, point in result["restore_points"].items():
-        arguments = shlex.join([point["source"], f"--database={alias}"])
-        # Unlike `raftdjango restore`, this can read a file on a machine, for one database.
-        node_option = f"--node {point['node']} " if point["node"] else ""
-        command = site.command(f"manage {node_option}raftctl restore {arguments}")
-        sentences.append(f"To restore {alias} to its state before this cutover, run: {command}")
-    if sentences:
-        sentences.append(
-            f"A restore stops the new release, so run '{site.command('rollback')}' or deploy again "
-            "afterwards."
-        )
-    return sentences
+    """Return the sentences that say how to restore the databases that a cutover has migrated."""
+    points = result["restore_points"]
+    if not points:
+        return []
+    node = next(filter(None, (point["node"] for point in points.values())), None)
+    # Unlike a restore point, `--undo` names an exact state, and keeps the other databases.
+    words = ["--undo"]
+    for alias, point in points.items():
+        if not (match := UNDO_POINT.search(point["source"])):
+            return [_describe_backups_of_07(points, node)]
+        words.append(f"{alias}:{match[0]}")
+    if node:
+        words += ["--node", node]
+    return [
+        f"To restore the data to its state before this cutover, run: "
+        f"{site.command(f'restore {shlex.join(words)}')}",
+        f"A restore stops the new release, so run '{site.command('rollback')}' or deploy again "
+        "afterwards.",
+    ]
+
+
+def _describe_backups_of_07(points: dict[str, CutoverRestorePoint], node: str | None) -> str:
+    # `raftdjango restore` cannot read the directory in which release 0.7 stores them.
+    sources = [f"{point['source']} ({alias})" for alias, point in points.items()]
+    return (
+        "To restore the data from before this cutover, stop the web servers and workers on all "
+        f"machines. Then pass each of these to 'raftctl restore' on {node}, together with "
+        f"--database: {', '.join(sources)}"
+    )
 
 
 def finish(site: Site) -> None:

@@ -63,7 +63,7 @@ class CutoverRestorePoint(TypedDict):
     """The state of a database before a cutover."""
 
     source: str
-    """The argument for `raftctl restore`."""
+    """`--as-of=INDEX`, or the path of a backup."""
     node: str | None
     """The machine that has the backup, or None if the archive has the data."""
 

@@ -15,9 +15,9 @@ import threading
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
-from . import probes, services, visitors, workers
+from . import holding, probes, services, visitors, workers
 from .services import StartedUnit
-from .system import progress, run
+from .system import progress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -118,13 +118,6 @@ def resume_workers(site: Site) -> None:
         _resumers.pop().communicate()
 
 
-def restart_web_server(site: Site) -> None:
-    """Restart the web server if it is running."""
-    if units_to_restart(site, [site.web_unit]):
-        progress("Restarting the web server.")
-        run(["systemctl", "restart", site.web_unit])
-
-
 def resume_and_wait(site: Site, paused_units: list[str]) -> None:
     """Start the units that have been paused, and wait until they and the web server work."""
     was_held = site.restoring_file.exists()
@@ -136,6 +129,7 @@ def resume_and_wait(site: Site, paused_units: list[str]) -> None:
         web = StartedUnit(site.web_unit)
         web.check()
         web.wait(site, "The web server", lambda: _web_problem(site))
+    holding.record_end(site)
     workers.wait_until_working(site, [StartedUnit(unit) for unit in paused_units])
 
 

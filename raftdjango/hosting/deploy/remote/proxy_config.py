@@ -47,15 +47,27 @@ def restrict(text: str, kept_domains: Sequence[str], *, serve_https: bool) -> st
     return json.dumps(config, indent=2) + "\n"
 
 
+def hold_time(text: str) -> int | None:
+    """Return how many seconds a configuration holds a request, or None if it cannot hold any."""
+    for options in _hold_options(_apps(text)):
+        return int(options["try_duration"].removesuffix("s"))
+    return None
+
+
 def with_hold_time(text: str, hold_s: int) -> str:
     """Return a configuration that holds a request for up to `hold_s` seconds during a cutover."""
     apps = _apps(text)
-    for handler in _objects_in(apps):
-        if handler.get("rewrite", {}).get("uri") == f"{HOLD_PATH}?":
-            handler["load_balancing"]["try_duration"] = f"{hold_s}s"
+    for options in _hold_options(apps):
+        options["try_duration"] = f"{hold_s}s"
     if apps == _apps(text):
         return text
     return json.dumps(json.loads(text) | {"apps": apps}, indent=2) + "\n"
+
+
+def _hold_options(apps: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    for handler in _objects_in(apps):
+        if handler.get("rewrite", {}).get("uri") == f"{HOLD_PATH}?":
+            yield handler["load_balancing"]
 
 
 def is_for_current_caddy(text: str | None) -> bool:

@@ -16,10 +16,9 @@ from __future__ import annotations
 
 import json
 import shlex
-import threading
 from typing import TYPE_CHECKING
 
-from . import commands, durable, pausing, services, visitors
+from . import commands, durable, holding, pausing, services, visitors
 from .site import UNIT_DIRECTORY
 from .system import progress
 
@@ -31,8 +30,6 @@ UNCHANGED = "unchanged"
 INCOMPLETE = "incomplete"
 UNATTENDED_WAIT_S = 600
 """This is less than the time for which the next command waits for the deploy lock."""
-PEER_START_S = 10
-"""The time in which a machine that has the restored data normally starts its web server."""
 
 
 def hold_visitors(site: Site, finish_s: int) -> None:
@@ -83,14 +80,8 @@ def find_outcome(site: Site, versions: dict[str, int], wait_s: int) -> str:
 
 def catch_up(site: Site, versions: dict[str, int], wait_s: int) -> bool:
     """Wait for the data of a restore that has succeeded, and return whether it has arrived."""
-    # Without the hold, the proxy of a machine in maintenance passes its visitors to a peer.
-    timer = threading.Timer(PEER_START_S, durable.remove, [site.holding_file])
-    timer.start()
-    try:
+    with holding.until_a_peer_serves(site):
         return find_outcome(site, versions, wait_s) == RESTORED
-    finally:
-        timer.cancel()
-        timer.join()
 
 
 def set_outcome(site: Site, outcome: str) -> None:

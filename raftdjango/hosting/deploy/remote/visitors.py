@@ -16,7 +16,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Self
 
-from . import durable, probes, proxy_config, releases, services
+from . import durable, holding, probes, proxy_config, releases, services
 from .system import progress, read_text, try_run
 
 if TYPE_CHECKING:
@@ -58,6 +58,7 @@ def time_in_service_s(site: Site) -> float | None:
 
 def hold(site: Site) -> None:
     """Make new requests wait. After a reboot, the machine is in maintenance instead."""
+    holding.record_start(site)
     durable.write_text(site.holding_file, "")
     if not is_in_maintenance(site):
         durable.write_text(site.maintenance_file, "")
@@ -90,12 +91,14 @@ def admit(site: Site) -> None:
     for path in (site.drain_file, site.maintenance_file, site.holding_file, site.restoring_file):
         if path.exists():
             durable.remove(path)
+    holding.record_end(site)
 
 
 def close(site: Site, problem: str) -> None:
     """Send visitors to a peer or the maintenance page. The alert service reports the problem."""
     durable.write_text(site.maintenance_file, problem, mode=0o640, group_of=site.name)
     durable.remove(site.holding_file)
+    holding.record_end(site)
 
 
 def is_in_maintenance(site: Site) -> bool:

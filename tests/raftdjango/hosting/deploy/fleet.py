@@ -43,6 +43,7 @@ from raftdjango.hosting.deploy.remote import (
     cutover,
     cutover_command,
     durable,
+    holding,
     installed,
     network,
     pausing,
@@ -100,6 +101,7 @@ REAL_CALLS = {
     cutover_command.migrate,
     cutover_command.record_skipped,
     cutover_command.reinstate,
+    holding.report,
     installed.find_code,
     installed.find_other_sites,
     installed.find_versions,
@@ -243,6 +245,8 @@ class Host:
         try:
             if function in REAL_CALLS or function in self.fleet.probe_calls:
                 return json.loads(json.dumps(function(self.site, *args, **kwargs)))
+            if function == cutover_command.call:
+                return self.find_occupants(*args)
             return getattr(self, function.__name__)(*args)
         except (system.StepFailed, OSError) as error:
             raise OperationAborted(str(error)) from None
@@ -358,6 +362,12 @@ class Host:
         assert CELERY not in self.running
         assert not self.site.holding_file.exists()
         self.fleet.schema.preloaded = (self.node, job["id"])
+
+    def find_occupants(self, release_id, action, settings, failure):
+        assert action == "occupants"
+        if self.fleet.occupants is None:
+            raise system.StepFailed("Access denied.")
+        return [item for item in self.fleet.occupants if item["setting"] in settings]
 
     def check_bucket(self, release, timeout_s):
         pass
@@ -603,6 +613,8 @@ class Fleet:
         self.raftnode_code = None
         """The code that the next release's raftnode uses. With None, each release restarts it."""
         self.problems = []
+        self.occupants = []
+        """The other clusters in the archive and the backups. None if those cannot be read."""
         self.reported_versions = {}
         self.now = 0
         self.on_step = lambda kind: None
@@ -830,7 +842,7 @@ class Fleet:
             self.network.resolve,
             self.network.contact,
         }
-        clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._sleep)
+        clock = SimpleNamespace(monotonic=lambda: self.now, time_ns=lambda: 0, sleep=self._sleep)
         checkout = SimpleNamespace(root=Path(), project_directory=Path(), describe=lambda: "code")
         replacements = {
             # Without `subprocess`, no path through the code can run a program on this computer.
@@ -898,6 +910,12 @@ class Fleet:
                 "time": clock,
                 "_findings": {},
                 "_read_process_file": lambda site, name: self.current.proc_files.get(name, ""),
+            },
+            holding: {
+                "time": clock,
+                "until_a_peer_serves": lambda site: nullcontext(),  # It would start a thread.
+                "_began_at": {},
+                "_ended_at": {},
             },
             bundle: {"pack": lambda script: b""},
             cutover: {"progress": self._progress},

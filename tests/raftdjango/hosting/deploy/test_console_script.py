@@ -1,58 +1,21 @@
 """The safe defaults of `raftdjango deploy` and `raftdjango rollback`, on simulated machines."""
 
-import io
-from types import SimpleNamespace
+import shlex
 from unittest import mock
 
 import pytest
-from django.core.management.base import BaseCommand
 
 from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.parser import Parser
+from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import proxy
 from raftdjango.hosting.deploy.remote.system import StepFailed
-from raftdjango.hosting.raftsite.downloads import default_secrets_path
-from raftdjango.management.terminal import Terminal
+from raftdjango.hosting.raftsite.downloads import default_secrets_path, save_secrets
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
 from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB, Interrupted
-
-
-class Operator:
-    """A user of the console script. The site is staging, so that advice must name it."""
-
-    def __init__(self, fleet, monkeypatch):
-        self.fleet = fleet
-        self._monkeypatch = monkeypatch
-        monkeypatch.setenv("RAFTDJANGO_SITE_OPTION", "--site staging")
-        monkeypatch.setenv("XDG_DATA_HOME", str(fleet.directory / "data"))
-        monkeypatch.setenv("HOME", str(fleet.directory / "home"))
-
-    def release(self, version, **variables):
-        """Deploy a version with changed variables, and return its id."""
-        for name, value in variables.items():
-            self._monkeypatch.setenv(name, value)
-        return self.fleet.deploy(version, copied_variables=list(variables))["release"]
-
-    def type(self, line, *answers):
-        """Run a command, on a terminal if there are answers, and return its output."""
-        name, *words = line.split()
-        options = Parser(COMMANDS[name]).parse(words)
-        output = io.StringIO()
-        command = BaseCommand(stdout=output, stderr=output)
-        terminal = Terminal(command, wants_json=False, assume_yes=options.yes)
-        with (
-            mock.patch("sys.stdin", SimpleNamespace(isatty=lambda: bool(answers))),
-            mock.patch("builtins.input", side_effect=answers),
-        ):
-            COMMANDS[name].module.run(SimpleNamespace(terminal=terminal), options)
-        return output.getvalue()
-
-    def values(self, name):
-        """Return the values that a variable has in the running services."""
-        hosts = self.fleet.hosts.values()
-        texts = [host.environments[unit] for host in hosts for unit in host.running]
-        return {parse_env_file(text, "").get(name) for text in texts}
+from tests.raftdjango.hosting.deploy.operator import Operator
 
 
 @pytest.fixture
@@ -89,9 +52,32 @@ def test_revoked_key_does_not_come_back(operator, code):
 def test_changed_key_causes_a_reminder_to_save_the_secrets(operator, monkeypatch):
     operator.release(1, KEY="revoked")
     monkeypatch.setenv("KEY", "valid")
-    reminder = "KEY. To update your saved copy, run: raftdjango secrets --site staging"
-    assert reminder in operator.type("deploy --env KEY")
-    assert "saved copy" not in operator.type("deploy --env KEY")
+    output = operator.type("deploy --env KEY")
+    assert "have changed: KEY." in output
+    assert output.endswith("run: raftdjango secrets --site staging\n")
+    assert "secrets" not in operator.type("deploy --env KEY")
+
+
+@pytest.mark.parametrize("name", [None, "my site.env"], ids=["default file", "chosen file"])
+def test_outdated_secrets_are_saved_again_on_request(operator, monkeypatch, tmp_path, name):
+    operator.release(1, KEY="revoked")
+    config = operator.fleet.config
+    path = tmp_path / name if name else default_secrets_path(config)
+    installed = parse_env_file(operator.fleet.hosts["n1"].site.env_file.read_text(), "")
+    save_secrets(config, Console(Dialog()), {"n1": installed}, name and path)
+    assert "secrets" not in operator.type("deploy")
+
+    monkeypatch.setenv("KEY", "valid")
+    advice = f"raftdjango secrets --site staging {shlex.quote(str(path))}\n"
+    assert operator.type("deploy --env KEY --yes", "y").endswith(advice)
+    assert operator.type("deploy", "n").endswith(advice)
+    assert "revoked" in path.read_text()
+    operator.type("deploy", "y")
+    assert "valid" in path.read_text()
+
+    operator.type("rollback --unset-env KEY", "y", "y")
+    assert "valid" not in path.read_text()
+    assert "secrets" not in operator.type("deploy")
 
 
 def test_only_named_variables_and_the_settings_module_are_reverted(operator):

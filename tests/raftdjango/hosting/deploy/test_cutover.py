@@ -146,7 +146,7 @@ def test_maintenance_lasts_until_some_code_works(fleet, fault, recovery):
         fleet.hosts["n2"].power_off()
         fleet.hosts["n2"].boot()
         assert states(fleet) == {"maintenance"}
-    assert "restore --as-of=7" in fleet.hosts["n1"].site.maintenance_file.read_text()
+    assert " --undo default:7" in fleet.hosts["n1"].site.maintenance_file.read_text()
 
     fleet.schema.failing_migration = None
     if recovery == "deploy":
@@ -163,7 +163,7 @@ def test_old_code_does_not_start_unasked_on_a_partly_applied_migration(fleet):
     with pytest.raises(OperationAborted, match="a rollback would not undo it"):
         fleet.deploy(2, schema=1)
     # The second attempt's own restore point already contains a part of the migration.
-    with pytest.raises(OperationAborted, match=r"(?s)--as-of=8.*An earlier cutover.*--as-of=7"):
+    with pytest.raises(OperationAborted, match=r"(?s)default:8.*An earlier cutover.*default:7"):
         fleet.deploy(2, schema=1)
     with pytest.raises(OperationAborted, match=r"migration shop\.1 failed.*--keep-migrations"):
         fleet.deploy(2, release="previous", reverse_migrations=True)

@@ -221,7 +221,7 @@ def test_site_is_not_started_on_an_empty_cluster_if_the_archive_has_data(new_fle
             fleet.on_step = lose_status_after_migrating
 
     fleet.on_step = watch
-    with pytest.raises(OperationAborted, match="Restore the archive"):
+    with pytest.raises(OperationAborted, match=r"raftdjango restore .*latest"):
         fleet.deploy(1)
     assert not any(WEB in host.starts for host in fleet.hosts.values())
 
@@ -238,7 +238,7 @@ def test_new_cluster_gets_time_to_scan_its_archive(new_fleet, monkeypatch):
         return {"default": get_statuses(release)["default"] | {"archive": archive}}
 
     monkeypatch.setattr(host, "get_statuses", scan_slowly)
-    with pytest.raises(OperationAborted, match="Restore the archive"):
+    with pytest.raises(OperationAborted, match=r"raftdjango restore .*latest"):
         fleet.deploy(1)
 
 

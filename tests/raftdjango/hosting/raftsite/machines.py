@@ -43,6 +43,11 @@ commands.process_options = lambda user, cwd, environment: {"env": os.environ | e
 inspection.PAGE_SIZE = 2
 probes.web_status = lambda site: "ok"
 probes.is_serving = lambda site: True
+def has_peer(site):
+    with open(root / "peer-checks", "a") as file:
+        file.write("check\\n")
+    return (root / "has-peer").exists()
+probes.has_peer = has_peer
 probes.raftnode_problem = lambda site: system.read_text(root / "states/shop-raftnode.service")
 survey.get_state = lambda site, packages: {"env_file": system.read_text(site.env_file)}
 """
@@ -149,6 +154,7 @@ def compiled_bundle(pack=bundle.pack):
 
 
 def start_hosts(directory, monkeypatch, cleanup, count=2):
+    monkeypatch.setenv("XDG_DATA_HOME", str(directory / "data"))
     client = configure_client(directory, monkeypatch)
     (client / "trust.conf").write_text("StrictHostKeyChecking accept-new\n")
     key = paramiko.ECDSAKey.generate()

@@ -1,20 +1,30 @@
 import json
+import re
+import shlex
 import sqlite3
 from contextlib import closing
 
 import pytest
+from django.contrib.sessions.backends.db import SessionStore
+from django.core import signing
 from django.core.management import CommandError, call_command
 from django.db import connection
+from django_celery_beat.models import IntervalSchedule, PeriodicTask
 
 from raftdjango.hosting.cutover import records
 from raftdjango.hosting.raftsite import importing, restore_steps
+from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.cli.script import raftdjango
+from tests.raftdjango.hosting.raftsite import restore_script
 from tests.raftdjango.hosting.raftsite.machines import run
+from tests.raftdjango.hosting.raftsite.restore_script import AFTER
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("ssh")
 
 MIGRATIONS = [["shop", "0001"], ["shop", "0002"]]
+RESTORE = "restore default.sqlite3 --run-tasks --allow-no-undo"
 
 
 @pytest.fixture
@@ -33,10 +43,18 @@ def execute(backup, *statement):
         database.execute(*statement)
 
 
+def install(hosts, outcome="restored", **options):
+    migrations = json.dumps({"applied": {"default": MIGRATIONS}, "in_code": MIGRATIONS})
+    first_line = (
+        f"[ $1 = shell ] && echo '{migrations}' && exit\n"
+        '[ $2 = restore-site ] && echo "restore $(ls $5) $6 $7"'
+    )
+    restore_script.install(hosts, outcome, first_line=first_line, **options)
+
+
 @pytest.fixture(autouse=True)
 def site(hosts, monkeypatch):
-    migrations = json.dumps({"applied": {"default": MIGRATIONS}, "in_code": MIGRATIONS})
-    hosts[0].on_manage(f"[ $1 = shell ] && echo '{migrations}' || echo $2 $(ls $3) $6")
+    install(hosts)
 
     def deploy(request, dialog, **options):
         dialog.say("raftnodes" if request.raftnodes_only else "deploy")
@@ -45,19 +63,21 @@ def site(hosts, monkeypatch):
 
 
 def steps(capfd):
-    return [line for line in capfd.readouterr().out.splitlines() if line.islower()]
+    lines = map(str.strip, capfd.readouterr().out.splitlines())
+    return [line for line in lines if re.fullmatch("raftnodes|deploy|restore .*", line)]
 
 
 def test_a_new_site_starts_only_after_a_successful_restore(hosts, backup, capfd):
     hosts[1].go_down()
     (hosts[0].root / "units/shop-web.service").unlink()
-    run("import", backup, "--skip=n2")
-    assert steps(capfd) == ["raftnodes", "restore default.sqlite3", "deploy"]
-    hosts[0].on_manage("exit 1")
-    with pytest.raises(CommandError, match="did not complete"):
+    run("import", backup, "--yes", "--skip=n2")
+    assert steps(capfd) == ["raftnodes", RESTORE, "deploy"]
+    hosts[0].on_manage("exit 2")
+    with pytest.raises(CommandError, match="does not have your data") as failure:
         run("import", backup, "--skip=n2")
+    assert failure.value.returncode == 1
     assert steps(capfd) == ["raftnodes"]
-    assert not hosts[0].transfers()
+    wait_until(lambda: not hosts[0].transfers(), "the upload to be deleted")
 
 
 def test_import_is_repeated_if_the_machines_could_not_be_set_up(hosts, backup, monkeypatch, capfd):
@@ -69,29 +89,22 @@ def test_import_is_repeated_if_the_machines_could_not_be_set_up(hosts, backup, m
         patch.setattr(restore_steps, "deploy", fail)
         with pytest.raises(CommandError, match=r"Fix the cause\.\n.*by repeating the import"):
             run("import", backup, "--skip=n2")
-    run("import", backup, "--skip=n2")
-    assert steps(capfd) == ["raftnodes", "restore default.sqlite3", "deploy"]
+    run("import", backup, "--yes", "--skip=n2")
+    assert steps(capfd) == ["raftnodes", RESTORE, "deploy"]
 
 
 def test_a_started_site_is_replaced_only_on_request(hosts, backup, capfd):
     with pytest.raises(CommandError, match="add: --replace"):
         run("import", backup, "--yes")
     run("import", backup, "--yes", "--replace")
-    assert steps(capfd) == ["restore default.sqlite3 --yes"]
-    for host in hosts:
-        assert host.actions() == ["kill celery", "stop celery", "restart web", "start celery"]
+    assert steps(capfd) == [RESTORE]
+    assert [host.actions() for host in hosts] == [AFTER["restored"]] * 2
 
 
-@pytest.mark.parametrize("error", [OperationAborted, KeyboardInterrupt])
-def test_workers_resume_after_a_failed_restore(hosts, backup, monkeypatch, error):
-    def restore(*arguments):
-        assert hosts[0].actions()[-1] == "stop celery"
-        raise error
-
-    monkeypatch.setattr(importing.manage, "run_on", restore)
-    with pytest.raises((CommandError, SystemExit)):
-        run("import", backup, "--replace", "--skip=n2")
-    wait_until(lambda: hosts[0].actions()[-1] == "start celery", "the worker to resume")
+def test_only_the_new_command_fails_if_the_code_may_not_fit(hosts, backup):
+    install(hosts, warning="Deploy now.")
+    run("import", backup, "--yes", "--replace", "--skip=n2")
+    assert raftdjango("import", backup, "--yes", "--replace", "--skip=n2").status == 1
 
 
 def test_stopped_code_is_not_started(hosts, backup, capfd):
@@ -99,7 +112,84 @@ def test_stopped_code_is_not_started(hosts, backup, capfd):
     hosts[1].write("var/lib/shop.maintenance", "The migration failed.")
     run("import", backup, "--yes", "--replace")
     assert "n2: This machine remains in maintenance" in capfd.readouterr().out
-    assert [host.actions()[2:] for host in hosts] == [["restart web"], []]
+    assert [host.actions()[2:] for host in hosts] == [["stop web", "restart web"], ["stop web"]]
+
+
+def add_session(backup, key):
+    data = signing.dumps({}, key=key, salt=SessionStore().key_salt, compress=True)
+    execute(backup, "CREATE TABLE django_session (session_data, expire_date)")
+    execute(backup, "INSERT INTO django_session VALUES (?, '2030-01-01')", [data])
+
+
+def answer_no(monkeypatch):
+    """Give the command a terminal, on which only the question about the key is declined."""
+    monkeypatch.setattr(Terminal, "can_ask", True)
+    monkeypatch.setattr("builtins.input", lambda prompt: "n" if "SECRET_KEY" in prompt else "y")
+
+
+@pytest.mark.parametrize("has_session", [False, True])
+def test_a_new_site_asks_for_the_key_of_its_data(hosts, backup, monkeypatch, has_session):
+    (hosts[0].root / "units/shop-web.service").unlink()
+    if has_session:
+        add_session(backup, "the-live-key")
+    monkeypatch.setenv("SECRET_KEY", "the-live-key")
+    answer_no(monkeypatch)
+
+    result = raftdjango("import", backup, "--skip=n2")
+    assert (result.status, "raftnodes" in result.stdout) == (1, False)
+    assert "add: --env SECRET_KEY" in result.stderr
+
+    assert raftdjango("import", backup, "--skip=n2", "--env", "SECRET_KEY").status == 0
+    file = hosts[0].write("saved.env", "DJANGO_SECRET_KEY=the-live-key")
+    assert raftdjango("import", backup, "--skip=n2", "--env-file", file).status == 0
+
+    monkeypatch.setenv("SECRET_KEY", "another-key")
+    result = raftdjango("import", backup, "--skip=n2", "--env", "SECRET_KEY")
+    assert result.status == int(has_session)
+
+
+def test_a_running_site_asks_if_it_has_another_key(hosts, backup, monkeypatch):
+    add_session(backup, "the-live-key")
+    answer_no(monkeypatch)
+    result = raftdjango("import", backup, "--replace", "--skip=n2")
+    assert (result.status, hosts[0].actions()) == (1, [])
+    assert "raftdjango deploy --env SECRET_KEY" in result.stderr
+
+    hosts[0].write("etc/shop.env", "SECRET_KEY=the-live-key\n")
+    assert raftdjango("import", backup, "--replace", "--skip=n2").status == 0
+
+
+def test_a_script_is_only_warned_about_the_key(hosts, backup, monkeypatch):
+    add_session(backup, "the-live-key")
+    (hosts[0].root / "units/shop-web.service").unlink()
+    hosts[0].on_manage("true")
+    result = raftdjango("import", backup, "--skip=n2")
+    assert (result.status, "logged out" in result.stderr) == (0, True)
+    answer_no(monkeypatch)
+    assert raftdjango("import", backup, "--skip=n2", "--yes").status == 0
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_only_production_gets_schedules_without_a_warning(hosts, backup, monkeypatch, is_new):
+    if is_new:
+        (hosts[0].root / "units/shop-web.service").unlink()
+    table = "django_celery_beat_periodictask"
+    execute(backup, f"CREATE TABLE {table} AS SELECT 'charge' name, 'shop.charge' task, 1 enabled")
+    arguments = ["import", backup, "--replace", "--yes", "--skip=n2"]
+    assert "charge" not in raftdjango(*arguments).stderr
+
+    monkeypatch.setattr(importing, "is_production", lambda: False)
+    result = raftdjango(*arguments)
+    assert result.status == 0
+    assert "site starts: charge." in result.stderr
+
+
+@pytest.mark.django_db(transaction=True)
+def test_the_advised_command_disables_the_schedules():
+    interval = IntervalSchedule.objects.create(every=1, period="days")
+    PeriodicTask.objects.create(name="charge", task="shop.charge", interval=interval)
+    call_command(*shlex.split(importing.DISABLE_SCHEDULES))
+    assert not PeriodicTask.objects.get().enabled
 
 
 @pytest.mark.django_db(transaction=True)
@@ -109,13 +199,13 @@ def test_the_site_keeps_its_own_retired_releases(backup, monkeypatch):
             call_command("shell", command=script)
         return json.dumps({"applied": {"default": MIGRATIONS}, "in_code": MIGRATIONS})
 
-    def restore(session, machine, arguments):
-        with closing(sqlite3.connect(f"{arguments[2]}/default.sqlite3")) as database:
+    def restore(session, machines, chosen, arguments, dialog, **options):
+        with closing(sqlite3.connect(f"{arguments[0]}/default.sqlite3")) as database:
             restored.extend(database.execute("SELECT id FROM raft_retired_release"))
 
     restored = []
     monkeypatch.setattr(importing, "_run_script", run_script)
-    monkeypatch.setattr(importing.manage, "run_on", restore)
+    monkeypatch.setattr(restore_steps, "restore_running_site", restore)
     execute(backup, "CREATE TABLE raft_retired_release AS SELECT 'running' AS id")
     records.retire(["default"], ["obsolete"], cutover="1")
     try:
@@ -175,13 +265,13 @@ def test_a_failed_preparation_prevents_the_restore(backup, hosts, capfd):
 
 def test_a_partly_replaced_backup_is_imported_on_request(backup, capfd):
     (backup / "INCOMPLETE").touch()
-    run("import", backup, "--replace", "--newest-files", "--skip=n2")
-    assert steps(capfd) == ["restore default.sqlite3"]
+    run("import", backup, "--replace", "--newest-files", "--yes", "--skip=n2")
+    assert steps(capfd) == [RESTORE]
 
 
 def test_tasks_are_held_on_request(backup, capfd):
-    run("import", backup, "--replace", "--hold-tasks", "--skip=n2")
-    assert steps(capfd) == ["restore default.sqlite3 --hold-tasks"]
+    run("import", backup, "--replace", "--hold-tasks", "--yes", "--skip=n2")
+    assert steps(capfd) == ["restore default.sqlite3 --hold-tasks --allow-no-undo"]
 
 
 def test_the_main_database_cannot_be_omitted(hosts, backup):

@@ -1,6 +1,5 @@
 """What `raftdjango restore` does around the restore, for which a script stands in here."""
 
-import json
 import re
 
 import pytest
@@ -9,42 +8,13 @@ from raftdjango.hosting.deploy import retained
 from raftdjango.hosting.raftsite import restore_steps
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import UsageError
-from raftdjango.ops.subcommands.site_restore_text import COMMITTING_EVENT, CONFIRMED_EVENT
 from raftdjango.ops.text import times
-from raftdjango.wire.relay import MESSAGE_PREFIX, QUESTION_PREFIX
 from tests.raftdjango.cli.script import parse, raftdjango
 from tests.raftdjango.hosting.raftsite.machines import NEW, OLD, SYSTEMCTL
+from tests.raftdjango.hosting.raftsite.restore_script import AFTER, CLOSED, PAUSED, install
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("ssh")
-
-PAUSED = ["kill celery", "stop celery", "stop web"]
-CLOSED = {"deploy", "maintenance"}
-AFTER = {
-    "restored": [*PAUSED, "restart web", "start celery"],
-    "unchanged": [*PAUSED, "restart web", "start celery"],
-    "incomplete": PAUSED,
-}
-
-
-def install(hosts, outcome="restored", warning=None):
-    lines = [
-        f"[ $2 = await-restore ] && echo {outcome} && exit",
-        'echo "$@"',
-        'flock -n "$MACHINE/run/shop.deploy.lock" echo unlocked',
-    ]
-    for call in (
-        ["confirm", "Replace?"],
-        ["notify", CONFIRMED_EVENT, None],
-        ["notify", COMMITTING_EVENT, {"default": 1}],
-    ):
-        lines.append(f"echo '{QUESTION_PREFIX}{json.dumps(call)}'; read -r reply")
-        lines.append('case $reply in *answer*) ;; *) echo "CommandError: $reply" >&2; exit 1; esac')
-    lines.append('cd "$MACHINE/.."; grep -l "stop shop-web" */systemctl; ls */run/*.holding')
-    report = json.dumps(["report", {"release_warning": warning}])
-    lines.append(f"[ {outcome} = restored ] && echo '{MESSAGE_PREFIX}{report}'")
-    for host in hosts:
-        host.on_manage("\n".join(lines))
 
 
 def test_workers_pause_only_after_the_confirmation(hosts, settings, monkeypatch):
@@ -68,6 +38,7 @@ def test_no_web_server_runs_while_the_databases_are_replaced(hosts):
         assert f"{host.root.name}/systemctl" in output
         assert f"{host.root.name}/run/shop.holding" in output
         assert not host.markers()
+    assert "The site has no proxy that could hold requests, so they failed for" in output
 
 
 def test_all_machines_resume_if_one_cannot_stop_its_web_server(hosts):
@@ -99,14 +70,18 @@ def test_a_lagging_machine_does_not_resume(hosts):
     assert [host.markers() for host in hosts] == [set(), CLOSED]
 
 
-def test_a_lagging_machine_leaves_its_visitors_to_the_others(hosts):
+def test_a_lagging_machine_holds_its_visitors_until_another_machine_serves(hosts):
     install(hosts[:1])
     hosts[1].on_manage(
-        'cd "$MACHINE"; for _ in $(seq 600); do [ -e run/shop.holding ] && sleep 0.1; done\n'
-        "ls run/*.holding var/lib/*.maintenance > seen; echo restored"
+        'cd "$MACHINE"; touch peer-checks\n'
+        "for _ in $(seq 600); do [ $(wc -l < peer-checks) -ge 2 ] && break; sleep 0.1; done\n"
+        "ls run/*.holding > seen; touch has-peer\n"
+        "for _ in $(seq 600); do [ -e run/shop.holding ] && sleep 0.1; done\n"
+        "ls run/*.holding var/lib/*.maintenance >> seen; echo restored"
     )
     assert raftdjango("restore", "latest", "--yes").status == 0
-    assert (hosts[1].root / "seen").read_text().split() == ["var/lib/shop.maintenance"]
+    seen = (hosts[1].root / "seen").read_text().split()
+    assert seen == ["run/shop.holding", "var/lib/shop.maintenance"]
     assert hosts[1].actions() == AFTER["restored"]
     assert not hosts[1].markers()
 

@@ -76,9 +76,10 @@ def test_full_restore_holds_a_finished_task_and_is_undone(site: QuietShop) -> No
     assert not site.heartbeats("once", site.version)
 
     with closing(Readers(site.addresses(site.hosts))) as readers:
-        site.type(None, re.search(r"raftdjango restore .*--undo.*", output)[0])
+        output = site.type(None, re.search(r"raftdjango restore .*--undo.*", output)[0])
         readers.assert_no_failures()
 
+    assert re.search(r"Requests were held for [\d.]+ seconds\. No request got an error", output)
     site.assert_tasks_run()
     assert site.heartbeats("once", site.version)
 
@@ -111,6 +112,7 @@ def test_deploy_starts_a_half_restored_site(site: QuietShop) -> None:
 def test_rollback_keeps_a_changed_key(site: QuietShop) -> None:
     site.commit_new_version()
     site.type(None, "PAYMENT_KEY=the-second-key raftdjango deploy --env PAYMENT_KEY")
+    assert "the-second-key" in (site.lab.laptop.home / SECRETS_FILE).read_text()
 
     result = site.checkout.raftdjango("rollback", "--yes")
 

@@ -118,4 +118,8 @@ def test_backup_on_the_laptop_is_imported_after_all_disks_are_lost(site: ManualS
         site.replace_with_empty_machine(host)
 
     command = printed("guides/disaster-recovery#All disks are lost", "raftdjango import")
-    site.type(None, f"{command.strip()} --run-tasks")
+    output = site.type(None, f"{command.strip()} --run-tasks")
+
+    assert "Does this site replace that cluster?" in output
+    assert "without its SECRET_KEY" not in output
+    assert "periodic tasks are enabled" not in output

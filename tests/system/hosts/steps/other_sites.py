@@ -8,7 +8,7 @@ import shlex
 
 import pytest
 
-from tests.system.hosts.host import Host
+from tests.system.hosts.host import NAS, Host
 from tests.system.hosts.procedures import DATA, ORDERS, ManualSite, printed, python, query
 from tests.system.hosts.waiting import wait_until
 
@@ -36,14 +36,30 @@ def clone(site: ManualSite, staging: Host, source: str) -> None:
     assert not query(staging, "SELECT name FROM django_celery_beat_periodictask WHERE enabled")
 
 
+def assert_import_is_refused(site: ManualSite, staging: Host) -> None:
+    """Import production's data while staging's settings still name production's directory."""
+    timelines = set(NAS.glob("archive/*/*"))
+    site.type(None, "raftdjango backup ~/staging-data")
+
+    output = site.type(None, "raftdjango import ~/staging-data --site staging", status=1)
+
+    assert "periodic tasks are enabled" in output
+    assert "Import the data without its SECRET_KEY?" in output
+    assert "Give this site its own location" in output
+    assert set(NAS.glob("archive/*/*")) == timelines
+    assert not staging.path("/etc/systemd/system/mysite-raftnode.service").exists()
+    site.checkout.run("rm -r ~/staging-data")
+
+
 def test_staging_is_created_and_refreshed_and_the_refresh_is_undone(site: ManualSite) -> None:
     staging = site.boot_spare_machine()
     checkout = site.checkout
     checkout.run("cp mysite/production.py mysite/staging.py; git add mysite/staging.py")
     machines = '"10.0.0.1", "n2": "10.0.0.2", "n3": "10.0.0.3"'
     checkout.replace("mysite/staging.py", machines, f'"{staging.address}"')
-    checkout.replace("mysite/staging.py", '"/mnt/nas"', "None")
     try:
+        assert_import_is_refused(site, staging)
+        checkout.replace("mysite/staging.py", '"/mnt/nas"', "None")
         site.type(None, printed("guides/staging#Prepare the staging settings", "deploy"))
         site.wait_until_archived()
         clone(site, staging, "From the archive")

@@ -58,7 +58,7 @@ def test_secret_is_rotated_without_a_failed_request(site: ManualSite) -> None:
         site.type(None, printed(section, "raftdjango deploy"))
         clients.assert_no_failures()
 
-    saved_secrets = (site.lab.laptop.home / "mysite-new.env").read_text()
+    saved_secrets = (site.lab.laptop.home / "mysite.env").read_text()
     for host in site.hosts:
         variables = environment(host)
         assert old_secret not in variables.values()

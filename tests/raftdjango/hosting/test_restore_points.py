@@ -1,0 +1,29 @@
+"""The backups of a cutover. tests/system/cluster/test_cutover.py restores them."""
+
+from types import SimpleNamespace
+
+from raftdjango.hosting.cutover import restore_points
+from raftdjango.hosting.deploy.remote.cutover import describe_restore_points
+
+
+def test_only_the_newest_backups_are_kept(tmp_path, monkeypatch):
+    monkeypatch.setattr(restore_points, "database_path", lambda alias: tmp_path / "db.sqlite3")
+    monkeypatch.setattr(restore_points, "_directory", lambda alias: tmp_path)
+    (tmp_path / "before-migration/default").mkdir(parents=True)
+    (tmp_path / "before-migration/default/20270101-120000-7.sqlite3").touch()
+    names = [f"before-restore-2027010{day}T{'0' * 12}.sqlite3" for day in range(2, 6)]
+    names.append("before-restore-renamed.sqlite3")
+    for name in names:
+        (tmp_path / name).touch()
+
+    restore_points.prune("default")
+
+    assert sorted(path.name for path in tmp_path.rglob("*.sqlite3")) == names[1:]
+
+
+def test_a_backup_of_release_07_is_still_named():
+    path = "/data/before-migration/default/20270101-120000-7.sqlite3"
+    result = {"restore_points": {"default": {"node": "n2", "source": path}}}
+    (advice,) = describe_restore_points(SimpleNamespace(), result)
+    assert path in advice
+    assert "stop the web servers and workers" in advice

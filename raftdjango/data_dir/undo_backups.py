@@ -29,7 +29,7 @@ def undo_backups(group_dir: Path) -> dict[Path, float]:
 
 
 def cutover_directory(database: Path, group: str) -> Path:
-    """Return the directory for the backups that a cutover makes before it migrates a database."""
+    """Return the directory in which a cutover stored its backups up to release 0.7."""
     return database.parent / "before-migration" / group
 
 

@@ -5,14 +5,13 @@ A backup is stored as an undo backup, so that `raftdjango restore --undo` can re
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from django.db import connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.data_dir import layout
+from raftdjango.data_dir.undo_backups import new_undo_backup, undo_backups
 from raftdjango.fileio import durable
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up
@@ -25,7 +24,6 @@ if TYPE_CHECKING:
 
     from raftdjango.hosting.deploy.remote.cutover_command import CutoverRestorePoint
 
-TIMESTAMP_PATTERN = f"{'[0-9]' * 8}T{'[0-9]' * 12}"
 STATUS_TIMEOUT_S = 10.0
 
 
@@ -34,17 +32,14 @@ def record(alias: str) -> CutoverRestorePoint:
     index = replication_of(connections[alias]).refresh()
     if _is_archived(alias):
         return {"node": None, "source": f"--as-of={index}"}
-    path = _directory(alias) / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
+    path = new_undo_backup(_directory(alias))
     back_up(database_path(alias), path, no_progress)
     return {"node": get_settings().node_id, "source": str(path)}
 
 
 def prune(alias: str) -> None:
-    """Delete this machine's older backups of a database."""
-    directory_of_07 = database_path(alias).parent / "before-migration" / group_of(alias)
-    backups = sorted(directory_of_07.glob("*.sqlite3"))
-    backups += sorted(_directory(alias).glob(layout.UNDO_BACKUP.format(TIMESTAMP_PATTERN)))
-    for path in backups[:-UNDO_BACKUPS_MAX]:
+    """Delete this machine's older undo backups of a database."""
+    for path in sorted(undo_backups(_directory(alias)))[:-UNDO_BACKUPS_MAX]:
         durable.remove(path)
 
 

@@ -26,16 +26,18 @@ from raftdjango.hosting.deploy.remote import commands, transfers
 from raftdjango.hosting.deploy.remote.releases import parse_json
 from raftdjango.hosting.deploy.remote.system import quote_output
 from raftdjango.hosting.raftsite import restore_steps, secret_key
+from raftdjango.manual import help_command
 from raftdjango.ops.backups.paths import database_backup_path
 from raftdjango.ops.backups.runs.catalog import Catalog
 from raftdjango.ops.backups.runs.grouping import group_into_runs
 from raftdjango.ops.backups.runs.record import read_record, size_without_record
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.restore.inert import enabled_schedules
+from raftdjango.ops.inert import enabled_schedules
 from raftdjango.ops.site_databases import excludable_aliases
 from raftdjango.ops.subcommands.backup_text import format_backup
 from raftdjango.ops.subcommands.formatting import format_size
-from raftdjango.wire.advice import is_production, site_command
+from raftdjango.ops.text.lists import format_list
+from raftdjango.wire.advice import is_production
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -49,10 +51,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-DISABLE_SCHEDULES = (
-    "shell -c 'from django_celery_beat.models import PeriodicTask, PeriodicTasks; "
-    "PeriodicTask.objects.update(enabled=False); PeriodicTasks.update_changed()'"
-)
 LIST_MIGRATIONS = """
 import json
 from django.db import connections
@@ -128,10 +126,10 @@ def _warn_about_schedules(files: dict[str, Path], console: Console) -> None:
     """Warn instead of disabling the schedules, because an import may also move a real site."""
     if not is_production() and (names := _read_from_all(files, enabled_schedules)):
         console.warn(
-            f"These periodic tasks are enabled in the data, and will run as soon as the site "
-            f"starts: {', '.join(names)}. If this site is a copy, make sure that they cannot reach "
-            "real customers. To disable all periodic tasks after the import, run:\n"
-            f"    {site_command(f'manage {DISABLE_SCHEDULES}')}"
+            "These periodic tasks are enabled in the data, and will run as soon as the site "
+            f"starts:\n{format_list(names)}\nIf they could reach real customers, disable them in "
+            "the admin after the import, or make a copy whose tasks are disabled from the start. "
+            f"For that, see '{help_command('guides/staging')}'."
         )
 
 

@@ -7,10 +7,7 @@ from raftdjango.hosting.deploy.remote.cutover import describe_restore_points
 
 
 def test_only_the_newest_backups_are_kept(tmp_path, monkeypatch):
-    monkeypatch.setattr(restore_points, "database_path", lambda alias: tmp_path / "db.sqlite3")
     monkeypatch.setattr(restore_points, "_directory", lambda alias: tmp_path)
-    (tmp_path / "before-migration/default").mkdir(parents=True)
-    (tmp_path / "before-migration/default/20270101-120000-7.sqlite3").touch()
     names = [f"before-restore-2027010{day}T{'0' * 12}.sqlite3" for day in range(2, 6)]
     names.append("before-restore-renamed.sqlite3")
     for name in names:

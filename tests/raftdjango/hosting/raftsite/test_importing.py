@@ -1,6 +1,5 @@
 import json
 import re
-import shlex
 import sqlite3
 from contextlib import closing
 
@@ -9,7 +8,6 @@ from django.contrib.sessions.backends.db import SessionStore
 from django.core import signing
 from django.core.management import CommandError, call_command
 from django.db import connection
-from django_celery_beat.models import IntervalSchedule, PeriodicTask
 
 from raftdjango.hosting.cutover import records
 from raftdjango.hosting.raftsite import importing, restore_steps
@@ -181,15 +179,7 @@ def test_only_production_gets_schedules_without_a_warning(hosts, backup, monkeyp
     monkeypatch.setattr(importing, "is_production", lambda: False)
     result = raftdjango(*arguments)
     assert result.status == 0
-    assert "site starts: charge." in result.stderr
-
-
-@pytest.mark.django_db(transaction=True)
-def test_the_advised_command_disables_the_schedules():
-    interval = IntervalSchedule.objects.create(every=1, period="days")
-    PeriodicTask.objects.create(name="charge", task="shop.charge", interval=interval)
-    call_command(*shlex.split(importing.DISABLE_SCHEDULES))
-    assert not PeriodicTask.objects.get().enabled
+    assert re.search(r"site starts:\W+charge", result.stderr)
 
 
 @pytest.mark.django_db(transaction=True)

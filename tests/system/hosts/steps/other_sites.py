@@ -30,10 +30,10 @@ def clone(site: ManualSite, staging: Host, source: str) -> None:
         block = printed(f"guides/staging#{heading}", "sudo")
         for comment, commands in re.findall(r"# (.+)\n([^#]+)", block):
             site.type(hosts[comment], commands)
-    site.type(staging, printed("guides/staging#Start the application", "PeriodicTask"))
     site.type(None, printed("guides/staging#Start the application", "deploy"))
     site.assert_has_data(staging)
-    assert not query(staging, "SELECT name FROM django_celery_beat_periodictask WHERE enabled")
+    enabled = query(staging, "SELECT name FROM django_celery_beat_periodictask WHERE enabled")
+    assert "tick" not in enabled
 
 
 def assert_import_is_refused(site: ManualSite, staging: Host) -> None:

@@ -43,5 +43,6 @@ def run(context: Context, options: Namespace) -> None:
         hold_tasks=options.hold_tasks,
         run_tasks=options.run_tasks,
         allow_no_undo=options.allow_no_undo,
+        assume_yes=options.yes,
     )
     import_backup(context.session, request, context.terminal)

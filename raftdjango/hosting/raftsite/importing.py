@@ -94,6 +94,7 @@ class ImportRequest:
     hold_tasks: bool = False
     run_tasks: bool = False
     allow_no_undo: bool = False
+    assume_yes: bool = False
 
 
 def import_backup(session: Session, request: ImportRequest, dialog: Dialog) -> None:
@@ -304,6 +305,7 @@ def _restore_options(request: ImportRequest) -> list[str]:
         "--hold-tasks": request.hold_tasks,
         "--run-tasks": request.run_tasks,
         "--allow-no-undo": request.allow_no_undo,
+        "--yes": request.assume_yes,
     }
     options = [f"--exclude={alias}" for alias in request.excluded_aliases]
     return options + [flag for flag, is_given in flags.items() if is_given]

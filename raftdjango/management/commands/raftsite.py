@@ -176,5 +176,6 @@ def _import(session: Session, terminal: Terminal, options: Namespace) -> None:
         hold_tasks=options.hold_tasks,
         run_tasks=not options.hold_tasks,
         allow_no_undo=options.yes,
+        assume_yes=options.yes,
     )
     import_backup(session, request, terminal)

@@ -99,6 +99,11 @@ def test_a_started_site_is_replaced_only_on_request(hosts, backup, capfd):
     assert [host.actions() for host in hosts] == [AFTER["restored"]] * 2
 
 
+def test_the_machine_knows_that_it_must_not_add_a_question(backup):
+    output = raftdjango("import", backup, "--yes", "--replace", "--skip=n2").stdout
+    assert "restore default.sqlite3 --yes" in output
+
+
 def test_only_the_new_command_fails_if_the_code_may_not_fit(hosts, backup):
     install(hosts, warning="Deploy now.")
     run("import", backup, "--yes", "--replace", "--skip=n2")

@@ -81,7 +81,6 @@ def test_backup_on_the_laptop_is_restored(site: ManualSite) -> None:
 
 
 def test_restored_task_is_held_and_canceled_in_the_celery_shell(site: ManualSite) -> None:
-    section = "guides/celery#Restore a backup that contains tasks"
     first = site.hosts[0]
 
     def queues(options: str) -> str:
@@ -95,10 +94,10 @@ def test_restored_task_is_held_and_canceled_in_the_celery_shell(site: ManualSite
     assert task_id not in queues("--list")
 
     for host in site.hosts:
-        site.type(host, printed(section, "systemctl stop"))
+        host.run("systemctl stop mysite-celery")
     site.type(first, printed("guides/backups#Restore a backup", "/data/backup") + " --hold-tasks")
     for host in site.hosts:
-        site.type(host, printed(section, "systemctl start"))
+        host.run("systemctl start mysite-celery")
 
     assert re.search(f"{task_id}.*dead", queues("--list"), re.IGNORECASE)
     queues("--cancel --yes")

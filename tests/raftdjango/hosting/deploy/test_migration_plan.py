@@ -289,8 +289,9 @@ def test_database_that_the_running_code_does_not_use_has_no_hazards(site):
     assert summary(site.plan(site.build(V3, aliases=aliases), aliases)) == ["0003", "!0003"]
 
 
-def test_dry_run_changes_nothing_and_queries_no_local_database(site):
+def test_dry_run_changes_nothing_and_queries_no_local_database(site, settings):
     """pytest-django rejects any query in this test."""
+    settings.MIGRATION_MODULES = {}  # The plan then begins with a migration that has no hazard.
     steps = site.plan(None).steps
     assert site.process_count == 0
     site.deploy(V1)

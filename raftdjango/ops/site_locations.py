@@ -28,7 +28,12 @@ from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, 
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.ops.backups.runs.catalog import Catalog
-from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, series_of_run, writer_of_run
+from raftdjango.ops.backups.runs.names import (
+    CLUSTER_ID_DIGITS,
+    cluster_of_run,
+    series_of_run,
+    writer_of_run,
+)
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import format_time
 
@@ -163,7 +168,7 @@ def _is_daily(file: BackupFile) -> bool:
 
 
 def _cluster_of(file: BackupFile) -> str:
-    return (series_of_run(file.run_in_name) or "").partition("-")[2]
+    return cluster_of_run(file.run_in_name)
 
 
 def _short_id(cluster_id: bytes) -> str:

@@ -131,7 +131,7 @@ def run(context: Context, options: Namespace) -> None:
         missing_rows=options.missing_rows,
         dry_run=options.dry_run,
         raftctl_options=shared,
-        site_options=_format(options, "undo", "run_tasks", "allow_no_undo"),
+        site_options=_format(options, "undo", "run_tasks", "allow_no_undo", "yes"),
         deploy=restore_options.deploy_request(context, options),
     )
     restore_site(context.session, request, context.terminal)

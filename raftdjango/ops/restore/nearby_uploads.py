@@ -28,11 +28,11 @@ from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import Replay, replay_to
 from raftdjango.ops.backups.runs.catalog import Catalog
-from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, local_cluster_id
+from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, cluster_of_run, local_cluster_id
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.reading import HistoryReader
 from raftdjango.ops.history.window import find_window
-from raftdjango.ops.restore.source import cluster_of_run, local_copy
+from raftdjango.ops.restore.source import local_copy
 from raftdjango.ops.text.times import format_time
 from raftdjango.ops.timelines.restore_points import now_ms
 from raftdjango.sql.schema import has_table

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import backed_up_aliases, get_settings, group_of
 from raftdjango.data_dir import layout
+from raftdjango.data_dir.undo_backups import UNDO_BACKUP_DAYS
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
@@ -109,6 +110,7 @@ def _parse_undo_point(text: str) -> tuple[str, Source]:
     if not file.exists():
         raise OperationAborted(
             f"Nothing was changed, because {file} does not exist. Use --node to select the machine "
-            f"that ran the restore. Each machine keeps its last {UNDO_BACKUPS_MAX} undo backups."
+            f"that ran the restore. Each machine keeps its last {UNDO_BACKUPS_MAX} undo backups, "
+            f"for about {UNDO_BACKUP_DAYS} days."
         )
     return alias, Source(file=str(file))

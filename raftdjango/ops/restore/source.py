@@ -13,7 +13,7 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import back_up_as_of, describe_skipped_files
-from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, series_of_run
+from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, cluster_of_run
 from raftdjango.ops.backups.runs.record import RunInfo, append_record, read_record
 from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.errors import OperationAborted, OutOfSpace
@@ -63,11 +63,6 @@ def replayed_file(source: Source, point: restore_points.RestorePoint, path: Path
     time_ms = point.requested_ms or point.position.time_ms
     origin = Origin(source, time_ms, timeline[:CLUSTER_ID_DIGITS], timeline)
     return SourceFile(path, f"log index {point.position.index}", origin)
-
-
-def cluster_of_run(run_name: str) -> str:
-    """Return the digits of the cluster's id in a run's name, or "" if the name has none."""
-    return (series_of_run(run_name) or "").partition("-")[2]
 
 
 def local_copy(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import get_settings
+from raftdjango.data_dir.undo_backups import UNDO_BACKUP_DAYS
 from raftdjango.node.problems import sentence
 from raftdjango.ops.inert import OTHER_QUEUES
 from raftdjango.ops.missing_rows.files import find_unreplicated_file_fields
@@ -271,7 +272,7 @@ class RestorePrinter(SourcePrinter):
         self._dialog.say(
             f"The previous database, as of index {index:,}, was saved to {file}. Delete it once "
             f"you have verified the restore. Only the last {UNDO_BACKUPS_MAX} of these files are "
-            "kept."
+            f"kept, for about {UNDO_BACKUP_DAYS} days."
         )
         self._print_undo_command(alias, file)
 

@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings, main_alias
+from raftdjango.data_dir.undo_backups import UNDO_BACKUP_DAYS
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import get_status
@@ -198,7 +199,8 @@ class SiteRestorePrinter(RestorePrinter):
         if self._has_undo_backup:
             self._dialog.say(
                 "That command uses undo backups, which omit any writes made while the restore was "
-                f"running. Only the last {UNDO_BACKUPS_MAX} undo backups of a database are kept."
+                f"running. Only the last {UNDO_BACKUPS_MAX} undo backups of a database are kept, "
+                f"for about {UNDO_BACKUP_DAYS} days."
             )
         if self._aliases_without_undo:
             self._dialog.say(

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 PERIODIC_TASK_TABLE = "django_celery_beat_periodictask"
+DJANGO_Q_SCHEDULE_TABLE = "django_q_schedule"
 HOUSEKEEPING_TASKS = (
     "celery.backend_cleanup",
     "raftdjango.celery.tasks.clear_sessions",
@@ -54,7 +55,7 @@ _SCHEDULES = (
         how_to_enable="use the 'Enable selected tasks' action under 'Periodic tasks' in the admin",
     ),
     _Schedules(
-        "django_q_schedule",
+        DJANGO_Q_SCHEDULE_TABLE,
         name="coalesce(name, func)",
         is_enabled="repeats != 0",
         disable="repeats = 0",

@@ -57,7 +57,9 @@ def download_backup(session: Session, destination: Path | None, dialog: Dialog) 
         durable.rename(partial, destination)
     session.console.show_verbatim([str(destination)])
     session.console.say(
-        f"Saved a backup of the site in {destination}. To replace the site's data with it, run:\n"
+        f"Saved a backup of the site in {destination}. To use its data on this computer, run:\n"
+        f"    raftdjango load {shlex.quote(str(destination))}\n"
+        "To replace the site's data with it, run:\n"
         f"    {site_command('import')} {shlex.quote(str(destination))} --replace"
     )
     _warn_unless_ignored(session.console, destination)

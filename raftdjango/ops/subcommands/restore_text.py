@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.undo_backups import UNDO_BACKUP_DAYS
 from raftdjango.node.problems import sentence
-from raftdjango.ops.inert import OTHER_QUEUES
+from raftdjango.ops.inert import DJANGO_Q_SCHEDULE_TABLE, OTHER_QUEUES
 from raftdjango.ops.missing_rows.files import find_unreplicated_file_fields
 from raftdjango.ops.restore.plan import (
     AwaitClusterPlan,
@@ -131,10 +131,10 @@ class RestorePrinter(SourcePrinter):
         for paragraph in self._format_tasks(preview.tasks):
             self._dialog.say(paragraph)
         for table in preview.tables:
-            if table.name in OTHER_QUEUES:
+            if table.name in {*OTHER_QUEUES, DJANGO_Q_SCHEDULE_TABLE}:
                 self._dialog.warn(
                     f"The task queue in {table.name} is restored like any other table. The tasks "
-                    "that were waiting at that time will run, even if they have run since, and "
+                    "that were waiting or due will run, even if they have run since, and "
                     "later tasks will be lost. --hold-tasks applies only to Celery."
                 )
 

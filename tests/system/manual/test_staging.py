@@ -1,7 +1,7 @@
 """The staging recipes work as written while the production site keeps writing.
 
 Only the paths are replaced, and `--yes` skips the confirmation. Against the page's advice, all
-sites share a `SECRET`, and the cloned disks also keep production's `ARCHIVE`.
+sites share a `SECRET`, and the cloned disks at first keep production's `ARCHIVE`.
 """
 
 from __future__ import annotations
@@ -129,6 +129,9 @@ def test_staging_recipes_work_as_written(production: Cluster, tmp_path: Path) ->
         follow("From the archive", production, from_archive)
         follow("From a backup", production, from_backup)
         copy_disks(production, from_disks, writers)
+        refused = from_disks.manage("n1", "raftctl", "clone", "--yes")
+        assert "Give this site its own location" in refused.stderr
+        from_disks.settings["ARCHIVE"] = str(from_disks.directory)
         follow("From cloned disks", production, from_disks)
         sites = {"a": from_archive, "b": from_backup, "c": from_disks}
         copied = {}

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.support.harness import ROOT
-from tests.system.restores.site import Laptop, Site
+from tests.system.restores.site import Laptop, Machines, Site
 
 pytestmark = pytest.mark.cluster
 
@@ -76,6 +76,15 @@ def backup(site, tmp_path_factory):
     documents = site.call("documents")
     site.work()
     return directory, documents
+
+
+def test_a_clone_does_not_write_to_the_archive_that_it_reads(site, tmp_path):
+    site.await_archive()
+    with Machines(tmp_path, ARCHIVE=site.archive) as staging:
+        output = staging.output("clone", "--as-of", "latest", "--yes", status=1)
+        assert "Give this site its own location, or none." in output
+        del staging.settings["ARCHIVE"]
+        staging.output("clone", "--as-of", "latest", "--archive", site.archive, "--yes")
 
 
 def raftdjango(laptop, *words):

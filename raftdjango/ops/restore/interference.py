@@ -85,7 +85,8 @@ class InterferenceCheck:
         if self._may_repeat_tasks:
             return []
         node_client(alias).refresh(timeout_s=CATCH_UP_TIMEOUT_S)
-        tasks = compare_tasks(self._sources[alias], database_path(alias))
+        others = [database_path(other) for other in self._sources if other != alias]
+        tasks = compare_tasks(self._sources[alias], database_path(alias), others)
         return [*tasks.repeated, *tasks.repeated_runs]
 
     def _find_deleted(self, alias: str) -> Iterator[str]:

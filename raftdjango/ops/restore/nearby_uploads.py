@@ -5,8 +5,9 @@ backup are copied one after another. The logs may also have leaders with differe
 can appear to be newer than its row. No single point in time covers these cases, so each such file
 is taken from the nearest place that has it: the archive, the current database or another backup.
 
-A later file with the same name may belong to someone else. The search therefore ignores other
-sites, and any file that was stored more than `AFTER_MS` after the restored rows.
+Django reuses a name as soon as it is free, so another file with the same name may belong to someone
+else. A missing file is better than a wrong file. The archive shows which version of a file the rows
+referred to, and any other place counts only if the same row refers to the file there.
 """
 
 from __future__ import annotations
@@ -14,20 +15,21 @@ from __future__ import annotations
 import hashlib
 import sqlite3
 from collections import defaultdict
-from contextlib import closing, contextmanager
-from functools import partial
+from contextlib import ExitStack, closing, contextmanager
+from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.applier import open_for_editing
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.conf import get_settings, group_of, main_alias
+from raftdjango.conf import backed_up_aliases, get_settings, group_of, main_alias
 from raftdjango.fileio.locations import is_alias
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import Replay, replay_to
 from raftdjango.ops.backups.runs.catalog import Catalog
+from raftdjango.ops.backups.runs.grouping import group_into_runs
 from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, cluster_of_run, local_cluster_id
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.reading import HistoryReader
@@ -39,10 +41,9 @@ from raftdjango.sql.schema import has_table
 from raftdjango.storage.tables import FILE_TABLE, SCHEMA, display_name
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from raftdjango.fileio.progress import ProgressCallback
-    from raftdjango.ops.backups.runs.catalog import BackupFile
     from raftdjango.ops.history.window import Window
     from raftdjango.ops.missing_rows.files import Upload
     from raftdjango.ops.restore.listener import SourceListener
@@ -50,10 +51,17 @@ if TYPE_CHECKING:
 
     Finder = Callable[[sqlite3.Connection, Collection[Upload]], None]
     """A function that adds as many of the uploads as it can to a database."""
+    Opener = Callable[[str], Path | None]
+    """A function that returns a neighbor's file for a database, if the neighbor has such a file."""
+    Neighbor = Mapping[str, tuple[str | None, str]]
+    """Another state of the site, as the storage and the path of each database."""
 
 BEFORE_MS = 3_600_000
 """How far back the archive is searched. The previous backup has the files from before that."""
 AFTER_MS = 10_000
+"""How much newer than its row a file can appear to be."""
+CLOCK_SKEW_MS = 1000
+"""A file that is newer than the rows by more than this cannot displace an earlier version."""
 SEARCH_LABEL = "Searching for the deleted files"
 _SELECT_FILE = "SELECT * FROM raft_file WHERE bucket = ? AND name = ?"
 
@@ -61,19 +69,26 @@ _SELECT_FILE = "SELECT * FROM raft_file WHERE bucket = ? AND name = ?"
 class UploadSearch:
     """The search for the uploads of one full restore."""
 
-    def __init__(self, origins: Mapping[str, Origin], listener: SourceListener) -> None:
+    def __init__(
+        self,
+        origins: Mapping[str, Origin],
+        current: Mapping[str, Path],
+        find_owned: Callable[[Opener], set[Upload]],
+        listener: SourceListener,
+    ) -> None:
+        """`find_owned` returns the missing uploads to which the same rows refer in a neighbor."""
         self._origins = origins
+        self._current = current
+        self._find_owned = find_owned
         self._listener = listener
         self.errors: list[str] = []
         """The reasons why some places could not be searched. They never prevent the restore."""
 
-    def fetch(
-        self, alias: str, uploads: set[Upload], path: Path, current: Path | None
-    ) -> set[Upload]:
+    def fetch(self, alias: str, uploads: set[Upload], path: Path) -> set[Upload]:
         """Add uploads to the prepared file of a database, and return those that were found."""
         absent = uploads
         with _editing(path) as target:
-            for find in self._finders(alias, current):
+            for find in self._finders(alias):
                 with self._noting_errors():
                     find(target, absent)
                 absent = _absent(target, absent)
@@ -81,48 +96,50 @@ class UploadSearch:
                     break
         return uploads - absent
 
-    def _finders(self, alias: str, current: Path | None) -> Iterator[Finder]:
+    def _finders(self, alias: str) -> Iterator[Finder]:
         origin = self._origins[alias]
-        times = [other.time_ms for other in self._origins.values()]
-        until_ms = max(times) + AFTER_MS
-        # A site is identified by its main database, which is also what names its backups.
-        site = self._origins.get(main_alias(), origin).cluster
-        is_own = site == (local_cluster_id() or b"").hex()[:CLUSTER_ID_DIGITS]
-        if is_own and current and not origin.timeline:
-            yield partial(_copy_from_file, current, until_ms)
+        # The main database identifies a site, and names its backups.
+        rows = self._origins.get(main_alias(), origin)
+        is_own = rows.cluster == (local_cluster_id() or b"").hex()[:CLUSTER_ID_DIGITS]
+        if is_own:
+            current = {name: (None, str(path)) for name, path in self._current.items()}
+            yield partial(self._copy_from_neighbor, current, alias, rows.time_ms)
         if origin.timeline or (is_own and get_settings().archive):
-            yield partial(
-                _copy_from_archive,
-                alias,
-                origin,
-                (min(times) - BEFORE_MS, until_ms),
-                self._listener.step(SEARCH_LABEL),
-            )
-        for storage, name in self._neighboring_backups(alias, site):
-            yield partial(self._copy_from_backup, storage, name, until_ms)
+            progress = self._listener.step(SEARCH_LABEL)
+            yield partial(_copy_from_archive, alias, origin, rows.time_ms, progress)
+        for neighbor in self._neighboring_backups(alias, rows.cluster):
+            yield partial(self._copy_from_neighbor, neighbor, alias, rows.time_ms)
 
-    def _neighboring_backups(self, alias: str, site: str) -> list[tuple[str | None, str]]:
-        """Return the storage and the path of the site's next backup, and of its previous backup."""
+    def _neighboring_backups(self, alias: str, site: str) -> list[Neighbor]:
+        """Return the site's next backup and its previous backup."""
         origin = self._origins[alias]
-        backups = {}
+        backups: dict[int, Neighbor] = {}
         for storage, directory in _backup_locations(origin):
             with self._noting_errors():
-                for file in _backups_of(site, alias, Catalog.open(directory, storage)):
-                    backups[file.time_ms] = (storage, str(Path(directory, file.name)))
+                backups |= _list_backups(site, alias, storage, directory)
         later = sorted(time_ms for time_ms in backups if time_ms > origin.time_ms)
         earlier = sorted(time_ms for time_ms in backups if time_ms < origin.time_ms)
         return [backups[time_ms] for time_ms in later[:1] + earlier[-1:]]
 
-    def _copy_from_backup(
+    def _copy_from_neighbor(
         self,
-        storage: str | None,
-        name: str,
-        until_ms: int,
+        neighbor: Neighbor,
+        alias: str,
+        rows_time_ms: int,
         target: sqlite3.Connection,
         uploads: Collection[Upload],
     ) -> None:
-        with local_copy(storage, name, self._listener) as path:
-            _copy_from_file(path, until_ms, target, uploads)
+        with ExitStack() as downloads:
+
+            @cache
+            def open_file(name: str) -> Path | None:
+                if name not in neighbor:
+                    return None
+                return downloads.enter_context(local_copy(*neighbor[name], self._listener))
+
+            owned = self._find_owned(open_file).intersection(uploads)
+            if owned and (path := open_file(alias)):
+                _copy_from_file(path, rows_time_ms + AFTER_MS, target, owned)
 
     @contextmanager
     def _noting_errors(self) -> Iterator[None]:
@@ -141,8 +158,7 @@ def add_nearby_uploads(
         return
     with _editing(file.path) as target:
         if absent := _absent(target, uploads):
-            period = (origin.time_ms - BEFORE_MS, origin.time_ms + AFTER_MS)
-            _copy_from_archive(alias, origin, period, progress, target, absent)
+            _copy_from_archive(alias, origin, origin.time_ms, progress, target, absent)
 
 
 @contextmanager
@@ -168,13 +184,18 @@ def _backup_locations(origin: Origin) -> list[tuple[str | None, str]]:
     return list(dict.fromkeys(locations))
 
 
-def _backups_of(site: str, alias: str, catalog: Catalog) -> Iterator[BackupFile]:
-    for file in catalog.files([alias]):
-        if (
-            site
-            and cluster_of_run(file.record.run.name if file.record else file.run_in_name) == site
-        ):
-            yield file
+def _list_backups(
+    site: str, alias: str, storage: str | None, directory: str
+) -> dict[int, Neighbor]:
+    """Return a site's runs by the time of their backup of a database."""
+    runs = group_into_runs(Catalog.open(directory, storage).files(backed_up_aliases()))
+    return {
+        run.files[alias].time_ms: {
+            name: (storage, str(Path(directory, file.name))) for name, file in run.files.items()
+        }
+        for run in runs
+        if site and cluster_of_run(run.name) == site and alias in run.files
+    }
 
 
 def _copy_from_file(
@@ -193,36 +214,70 @@ def _copy_from_file(
 def _copy_from_archive(
     alias: str,
     origin: Origin,
-    period: tuple[int, int],
+    rows_time_ms: int,
     progress: ProgressCallback,
     target: sqlite3.Connection,
     uploads: Collection[Upload],
 ) -> None:
-    since_ms, until_ms = period
+    until_ms = rows_time_ms + AFTER_MS
     window = find_window(
         alias,
         open_archive(group_of(alias), origin.source.archive),
         origin.timeline,
-        since=format_time(since_ms),
+        since=format_time(min(origin.time_ms, rows_time_ms) - BEFORE_MS),
         until=format_time(until_ms) if until_ms < now_ms() else None,
     )
-    _copy_all(window, _find_last_indexes(window, uploads, progress), target)
+    indexes = {
+        upload: index
+        for upload, events in _read_events(window, uploads, rows_time_ms, progress).items()
+        if (index := choose_version(events, rows_time_ms))
+    }
+    _copy_all(window, indexes, target)
 
 
-def _find_last_indexes(
-    window: Window, uploads: Iterable[Upload], progress: ProgressCallback
-) -> dict[Upload, int]:
-    """Return a log index at which the last version of each upload in the window existed."""
+class FileEvent(NamedTuple):
+    """A log entry that stored, replaced or deleted a file."""
+
+    log_index: int
+    time_ms: int
+    existed_before: bool
+    exists_after: bool
+
+
+def _read_events(
+    window: Window, uploads: Iterable[Upload], rows_time_ms: int, progress: ProgressCallback
+) -> dict[Upload, list[FileEvent]]:
     uploads_by_key = {(FILE_TABLE, display_name(*upload)): upload for upload in uploads}
-    indexes = {}
+    events: dict[Upload, list[FileEvent]] = defaultdict(list)
     with scratch_directory() as directory:
         reader = HistoryReader(window.timeline, directory)
-        for change in reader.changes(window.after, window.last, progress):
-            for key in change.counts_by_row_name.keys() & uploads_by_key.keys():
-                count = change.counts_by_row_name[key]
-                is_deleted = count.deleted > count.inserted
-                indexes[uploads_by_key[key]] = change.index - 1 if is_deleted else change.index
-    return indexes
+        with closing(reader.changes(window.after, window.last, progress)) as changes:
+            for change in changes:
+                # On the other side of a restore, the same names may belong to other rows.
+                if change.kind == "restore":
+                    if change.time_ms > rows_time_ms:
+                        break
+                    events.clear()
+                for key in change.counts_by_row_name.keys() & uploads_by_key.keys():
+                    count = change.counts_by_row_name[key]
+                    balance = count.inserted - count.deleted
+                    event = FileEvent(change.index, change.time_ms, balance <= 0, balance >= 0)
+                    events[uploads_by_key[key]].append(event)
+    return events
+
+
+def choose_version(events: Sequence[FileEvent], rows_time_ms: int) -> int | None:
+    """Return a log index that has the version of a file to which the rows referred, if known."""
+    earlier = [event for event in events if event.time_ms <= rows_time_ms]
+    later = events[len(earlier) :]
+    if not earlier:
+        return later[0].log_index - 1 if later[0].existed_before else later[0].log_index
+    if earlier[-1].exists_after:
+        return earlier[-1].log_index
+    # The rows refer either to the deleted file, or to a new file that only appears to be later.
+    if later and later[0].time_ms - rows_time_ms <= CLOCK_SKEW_MS:
+        return None
+    return earlier[-1].log_index - 1
 
 
 def _copy_all(window: Window, indexes: dict[Upload, int], target: sqlite3.Connection) -> None:

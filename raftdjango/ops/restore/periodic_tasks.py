@@ -10,7 +10,7 @@ Import this module only if django-celery-beat is installed.
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.core.exceptions import ValidationError
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Container, Iterable, Iterator
 
-    from django.db.backends.base.base import BaseDatabaseWrapper
     from django.db.models import Model
 
 SCHEDULE_FIELDS = ("interval", "crontab", "solar", "clocked")
@@ -63,7 +62,7 @@ def find_repeated_runs(
 def skip_runs(copy: sqlite3.Connection, runs: Iterable[RepeatedRun]) -> None:
     """Record the runs as sent, so that each task continues with its next run."""
     for run in runs:
-        due = _wrapper().ops.adapt_datetimefield_value(run.due)
+        due = str(timezone.make_naive(run.due, _stored_zone()))
         copy.execute(
             f"UPDATE {PERIODIC_TASK_TABLE} SET enabled = ?, last_run_at = ?,"
             " total_run_count = total_run_count + 1 WHERE name = ?",
@@ -129,10 +128,10 @@ def _read(
 
 def _make_aware(value: object) -> object:
     if isinstance(value, datetime) and timezone.is_naive(value):
-        return timezone.make_aware(value, _wrapper().timezone)
+        return timezone.make_aware(value, _stored_zone())
     return value
 
 
-def _wrapper() -> BaseDatabaseWrapper:
-    """Return the connection that defines how the scheduler's times are stored."""
-    return connections[router.db_for_write(PeriodicTask)]
+def _stored_zone() -> tzinfo:
+    """Return the time zone of the stored times. Without `USE_TZ`, django-celery-beat uses UTC."""
+    return connections[router.db_for_write(PeriodicTask)].timezone or UTC

@@ -77,6 +77,8 @@ class PreparedDatabase:
     path: Path
     origin: Origin | None
     current: Path = NO_DATABASE
+    others: Sequence[Path] = ()
+    """The other current databases that the restore replaces."""
 
     @property
     def alias(self) -> str:
@@ -85,7 +87,7 @@ class PreparedDatabase:
 
     def update_tasks(self, *, hold: bool) -> RestoredTasks:
         """Compare the tasks with the current database, and optionally hold the repeated tasks."""
-        return _prepare_tasks(self.current, self.path, hold=hold)
+        return _prepare_tasks(self.current, self.path, self.others, hold=hold)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -289,22 +291,33 @@ def _prepare_replacement(
             "already has that data, there is nothing to adopt."
         )
     listener.begin("Comparing the file with the database")
-    changes = _preview(alias, file.name, database, pending.path)
+    aliases = request.source.aliases if request.all_databases else []
+    others = [database_path(other) for other in aliases if other != alias]
+    changes = _preview(alias, file.name, database, pending.path, others)
     listener.replacement_previewed(changes)
     return Replacement(
-        preview=changes, path=pending.path, origin=file.origin, current=database, pending=pending
+        preview=changes,
+        path=pending.path,
+        origin=file.origin,
+        current=database,
+        others=others,
+        pending=pending,
     )
 
 
-def _preview(alias: str, source_name: str, database: Path, new_path: Path) -> DatabasePreview:
+def _preview(
+    alias: str, source_name: str, database: Path, new_path: Path, others: Sequence[Path] = ()
+) -> DatabasePreview:
     """Adjust the tasks in `new_path`, and compare it with `database`."""
-    tasks = _prepare_tasks(database, new_path, hold=False)
+    tasks = _prepare_tasks(database, new_path, others, hold=False)
     return DatabasePreview(alias, source_name, preview(database, new_path), tasks)
 
 
-def _prepare_tasks(database: Path, new_path: Path, *, hold: bool) -> RestoredTasks:
+def _prepare_tasks(
+    database: Path, new_path: Path, others: Sequence[Path], *, hold: bool
+) -> RestoredTasks:
     with translate_read_errors(database), reporting_full_disk(new_path.parent):
-        return prepare_tasks(database, new_path, hold=hold)
+        return prepare_tasks(database, new_path, others, hold=hold)
 
 
 def _is_before_first_start(request: RestoreRequest) -> bool:

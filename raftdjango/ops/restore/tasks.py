@@ -17,19 +17,20 @@ operator can know whether it has run. `raftctl` must work without Celery, so thi
 
 from __future__ import annotations
 
+import sqlite3
 from collections import Counter
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 
 from raftdjango.applier import open_database, open_for_editing
+from raftdjango.client.local_database import connect_read_only
 from raftdjango.sql.schema import names
 
 if TYPE_CHECKING:
-    import sqlite3
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
 
     from raftdjango.ops.restore.periodic_tasks import RepeatedRun
@@ -107,14 +108,20 @@ def _format_runs(runs: dict[str, RepeatedRun]) -> dict[str, str]:
     return {name: run.due.isoformat() for name, run in runs.items()}
 
 
-def compare_tasks(file: sqlite3.Connection, database: Path) -> RestoredTasks:
+def compare_tasks(
+    file: sqlite3.Connection, database: Path, others: Sequence[Path]
+) -> RestoredTasks:
     """Compare the tasks of an open replacement file with those in `database`."""
     with _comparing(file, database):
-        return _group_tasks(file)
+        return _group_tasks(file, others)
 
 
-def prepare_tasks(database: Path, new_path: Path, *, hold: bool) -> RestoredTasks:
+def prepare_tasks(
+    database: Path, new_path: Path, others: Sequence[Path] = (), *, hold: bool
+) -> RestoredTasks:
     """Compare the tasks in `database` with those in the replacement file, and update that file.
+
+    `others` has the other databases that the restore replaces. The broker may be in any of them.
 
     If `hold` is true, move the repeated tasks to the dead-letter queue. In any case, clean up after
     the Celery workers that were running when the backup was made:
@@ -126,7 +133,7 @@ def prepare_tasks(database: Path, new_path: Path, *, hold: bool) -> RestoredTask
     with closing(open_database(new_path, for_applier=False)) as connection:
         connection.execute("PRAGMA query_only = OFF")  # Only temporary tables are written.
         with _comparing(connection, database):
-            tasks = _group_tasks(connection)
+            tasks = _group_tasks(connection, others)
             repeated = connection.execute(
                 f"SELECT source, id FROM {_REPEATED_TASKS_SQL}"
             ).fetchall()
@@ -159,19 +166,27 @@ def _comparing(file: sqlite3.Connection, database: Path) -> Iterator[None]:
         file.execute("DETACH old")
 
 
-def _group_tasks(connection: sqlite3.Connection) -> RestoredTasks:
+def _group_tasks(connection: sqlite3.Connection, others: Sequence[Path]) -> RestoredTasks:
     runs = []
     if apps.is_installed("django_celery_beat"):
         from raftdjango.ops.restore.periodic_tasks import find_repeated_runs
 
         waiting_ids = {task_id for (task_id,) in connection.execute(_WAITING_TASK_IDS_SQL)}
-        runs = find_repeated_runs(connection, waiting_ids)
+        runs = find_repeated_runs(connection, waiting_ids.union(*map(_waiting_ids, others)))
     return RestoredTasks(
         repeated=_count_by_name(connection, _REPEATED_TASKS_SQL),
         lost=_count_by_name(connection, _LOST_TASKS_SQL),
         kept=_count_by_name(connection, _KEPT_TASKS_SQL),
         repeated_runs={run.name: run for run in runs},
     )
+
+
+def _waiting_ids(database: Path) -> list[str]:
+    # The other database's own comparison reports it if that database cannot be read.
+    with suppress(sqlite3.Error), closing(connect_read_only(database)) as connection:
+        _collect_tasks(connection, "main", into="present")
+        return [task_id for (task_id,) in connection.execute(_WAITING_TASK_IDS_SQL)]
+    return []
 
 
 def _hold(copy: sqlite3.Connection, rows: list[tuple[str, int]], tasks: RestoredTasks) -> None:

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import sqlite3
 from collections import defaultdict
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.apps import apps
 from django.core.exceptions import SuspiciousFileOperation
 from django.db import models
 
-from raftdjango.applier import open_database
+from raftdjango.applier.database import register_functions
+from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import backed_up_aliases, database_path
 from raftdjango.ops.missing_rows.files import Upload
 from raftdjango.ops.restore.nearby_uploads import UploadSearch
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.ops.restore.listener import SourceListener
+    from raftdjango.ops.restore.nearby_uploads import Opener
     from raftdjango.ops.restore.source import Origin
 
     Key = tuple[str, Upload]
@@ -43,6 +46,7 @@ class MissingUpload(NamedTuple):
     """The database of the file's storage."""
     upload: Upload
     field: str
+    rows_alias: str
     rows: int
 
     @property
@@ -88,16 +92,17 @@ def check_uploads(
     """
     current = _current_databases() if has_current_data else {}
     errors: list[str] = []
-    missing = list(_find_missing(current | dict(prepared), prepared.keys(), errors))
+    site = current | dict(prepared)
+    missing = list(_find_missing(site, prepared.keys(), errors))
     if not missing:
         return UploadReport(errors=errors)
     # A file that is missing today too may have been erased on purpose, so it is not brought back.
     missing_today = {item.key for item in _find_missing(current, current, [])}
     wanted = {item.key for item in missing} - missing_today
-    search = UploadSearch(origins, listener)
+    search = UploadSearch(origins, current, partial(_find_owned, missing, site), listener)
     found = set()
     for alias in origins:
-        found |= _fetch(search, wanted, alias, prepared[alias], current.get(alias))
+        found |= _fetch(search, wanted, alias, prepared[alias])
     missing.sort(key=lambda item: (item.key in missing_today, item))
     return UploadReport(
         fetched=[item for item in missing if item.key in found],
@@ -106,13 +111,54 @@ def check_uploads(
     )
 
 
-def _fetch(
-    search: UploadSearch, wanted: set[Key], alias: str, path: Path, current: Path | None
-) -> set[Key]:
+def _fetch(search: UploadSearch, wanted: set[Key], alias: str, path: Path) -> set[Key]:
     uploads = {upload for upload_alias, upload in wanted if upload_alias == alias}
     if not uploads:
         return set()
-    return {(alias, upload) for upload in search.fetch(alias, uploads, path, current)}
+    return {(alias, upload) for upload in search.fetch(alias, uploads, path)}
+
+
+def _find_owned(
+    missing: list[MissingUpload], site: Mapping[str, Path], open_neighbor: Opener
+) -> set[Upload]:
+    """Return the missing uploads to which the same row refers in another state of the site."""
+    uploads_by_field = defaultdict(set)
+    for item in missing:
+        uploads_by_field[item.field, item.rows_alias].add(item.upload)
+    fields = _file_fields()
+    owned = set()
+    for (label, alias), uploads in uploads_by_field.items():
+        if neighbor := open_neighbor(alias):
+            wanted_names = {upload.name for upload in uploads}
+            shared = wanted_names.intersection(_shared_names(site[alias], neighbor, fields[label]))
+            owned |= {upload for upload in uploads if upload.name in shared}
+    return owned
+
+
+def _shared_names(path: Path, other: Path, file_field: Any) -> Iterator[str]:
+    """Yield the file names that rows have in both databases."""
+    table_name = file_field.model._meta.db_table
+    with _reading(path, other) as connection:
+        tables = [read_table(connection, table_name, database=name) for name in ("main", "other")]
+        columns = [file_field.column, *(key.column for key in file_field.model._meta.pk_fields)]
+        if all(table and set(columns) <= set(table.column_names) for table in tables):
+            table = quote(table_name)
+            for (name,) in connection.execute(
+                f"SELECT CAST({quote(file_field.column)} AS text) FROM main.{table}"
+                f" JOIN other.{table} USING ({', '.join(map(quote, columns))})"
+            ):
+                yield _normalize(name)
+
+
+@contextmanager
+def _reading(path: Path, other: Path | None) -> Iterator[sqlite3.Connection]:
+    """Yield a read-only connection to a database, with a second database attached as `other`."""
+    with closing(connect_read_only(path)) as connection:
+        register_functions(connection)
+        connection.text_factory = lambda data: data.decode(errors="replace")
+        uri = f"{other.absolute().as_uri()}?mode=ro" if other else ":memory:"
+        connection.execute("ATTACH ? AS other", (uri,))
+        yield connection
 
 
 def _current_databases() -> dict[str, Path]:
@@ -124,11 +170,10 @@ def _find_missing(
     site: Mapping[str, Path], aliases: Collection[str], errors: list[str]
 ) -> Iterator[MissingUpload]:
     """Yield a site's missing uploads whose row or storage is in one of these databases."""
-    for file_field in _file_fields():
+    for label, file_field in _file_fields().items():
         bucket = bucket_of(file_field.storage)
         if bucket is None:
             continue
-        label = f"{file_field.model._meta.label}.{file_field.name}"
         for alias, path in site.items():
             if alias not in aliases and bucket.database not in aliases:
                 continue
@@ -139,25 +184,27 @@ def _find_missing(
                 errors.append(f"{label} could not be read in database {alias}: {error}.")
                 continue
             for name, rows in counts.items():
-                yield MissingUpload(bucket.database, Upload(bucket.name, name), label, rows)
+                yield MissingUpload(bucket.database, Upload(bucket.name, name), label, alias, rows)
 
 
-def _file_fields() -> Iterator[Any]:
-    for model in apps.get_models():
-        yield from (item for item in model._meta.local_fields if isinstance(item, models.FileField))
+def _file_fields() -> dict[str, Any]:
+    return {
+        f"{model._meta.label}.{item.name}": item
+        for model in apps.get_models()
+        for item in model._meta.local_fields
+        if isinstance(item, models.FileField)
+    }
 
 
 def _count_rows(path: Path, file_field: Any, files: Path | None, bucket: str) -> dict[str, int]:
     """Return the number of rows that refer to each file that the bucket does not contain."""
-    with closing(open_database(path, for_applier=False)) as connection:
-        connection.text_factory = lambda data: data.decode(errors="replace")
+    with _reading(path, files) as connection:
         table = read_table(connection, file_field.model._meta.db_table)
         if table is None or file_field.column not in table.column_names:
             return {}
-        connection.execute("ATTACH ? AS files", (str(files or ":memory:"),))
         exists = "SELECT 1 WHERE 0 AND :bucket AND {}"
-        if FILE_TABLE in names(connection, "table", database="files"):
-            exists = f"SELECT 1 FROM files.{FILE_TABLE} WHERE bucket = :bucket AND name = {{}}"
+        if FILE_TABLE in names(connection, "table", database="other"):
+            exists = f"SELECT 1 FROM other.{FILE_TABLE} WHERE bucket = :bucket AND name = {{}}"
         column = f"CAST(r.{quote(file_field.column)} AS text)"
         rows = connection.execute(
             f"SELECT {column}, count(*) FROM main.{quote(table.name)} AS r"

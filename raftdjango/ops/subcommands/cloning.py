@@ -100,8 +100,7 @@ class Clone(FileOperation):
                 printer.files_set_aside(clone.replace_files({}))
         kept = list(map(str, printer.old_files))
         dialog.report({"first": first_node, "databases": self.result, "kept": kept})
-        for path in kept:
-            dialog.say(f"Old data was moved to {path}. Delete it once the new site is working.")
+        self._print_old_files(printer.old_files)
         self._print_next_steps(first_node)
 
     def _check_site_is_separate(
@@ -117,6 +116,12 @@ class Clone(FileOperation):
         self.dialog.confirm(
             f"Move the existing files aside and make {get_settings().node_id} part of a new site?"
         )
+
+    def _print_old_files(self, paths: list[Path]) -> None:
+        for path in paths:
+            self.dialog.say(
+                f"Old data was moved to {path}. Delete it once the new site is working."
+            )
 
     def _print_next_steps(self, first_node: str) -> None:
         settings = get_settings()

@@ -111,7 +111,7 @@ class HistoryPrinter:
             yield (
                 f"    {names} was updated just before the deletion, starting at index "
                 f"{min(change.earlier_updates.values())}. The deleted rows will return as they "
-                "were before that."
+                "were before that update."
             )
         purpose = "restore only files" if item.deleted_from == [FILE_TABLE] else "undo"
         yield f"    To {purpose}: {command}"

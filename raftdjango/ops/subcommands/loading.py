@@ -5,13 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from django.conf import settings
 from django.db import connections
 
 from raftdjango.conf import replicated_aliases
+from raftdjango.manual import help_command
 from raftdjango.ops.adoption.reset import RAFTNODE_IS_RUNNING, check_not_in_use
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.site_locations import check_locations_are_own
 from raftdjango.ops.subcommands.cloning import Clone
+from raftdjango.ops.text.lists import format_list
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
@@ -24,11 +27,16 @@ class Load(Clone):
     running_message = RAFTNODE_IS_RUNNING
 
     def run(self) -> None:
-        backup = Path(self.options.file)
-        if not backup.exists():
+        if not settings.DEBUG:  # A single server may have no `NODES` either.
             raise OperationAborted(
-                f"Nothing was changed, because {backup} does not exist. Specify the directory that "
-                "'raftdjango backup' has created."
+                "Nothing was changed, because DEBUG is False, and this command is only for "
+                f"development. To put a copy on a server, see '{help_command('guides/staging')}'."
+            )
+        backup = Path(self.options.file)
+        if not any(backup.glob("*.sqlite3")):
+            raise OperationAborted(
+                f"Nothing was changed, because {backup} is not a directory of backups. Specify the "
+                "directory that 'raftdjango backup' has created."
             )
         for path in backup.glob("[!.]*.sqlite3"):
             if path.stem not in replicated_aliases():
@@ -47,6 +55,11 @@ class Load(Clone):
 
     def _confirm(self, effect: str) -> None:
         self.dialog.confirm("Set the databases on this computer aside, and load this data?")
+
+    def _print_old_files(self, paths: list[Path]) -> None:
+        if paths:
+            names = format_list(list(map(str, paths)))
+            self.dialog.say(f"Your earlier data has been moved to these paths:\n{names}")
 
     def _print_next_steps(self, first_node: str) -> None:
         self.dialog.say(

@@ -44,8 +44,8 @@ def _ask_about_cache(dialog: Dialog) -> bool:
     if not is_cache_in_use():
         return True  # A request may begin to use the cache during the restore.
     dialog.warn(
-        "Unless you decline, the cache will be emptied so that pages show the restored rows. That "
-        "keeps sessions and locks, but deletes all other entries, such as one-time codes."
+        "Emptying the cache lets pages show the restored rows. Sessions and locks are kept, but "
+        "all other entries, such as one-time codes, are deleted."
     )
     try:
         dialog.confirm("Empty the cache after the restore?")

@@ -127,7 +127,7 @@ class SiteRestorePrinter(RestorePrinter):
             elif has_runs:
                 # Scripts were written before periodic tasks caused a question, and must not fail.
                 self._dialog.warn(
-                    "The periodic tasks will not repeat these runs. To let them, add --run-tasks."
+                    "These periodic runs will be skipped. To repeat them, add --run-tasks."
                 )
                 self._holds_tasks = True
         return bool(self._holds_tasks)

@@ -35,7 +35,8 @@ def format_tasks(tasks: RestoredTasks) -> list[str]:
         (
             tasks.lost,
             "Tasks that will be lost because they were queued after the backup",
-            "If you still need these tasks, send them again after the restore.",
+            "If you still need these tasks, send them again after the restore. Don't send periodic "
+            "tasks, because the scheduler catches up on them.",
         ),
         (
             tasks.kept,

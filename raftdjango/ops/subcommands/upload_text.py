@@ -19,9 +19,9 @@ def print_uploads(dialog: Dialog, uploads: UploadReport) -> None:
     """Name the files that were found elsewhere, and warn about those that remain missing."""
     if uploads.fetched:
         dialog.say(
-            "Files that the rows refer to, but that had been deleted or not yet copied at that "
-            f"time: {len(uploads.fetched):,}\n{format_list(_describe(uploads.fetched))}\n"
-            "These files have been found elsewhere in the site's data, and will be added."
+            f"Uploaded files that the backup or restore point omits: {len(uploads.fetched):,}\n"
+            f"{format_list(_describe(uploads.fetched))}\n"
+            "These files will be added from the archive, the current uploads or another backup."
         )
     for error in uploads.errors:
         dialog.warn(f"The search for missing uploads is incomplete. {escape_unprintable(error)}")

@@ -1,4 +1,4 @@
-"""What the site's visitors, workers and timers do. A file's content is its own name."""
+"""What the site's visitors, workers and timers do."""
 
 from contextlib import suppress
 from datetime import timedelta
@@ -28,11 +28,14 @@ TASK = "tests.support.shop.tasks.tick"
 _failed_at = []
 
 
-def upload(count):
-    names = [uuid4().hex for _ in range(count)]
-    for name in names:
-        Document.objects.create(file=ContentFile(name.encode(), name))
-    return names
+def upload(count, names=()):
+    """Add documents, and return their file names. The first documents ask for these names."""
+    saved = []
+    for number in range(count):
+        content = uuid4().hex
+        file = ContentFile(content.encode(), names[number] if number < len(names) else content)
+        saved.append(Document.objects.create(file=file, content=content).file.name)
+    return saved
 
 
 def delete_files(names):
@@ -45,14 +48,14 @@ def delete_rows(names):
 
 
 def documents():
-    """Map each row's file name to whether the file exists. An existing file must be intact."""
+    """Map each row's file name to whether the file exists. An existing file must be its own."""
     found = {}
-    for document in Document.objects.all():
+    for document in Document.objects.order_by("pk"):
         name = document.file.name
         found[name] = default_storage.exists(name)
         if found[name]:
             with document.file.open() as file:
-                assert file.read() == name.encode()
+                assert file.read() == document.content.encode(), f"{name} belongs to another row"
     return found
 
 

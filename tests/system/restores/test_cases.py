@@ -34,7 +34,7 @@ def test_the_index_from_history_brings_back_files_that_were_deleted_first(site):
     index = max(change["index"] for change in changes if "Document" in (change["undo"] or ""))
 
     output = site.output("restore-site", "--as-of", index - 1, "--hold-tasks", "--yes")
-    assert "not yet copied at that time: 60\n" in output
+    assert "restore point omits: 60\n" in output
     assert not site.missing_files(output)
     assert set(names) <= set(site.call("documents"))
 
@@ -87,7 +87,7 @@ def test_a_clone_does_not_write_to_the_archive_that_it_reads(site, tmp_path):
         staging.output("clone", "--as-of", "latest", "--archive", site.archive, "--yes")
 
 
-def raftdjango(laptop, *words):
+def raftdjango(laptop, *words, status=0):
     result = subprocess.run(
         [sys.executable, "-m", "raftdjango", *map(str, words)],
         cwd=laptop.directory,
@@ -96,7 +96,7 @@ def raftdjango(laptop, *words):
         text=True,
         check=False,
     )
-    assert result.returncode == 0, result.stdout + result.stderr
+    assert result.returncode == status, result.stdout + result.stderr
     return result.stdout + result.stderr
 
 
@@ -104,6 +104,8 @@ def test_one_command_loads_an_inert_copy_on_a_laptop(backup, tmp_path):
     directory, documents = backup
     with Laptop(tmp_path) as laptop:
         assert laptop.manage("n1", "migrate", "--run-syncdb").returncode == 0
+        file = directory / "default.sqlite3"
+        assert "not a directory of backups" in raftdjango(laptop, "load", file, status=1)
         output = raftdjango(laptop, "load", directory, "--yes")
         assert "omits the original's queued tasks" in output
         assert "Enable selected tasks" in output

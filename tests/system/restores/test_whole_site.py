@@ -1,6 +1,6 @@
 """Random histories of a site, with every way to restore or copy it.
 
-After each restore, every row has its file unless the command has named that file, the cache is
+After each restore, every row has its own file unless the command has named that file, the cache is
 empty, and no task runs again without consent. A copy runs no task at all.
 """
 
@@ -28,6 +28,8 @@ class History:
         self.points = []
         """The restore points in the archive, as a log index and a time."""
         self.undo = None
+        self.deleted = []
+        self.reused = set()
 
     def mark(self):
         time.sleep(0.002)  # A time identifies an entry only to the millisecond.
@@ -36,10 +38,12 @@ class History:
         time.sleep(0.002)
 
     def upload(self):
-        self.site.call("upload", self.random.randint(1, 4))
+        """Add documents, of which the first takes the name of the last deleted file."""
+        self.reused.update(self.deleted[-1:])
+        self.site.call("upload", self.random.randint(1, 4), self.deleted[-1:])
 
     def delete(self):
-        names = sorted(self.site.call("documents"))
+        names = list(self.site.call("documents"))
         names = self.random.sample(names, min(len(names), 3))
         first, second = self.random.sample(["delete_files", "delete_rows"], 2)
         self.site.call(first, names)
@@ -49,6 +53,7 @@ class History:
         if self.random.random() < 0.3:
             self.site.call("back_up")
         self.site.call(second, names)
+        self.deleted += names
 
     def add_tasks(self):
         self.site.call("queue_task")
@@ -67,7 +72,8 @@ class History:
 
     def live(self):
         steps = [self.upload, self.delete, self.add_tasks, self.work, self.back_up]
-        for step in [self.add_tasks, self.back_up, self.delete, *self.random.choices(steps, k=3)]:
+        first_steps = [self.add_tasks, self.back_up, self.delete, self.upload]
+        for step in [*first_steps, *self.random.choices(steps, k=3)]:
             step()
         self.work()
         self.site.call("cached", "computed from later rows")
@@ -83,7 +89,7 @@ class History:
             words.append("--run-tasks")
         output = site.output(*words, "--yes")
         missing = site.missing_files(output)
-        assert not (missing and site.archive), "The archive has every deleted file."
+        assert missing <= self.reused or not site.archive, output
         assert site.call("cached") is None
         if repeated := site.work():
             assert not holds_tasks, (repeated, output)
@@ -114,7 +120,7 @@ class History:
             copy.start()
             copy.leader()
             missing = copy.missing_files(output)
-            assert not (missing and "--archive" in source)
+            assert missing <= self.reused or "--archive" not in source, output
             assert copy.call("work") == [], output
 
 

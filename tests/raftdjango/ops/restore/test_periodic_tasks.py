@@ -115,20 +115,32 @@ def add_due_task(name: str, **fields) -> None:
     PeriodicTask.objects.create(name=name, interval=interval, last_run_at=last_run_at, **fields)
 
 
-def test_a_run_that_is_still_queued_is_left_to_the_scheduler(tmp_path):
+@pytest.mark.parametrize("broker", ["current", "tasks"])
+def test_a_run_that_is_still_queued_is_left_to_the_scheduler(tmp_path, broker):
     add_due_task("billing")
     entry = DueEntry(PeriodicTask.objects.get())
     backup = save_tables(tmp_path / "backup")
     (_, first), (_, second) = sorted(run_until(datetime.now(UTC)))
     current = save_tables(tmp_path / "current")
-    with closing(sqlite3.connect(current, isolation_level=None)) as file:
+    with closing(sqlite3.connect(tmp_path / broker, isolation_level=None)) as file:
         file.execute("CREATE TABLE raft_outbox (id, task, task_id, error)")
         for due, expected in [(second, [first]), (first, [])]:
             file.execute(
                 "INSERT INTO raft_outbox VALUES (1, 'charge', ?, '')", [entry.task_id(due)]
             )
-            runs = prepare_tasks(current, backup, hold=False).repeated_runs
+            runs = prepare_tasks(current, backup, [tmp_path / "tasks"], hold=False).repeated_runs
             assert [run.due for run in runs.values()] == expected
+
+
+def test_runs_are_held_without_use_tz(tmp_path, settings):
+    add_due_task("billing")
+    backup = save_tables(tmp_path / "backup")
+    run_until(datetime.now(UTC))
+    current = save_tables(tmp_path / "current")
+    settings.USE_TZ = False
+    assert prepare_tasks(current, backup, hold=True).held_runs
+    sql = "SELECT last_run_at FROM django_celery_beat_periodictask"
+    assert rows(backup, sql) == rows(current, sql)
 
 
 def test_invalid_tasks_and_housekeeping_need_no_decision(tmp_path, django_assert_num_queries):

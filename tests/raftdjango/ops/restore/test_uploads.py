@@ -23,11 +23,16 @@ NOW_S = 1_800_000_000
 DAY_S = 86_400
 
 
-def database(path, rows=(), files=(), modified=NOW_S - 60):
-    """Create a database with rows that refer to these names, and with these files."""
+def database(path, rows=None, files=(), modified=NOW_S - 60):
+    """Create a database with these files, and with rows that refer to these names.
+
+    A row's primary key is its file's name, unless `rows` is a dictionary by primary key.
+    """
+    rows = files if rows is None else rows
+    rows = rows.items() if isinstance(rows, dict) else zip(rows, rows, strict=True)
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.executescript(";".join([*SCHEMA, "CREATE TABLE shop_invoice (id, pdf)"]))
-        connection.executemany("INSERT INTO shop_invoice VALUES (?, ?)", enumerate(rows))
+        connection.executemany("INSERT INTO shop_invoice VALUES (?, ?)", rows)
         for name in files:
             data = f"{name} in {path.name}".encode()
             content = f"{path.name} {name}"
@@ -107,6 +112,35 @@ def test_a_later_file_with_the_same_name_is_not_taken(site):
     site.backup(1, files=["cv.pdf"], modified=NOW_S + 60)
     report, files = site.check(rows=["cv.pdf"])
     assert (len(report.missing), files) == (1, {})
+
+
+def test_the_file_of_another_row_is_not_taken(site):
+    site.current(rows={"bob": "cv.pdf"}, files=["cv.pdf"])
+    site.backup(-1, rows={"carol": "cv.pdf"}, files=["cv.pdf"])
+    report, files = site.check(rows={"alice": "cv.pdf"})
+    assert (len(report.missing), files) == (1, {})
+
+
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        pytest.param("+-900 --800", 1, id="deleted before its row"),
+        pytest.param("+-900 --800 +-700 --600", 3, id="the name had an earlier owner"),
+        pytest.param("--800 +2000", 0, id="the name was reused later"),
+        pytest.param("--800 +50", None, id="reused at once, or a clock was ahead"),
+        pytest.param("+50 -900", 1, id="a clock was ahead"),
+        pytest.param("-50 +900", 0, id="deleted while the backup was being made"),
+        pytest.param("+-50 -50 +900", 1, id="stored after the backup of the uploads"),
+    ],
+)
+def test_the_archive_supplies_the_version_that_the_rows_meant(events, expected):
+    """An event is + for a save or - for a deletion, followed by its time relative to the rows."""
+    history = [
+        nearby_uploads.FileEvent(100 + number, int(event[1:]), event[0] == "-", event[0] == "+")
+        for number, event in enumerate(events.split(), start=1)
+    ]
+    index = nearby_uploads.choose_version(history, rows_time_ms=0)
+    assert index == (None if expected is None else 100 + expected)
 
 
 @pytest.mark.parametrize("cluster", ["ffffffff", ""])

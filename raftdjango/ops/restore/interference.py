@@ -11,7 +11,7 @@ stops none. Two things can then go wrong:
 from __future__ import annotations
 
 import sqlite3
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import connect_read_only
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 CATCH_UP_TIMEOUT_S = 600
 """Other nodes may still be applying the restore."""
 STOP_ADVICE = "stop the web servers, the workers and the scheduler on all machines"
+_LIST_UPLOADS_SQL = "SELECT bucket, name, sha256 FROM raft_file"
 
 
 class InterferenceCheck:
@@ -41,12 +42,18 @@ class InterferenceCheck:
         """`files` must be in the order of their commits."""
         self._may_repeat_tasks = may_repeat_tasks
         self._repeated_tasks: list[str] = []
-        # A connection keeps its file readable after the file has been renamed or deleted.
+        # A connection keeps its file readable after the file has been renamed.
         self._sources = {}
         for alias, path in files.items():
             uri = f"{path.absolute().as_uri()}?mode=ro&immutable=1"
             source = sqlite3.connect(uri, uri=True, isolation_level=None)
             self._sources[alias] = cleanup.enter_context(closing(source))
+        # The applier modifies a file when it installs that file, so list the uploads now.
+        self._uploads = {
+            alias: cleanup.enter_context(_listing_uploads(source))
+            for alias, source in list(self._sources.items())[:-1]
+            if has_table(source, FILE_TABLE)
+        }
 
     def before_first_change(self) -> None:
         """Raise `OperationAborted` if the restore would now repeat a task without consent."""
@@ -69,8 +76,7 @@ class InterferenceCheck:
                 "These tasks started during the restore, so they were not held, and will run "
                 f"again:\n{format_list(self._repeated_tasks)}"
             )
-        earlier_aliases = list(self._sources)[:-1]
-        if names := sorted(name for alias in earlier_aliases for name in self._find_deleted(alias)):
+        if names := sorted(name for alias in self._uploads for name in self._find_deleted(alias)):
             problems.append(
                 "The site deleted or replaced some of the restored uploads during the restore "
                 f"({len(names):,} in total):\n{format_list(names)}\n"
@@ -90,14 +96,22 @@ class InterferenceCheck:
         return [*tasks.repeated, *tasks.repeated_runs]
 
     def _find_deleted(self, alias: str) -> Iterator[str]:
-        source = self._sources[alias]
-        if not has_table(source, FILE_TABLE):
-            return
         node_client(alias).refresh(timeout_s=CATCH_UP_TIMEOUT_S)
         with closing(connect_read_only(database_path(alias))) as database:
-            for *upload, sha256 in source.execute("SELECT bucket, name, sha256 FROM raft_file"):
+            for *upload, sha256 in self._uploads[alias].execute(_LIST_UPLOADS_SQL):
                 current = database.execute(
                     "SELECT sha256 FROM raft_file WHERE bucket = ? AND name = ?", upload
                 )
                 if current.fetchall() != [(sha256,)]:
                     yield display_name(*upload)
+
+
+@contextmanager
+def _listing_uploads(source: sqlite3.Connection) -> Iterator[sqlite3.Connection]:
+    """Yield a temporary database with the names and digests of the uploads."""
+    with closing(sqlite3.connect("")) as listing:
+        listing.execute("CREATE TABLE raft_file (bucket, name, sha256)")
+        listing.executemany(
+            "INSERT INTO raft_file VALUES (?, ?, ?)", source.execute(_LIST_UPLOADS_SQL)
+        )
+        yield listing

@@ -28,6 +28,7 @@ from raftdjango.management.commands.raftctl import Command
 from raftdjango.ops.autobackup import daily
 from raftdjango.ops.backups.runs import names, record, selection
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.restore.plan import Findings, ReplacementPlan
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.subcommands import backup_runs, backups, restoring
 from raftdjango.ops.timelines.resolver import Scope
@@ -153,7 +154,13 @@ class Site:
                 with closing(sqlite3.connect(uri, uri=True)) as backup:
                     self.restored += backup.execute("SELECT name FROM django_migrations").fetchone()
                     self.restored_order += backup.execute("PRAGMA user_version").fetchone()
-        yield
+        yield ReplacementPlan(
+            databases=(),
+            findings=Findings(),
+            all_databases=True,
+            overwrites_rows=False,
+            timeout_s=1,
+        )
 
     def raftctl(self, *arguments):
         out = StringIO()

@@ -158,7 +158,7 @@ class RestorePrinter(SourcePrinter):
                 "replaced. Use restore --all to restore the files too."
             )
         if fields := find_unreplicated_file_fields():
-            self._dialog.warn(
+            self._dialog.say(
                 f"The uploaded files of {', '.join(fields)} will not be restored, because they are "
                 "not in a ReplicatedStorage. Restored rows may refer to files that have since been "
                 "deleted or replaced."

@@ -37,7 +37,7 @@ def test_uploads_in_another_storage(monkeypatch):
         databases=(), findings=Findings(), all_databases=True, overwrites_rows=True, timeout_s=1
     )
     printer.preview_plan(plan)
-    assert "files of shop.Invoice.scan will not be restored" in dialog.warn.call_args.args[0]
+    assert "files of shop.Invoice.scan will not be restored" in dialog.say.call_args.args[0]
 
 
 def test_a_queue_other_than_celery():

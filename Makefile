@@ -62,7 +62,7 @@ demo-clean: ## Stop the demo and delete its data
 	@test ! -e .demo || ! test -x $(PY) || $(PY) manage.py demo --stop
 	rm -rf .demo
 
-test: $(DEV) ## Run the linter, type checker and quick tests in about three minutes (SEED=1)
+test: $(DEV) ## Run the linter, type checker and quick tests in about five minutes (SEED=1)
 	$(call RUN_STAGES,basic)
 test-all: $(DEV) $(DOCS) ## Run the CI test suite; reports any services or browser that you need to install (STAGES=...)
 	$(call RUN_STAGES,basic further)

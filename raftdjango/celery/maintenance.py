@@ -20,7 +20,7 @@ def maintenance(*, backups: str = "", keep: int = 14) -> dict[str, dict[str, Any
 
     The tasks delete expired sessions, compare the nodes' databases and rehearse a restore from the
     archive. If `backups` is a directory path, an additional task writes backups to that directory
-    and retains the newest `keep` backups of each database.
+    and retains them for `keep` days, as `BACKUPS_KEEP` does.
     """
     if backups and keep < 0:
         raise ValueError(f"The number of backups to keep cannot be negative: {keep}.")

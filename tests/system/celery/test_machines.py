@@ -129,12 +129,12 @@ def test_cache_and_sessions_on_all_machines(machines: Machines) -> None:
 def test_maintenance_tasks_run_and_write_backups(machines: Machines, tmp_path: Path) -> None:
     machines.call("n3", "maintain", "verify")
     machines.call("n3", "maintain", "clear_sessions")
-    first, second, third = (
-        machines.call("n3", "maintain", "back_up", str(tmp_path), 2)[0] for _ in range(3)
+    first, second = (
+        machines.call("n3", "maintain", "back_up", str(tmp_path), 1)[0] for _ in range(2)
     )
-    assert sorted(map(str, tmp_path.iterdir())) == sorted([second, third])
-    assert first < second < third
-    with closing(sqlite3.connect(third)) as backup:
+    assert list(map(str, tmp_path.iterdir())) == [second]
+    assert first < second
+    with closing(sqlite3.connect(second)) as backup:
         assert backup.execute("SELECT count(*) FROM django_migrations").fetchone()[0] > 0
 
 

@@ -98,7 +98,7 @@ def _restored_tasks(connection: sqlite3.Connection) -> Iterator[PeriodicTask]:
         schedules[field] = {row.pk: row for row in _read(connection, "main", model)}
     for task in _read(connection, "main", PeriodicTask, "enabled"):
         for field, rows in schedules.items():
-            setattr(task, field, rows.get(getattr(task, f"{field}_id")))
+            setattr(task, field, rows.get(task.serializable_value(field)))
         # An entry with invalid arguments would save its task, which would reach the live database.
         task.args = task.kwargs = task.headers = ""
         if task.task not in {*HOUSEKEEPING_TASKS, BACKUP_TASK}:

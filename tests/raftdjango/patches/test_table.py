@@ -52,6 +52,8 @@ SETS_BY_VARIABLE = {
     "middleware/retry.py": "a record of our own on a request",
     "node/link/direct.py": "the methods of our own subclasses",
     "ops/conversion/migrating.py": "the settings of its own process",
+    "ops/repeated_options.py": "the parsed options of a command",
+    "ops/restore/periodic_tasks.py": "the fields of a model instance",
     "patches/table.py": "the patches",
 }
 """The files that call `setattr()` on objects other than `self`, and what each file sets."""

@@ -38,7 +38,7 @@ FAILED_RUN = "The run may have failed, may still be in progress, or may predate 
 OUTDATED_FILES = (
     "A retry has backed up some rows again, but not the uploads or shard keys that they refer to."
 )
-OWN_FILES = "To restore this run anyway, although some rows may lack their uploads or keys, run:"
+OWN_FILES = "To restore this run anyway, although some uploads or shard keys may be missing, run:"
 UNPAIRED_FILES = (
     "These files do not record a run of the whole site, so they had to be paired by their times."
 )

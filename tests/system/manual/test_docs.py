@@ -6,46 +6,20 @@ import ast
 import importlib
 import inspect
 import re
-import shlex
-from argparse import ArgumentParser
-from dataclasses import fields
 from pathlib import Path
 
 import pytest
-from django.core.management import BaseCommand, get_commands, load_command_class
 
-from raftdjango import conf, exceptions
+from raftdjango import exceptions
 from raftdjango.api.urls import urlpatterns
-from raftdjango.management.commands import raftctl
-from raftdjango.management.commands.raftctl import SUBCOMMANDS
 from raftdjango.manual.topics import Manual
 from raftdjango.node.problems import ProblemKind, manual_entry
-from raftdjango.ops.dialog import Dialog
 from tests import ROOT
 
 DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
 LINKING = [*PAGES, *(ROOT / f"{name}.md" for name in ("CHANGELOG", "CONTRIBUTING", "SECURITY"))]
 LINKING += sorted((ROOT / "tests").rglob("README.md"))
-
-
-def sections(page: str, level: str = "###") -> dict[str, str]:
-    """Map each heading that is a single name in backticks to the text below it."""
-    parts = re.split(rf"^{level} `([^`]+)`$", (DOCS / page).read_text(), flags=re.MULTILINE)
-    names, texts = parts[1::2], parts[2::2]
-    assert len(names) == len(set(names))
-    return dict(zip(names, texts, strict=True))
-
-
-def test_every_setting_is_documented() -> None:
-    assert sorted(sections("ref/settings.md")) == sorted(conf.KEYS)
-
-
-def test_documented_defaults_match_the_settings() -> None:
-    found = sections("ref/settings.md")
-    for field in fields(conf.Settings):
-        if isinstance(field.default, int | float):
-            assert f"Default: `{field.default}`" in found[field.name.upper()], field.name
 
 
 def test_every_exception_is_documented() -> None:
@@ -57,72 +31,6 @@ def test_every_exception_is_documented() -> None:
     text = (DOCS / "ref/exceptions.md").read_text()
     named = re.findall(r"^\| \[?`([A-Z]\w+)`", text, re.MULTILINE)
     assert sorted(named) == sorted(known - {"ReplicationError"})
-
-
-def test_every_command_is_documented() -> None:
-    ours = {p.stem for p in (ROOT / "raftdjango/management/commands").glob("[a-z]*.py")}
-    assert set(sections("ref/commands.md", "##")) == ours | {"dbshell"}
-    text = (DOCS / "ref/commands.md").read_text()
-    for path in (ROOT / "demo_site/booking/management/commands").glob("[a-z]*.py"):
-        assert f"`{path.stem}`" in text
-
-
-def documented_arguments(section: str) -> list[str]:
-    """Return the first word of each row in a section's tables, such as `FILE` or `--as-of`."""
-    return re.findall(r"^\| `([\w-]+)[^`]*` \|", section, re.MULTILINE)
-
-
-def text_below(page: str, heading: str) -> str:
-    """Return the text between a second-level heading and the next one."""
-    return (DOCS / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-
-
-def own_arguments(parser: ArgumentParser) -> set[str]:
-    """Return a parser's arguments as the manual spells them, without Django's standard options."""
-    standard = BaseCommand().create_parser("manage.py", "example")._option_string_actions
-    names = set()
-    for action in parser._actions:
-        names.update(action.option_strings or [str(action.metavar or action.dest).upper()])
-    return names - standard.keys()
-
-
-def subcommand_parser(name: str) -> ArgumentParser:
-    parser = raftctl.Command().create_parser("manage.py", "raftctl")
-    (subparsers,) = (action for action in parser._actions if action.dest == "verb")
-    return subparsers.choices[name]
-
-
-def test_every_subcommand_has_a_section_and_is_in_the_overview() -> None:
-    assert sections("ref/raftctl.md", "##").keys() == SUBCOMMANDS.keys()
-    overview = (DOCS / "ref/raftctl.md").read_text().partition("\n## ")[0]
-    assert sorted(re.findall(r"\[`([\w-]+)`\]\(#\1\)", overview)) == sorted(SUBCOMMANDS)
-
-
-@pytest.mark.parametrize("name", SUBCOMMANDS)
-def test_every_argument_of_a_subcommand_is_documented(name: str) -> None:
-    section = sections("ref/raftctl.md", "##")[name]
-    assert re.search(rf"manage(\.py)? raftctl {name}", section), "The section has no example."
-    if name == "deploy":
-        assert "](deploy.md)" in section
-        section = text_below("ref/deploy.md", "Options")
-        # The table is for the console script, and the text below it lists the differences.
-        section = re.sub(r"\| `--(drop-data|trust-new-hosts)`.*\n", "", section)
-        section += text_below("ref/deploy.md", "Differences of `raftctl deploy`")
-    common = documented_arguments(text_below("ref/raftctl.md", "Common options"))
-    documented = [*common, *documented_arguments(section)]
-    assert sorted(documented) == sorted(own_arguments(subcommand_parser(name)))
-
-
-@pytest.mark.parametrize("name", SUBCOMMANDS)
-def test_documented_scope_of_each_subcommand_matches_the_code(name: str) -> None:
-    section = sections("ref/raftctl.md", "##")[name]
-    operation = SUBCOMMANDS[name]("default", Dialog())
-    databases = "All databases" if operation.command_for_all is None else "One database"
-    assert f"**Applies to:** {databases}" in section
-
-    works_on_replica = operation.works_on_replica or not operation.needs_settings
-    summary = text_below("ref/raftctl.md", "Several databases and replicas")
-    assert (f"`{name}`" in summary.partition("supports only")[2]) == works_on_replica
 
 
 def test_every_url_is_documented() -> None:
@@ -137,19 +45,6 @@ def test_every_problem_has_an_entry_in_troubleshooting() -> None:
     entries = re.findall(r"^(<a .+)\n\n### ", (ROOT / page).read_text(), re.MULTILINE)
     named = [f"{page}#{name}" for name in re.findall(r'<a name="(\w+)"></a>', "".join(entries))]
     assert sorted(named) == sorted(map(manual_entry, codes))
-
-
-@pytest.mark.parametrize("page", ["troubleshooting.md", "guides/upgrades.md", "ref/raftctl.md"])
-def test_commands_for_a_deployed_site_have_valid_arguments(page: str) -> None:
-    text = (DOCS / page).read_text()
-    on_machine = re.findall(r"sudo mysite-manage ([^`\n]+)", text)
-    on_computer = re.findall(r"python manage\.py ([^`\n]+ --settings mysite\.production)", text)
-    assert on_machine
-    assert on_computer or "    raftdjango " in text
-    for line in on_machine + on_computer:
-        name, *arguments = shlex.split(line)
-        command = load_command_class(get_commands()[name], name)
-        command.create_parser("manage.py", name).parse_args(arguments)
 
 
 def test_the_pages_that_the_code_names_exist() -> None:

@@ -260,7 +260,7 @@ METRICS = (
     Metric(
         "member_database_bytes",
         _member(lambda member: member["database_bytes"]),
-        "Size of the member's database.",
+        "Size of the member's database, including its write-ahead log.",
     ),
     Metric(
         "member_log_bytes",

@@ -1,4 +1,4 @@
-"""Makes a write-ahead log harmless on builds of SQLite that keep it, such as Apple's.
+"""Limits a write-ahead log, and makes it harmless if SQLite keeps it, as Apple's build does.
 
 Most builds delete the `-wal` and `-shm` files when the last connection closes or leaves WAL mode.
 With `SQLITE_FCNTL_PERSIST_WAL`, which Python cannot turn off, both files stay. If the `-wal` file
@@ -22,6 +22,20 @@ WAL_SIZE_LIMIT_BYTES = 64 * 1024 * 1024
 def limit_wal_size(connection: sqlite3.Connection) -> None:
     """Make SQLite shrink a large write-ahead log, and empty a log that it keeps after closing."""
     connection.execute(f"PRAGMA journal_size_limit = {WAL_SIZE_LIMIT_BYTES}").fetchall()
+
+
+def size_with_wal(database: Path) -> int:
+    """Return the bytes in a database's file and its write-ahead log.
+
+    Until its first checkpoint, a new database has all of its tables in the log. A log beyond the
+    size limit is about to be truncated, so the excess is not counted.
+    """
+    database = database.resolve()
+    try:
+        wal_bytes = database.with_name(f"{database.name}-wal").stat().st_size
+    except FileNotFoundError:
+        wal_bytes = 0
+    return database.stat().st_size + min(wal_bytes, WAL_SIZE_LIMIT_BYTES)
 
 
 def leave_wal_mode(connection: sqlite3.Connection, path: Path) -> None:

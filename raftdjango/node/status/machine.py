@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.fileio import transaction_memory
+from raftdjango.fileio.sqlite_wal import size_with_wal
 from raftdjango.node.members.versions import versions
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ class MachineInfo:
         self._versions = versions()
         self._refreshed_at = -math.inf
         self._bytes_by_path: dict[Path, int] = {}
-        """A cache of the free bytes of each directory and the size of each database file."""
+        """A cache of the free bytes of each directory and the size of each database."""
         self._spare_memory: int | None = None
         self._certificate_warning = ""
 
@@ -48,8 +49,7 @@ class MachineInfo:
                 bytes_by_path[directory] = shutil.disk_usage(directory).free
             report.free_bytes = min(bytes_by_path[directory] for directory in context.directories)
             if context.database not in bytes_by_path:
-                # Ignore the -wal file, because its size reflects only its peak usage.
-                bytes_by_path[context.database] = context.database.stat().st_size
+                bytes_by_path[context.database] = size_with_wal(context.database)
             report.database_bytes = bytes_by_path[context.database]
 
     def certificate_warning(self) -> str:

@@ -73,7 +73,7 @@ class Overview(NamedTuple):
 
     @property
     def size(self) -> int | None:
-        """The largest database file size among the members, in bytes, or None if unknown."""
+        """The largest database size among the members, in bytes, or None if unknown."""
         sizes = (row.get("database_bytes") for row in self.status["members"])
         return max(filter(None, sizes), default=None)
 

@@ -4,6 +4,17 @@ import sqlite3
 from contextlib import closing
 
 from raftdjango.applier import open_database, open_for_editing
+from raftdjango.fileio.sqlite_wal import size_with_wal
+
+
+def test_the_size_includes_pages_that_are_only_in_the_log(tmp_path):
+    path = tmp_path / "db"
+    link = tmp_path / "link"
+    link.symlink_to(path)
+    with closing(open_database(path)) as connection:
+        connection.execute("CREATE TABLE t AS SELECT zeroblob(500000)")
+        assert path.stat().st_size < 500_000 < size_with_wal(link) < 600_000
+    assert 500_000 < size_with_wal(path) < 600_000
 
 
 def test_an_edited_copy_is_a_single_file_with_all_changes(tmp_path):

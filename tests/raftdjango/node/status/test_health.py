@@ -70,7 +70,8 @@ def test_all_nodes_report_dead_leader_as_down_even_after_restarts(cluster):
     )
     assert seen["versions"]["SQLite"] == sqlite3.sqlite_version
     assert seen["versions"]["Django"] == django.get_version()
-    assert min(seen["database_bytes"], seen["log_bytes"], seen["free_bytes"]) > 0
+    assert min(seen["log_bytes"], seen["free_bytes"]) > 0
+    assert seen["database_bytes"] > 4096, "The size omits the tables in the write-ahead log."
 
     cluster.kill(leader)
     statuses = all_say(cluster, f"Degraded: {leader} is down. Start its raftnode.")

@@ -25,7 +25,7 @@ faults, which begin after a sixth of the rush:
   kill       the leader's raftnode is killed, and is started again a second later
   restart    the raftnodes restart one after another, while all machines keep getting visitors
 
-The default plan takes about 25 minutes, and --systems selects a part of it. Any option under
+The default plan takes about 15 minutes, and --systems selects a part of it. Any option under
 "custom plan" replaces it with all combinations of those options.
 """
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 CURRENT = "current"
-BASELINE = "0.6"
 POSTGRESQL = "postgresql"
 SERVERS = ("wsgi", "asgi")
 PAGES = {
@@ -64,26 +63,19 @@ def default_plan(seconds: float) -> list[Rush]:
         durations = {0.5: seconds / 10, 1: seconds / 6, highest_load: seconds}
         return [Rush(system, server, round_trip_ms, s, load) for load, s in durations.items()]
 
-    def faults(system: str, duration_s: float) -> list[Rush]:
-        return [
-            Rush(system, "wsgi", 20, duration_s, FAULT_LOAD, fault=fault)
-            for fault in ("stall", "power-cut")
-        ]
-
     return [
-        *curve(CURRENT, "asgi", 0, 2),
+        *curve(CURRENT, "asgi", 1, 2),
         *curve(CURRENT, "asgi", 20, 5),
-        *curve(CURRENT, "wsgi", 0, 2),
+        *curve(CURRENT, "wsgi", 1, 2),
         *curve(CURRENT, "wsgi", 20, 5),
-        *faults(CURRENT, seconds),
+        *(
+            Rush(CURRENT, "wsgi", 20, seconds, FAULT_LOAD, fault=fault)
+            for fault in ("stall", "power-cut")
+        ),
         *(Rush(CURRENT, "wsgi", 20, seconds / 3, 2, page=page) for page in list(PAGES)[1:]),
-        Rush(BASELINE, "asgi", 0, seconds, 2),
-        *curve(BASELINE, "wsgi", 0, 2),
-        *curve(BASELINE, "wsgi", 20, 5),
-        *faults(BASELINE, seconds / 2),
         *(
             Rush(POSTGRESQL, "wsgi", round_trip_ms, seconds / 6, load)
-            for round_trip_ms in (0, 20)
+            for round_trip_ms in (1, 20)
             for load in (0.25, 1, 2)
         ),
     ]

@@ -1,8 +1,8 @@
-"""Measure a machine's memory, CPU time and disk writes, with release 0.6 and the current code.
+"""Measure a machine's memory, CPU time and disk writes.
 
     sudo --preserve-env=PATH .venv/bin/python -m benchmarks machine
 
-Each release sets up the same project with `init`, and deploys it twice to three empty hosts of
+The benchmark sets up a project with `init`, and deploys it twice to three empty hosts of
 `make test-hosts`. The hosts report 900 MiB of memory, but may use more, so no peak is cut off.
 
 To measure your own project, pass --project. The project must use Celery and Python 3.14, list its
@@ -33,7 +33,7 @@ from tests.system.hosts.clients import TIMEOUT_S, URL, new_session
 from tests.system.hosts.lab import Lab
 
 CURRENT = "current"
-RELEASES = ["0.6", CURRENT]
+RELEASES = ["0.7", CURRENT]
 LIMIT_MB = 4000
 WARM_UP_REQUESTS = 100
 SETTLE_S = 30
@@ -47,7 +47,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--env", action="append", default=[], metavar="NAME=VALUE", help="a variable to set"
     )
     parser.add_argument("--seconds", type=float, default=120, help="how long the site stays idle")
-    parser.add_argument("--releases", nargs="+", choices=RELEASES, default=RELEASES)
+    parser.add_argument("--releases", nargs="+", choices=RELEASES, default=[CURRENT])
     parser.add_argument("--logs", type=Path, help=argparse.SUPPRESS)
 
 

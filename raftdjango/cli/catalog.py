@@ -72,9 +72,11 @@ RARE = [
 ]
 LOW_LEVEL = [
     Command("add", "Let a machine join under the id of a removed machine."),
+    Command("adopt", "Bring an existing SQLite database into the cluster."),
     Command("alerts", "Watch the site and send alerts, or send a test email with --test."),
     Command("autobackup", "Make a daily backup now, or test the backup locations with --test."),
     Command("clone", "Turn a copy of a machine's data into a separate site."),
+    Command("promote", "Turn an observer into a voter."),
     Command("recover", "Continue from one machine's data after losing a majority."),
     Command("reject", "Skip a log entry that no node can apply."),
     Command("remove", "Remove a machine from the cluster."),
@@ -113,7 +115,7 @@ def format_overview() -> str:
     for title, commands in GROUPS.items():
         lines += [f"{title}:", *(f"  {name:<10}{summary}" for name, summary, _ in commands)]
     others = ", ".join(sorted(command.name for command in (*RARE, *LOW_LEVEL)))
-    lines += textwrap.wrap(f"Others: {others}", 79, break_on_hyphens=False)
+    lines += textwrap.wrap(f"More: {others}", 79, break_on_hyphens=False)
     lines.append("For examples and options, run: raftdjango COMMAND --help")
     return "\n".join(lines)
 

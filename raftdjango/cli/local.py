@@ -23,7 +23,10 @@ def is_selected(command: Command, options: Namespace) -> bool:
     if not command.works_locally:
         return False
     if options.local and options.site:
-        raise UsageError("--local cannot be combined with --site, which always uses SSH.")
+        raise UsageError(
+            "--local cannot be combined with --site or --settings, which select a site to reach "
+            "over SSH. To use other settings on this machine, set DJANGO_SETTINGS_MODULE."
+        )
     return bool(options.local or (os.environ.get(advice.LOCAL_VARIABLE) and not options.site))
 
 

@@ -7,7 +7,7 @@ import shutil
 import textwrap
 from argparse import SUPPRESS, ArgumentParser
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 from raftdjango.cli.catalog import LOW_LEVEL, Needs
 from raftdjango.ops.errors import UsageError
@@ -18,6 +18,14 @@ if TYPE_CHECKING:
     from raftdjango.cli.catalog import Command
 
 WIDTH_MAX = 100
+
+
+class Help(NamedTuple):
+    """The parts of a command's help that come before its own options."""
+
+    examples: list[str]
+    description: str
+    arguments: str = ""
 
 
 def local_path(text: str) -> Path:
@@ -79,16 +87,20 @@ class Parser(ArgumentParser):
         matches = difflib.get_close_matches(word.partition("=")[0], names, n=1, cutoff=0.7)
         return f" Did you mean {matches[0]}?" if matches else ""
 
+    def describe(self) -> Help:
+        """Return the command's examples and description."""
+        if self._command in LOW_LEVEL:
+            return Help(*self._module.describe(self._command))
+        return Help(self._module.EXAMPLES, self._module.DESCRIPTION)
+
     def format_help(self) -> str:
         width = max(min(shutil.get_terminal_size().columns - 2, WIDTH_MAX), 1)
-        name, summary, _ = self._command
-        lines = [line.replace("{name}", name) for line in self._module.EXAMPLES]
+        lines, description, arguments = self.describe()
         examples = "\n  ".join(["examples:", *lines])
-        description = self._module.DESCRIPTION.replace("{name}", name).replace("{summary}", summary)
         paragraphs = [
             textwrap.fill(text, width, break_on_hyphens=False) for text in description.split("\n\n")
         ]
-        return "\n\n".join([examples, *paragraphs, super().format_help()])
+        return "\n\n".join(filter(None, [examples, *paragraphs, arguments, super().format_help()]))
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{self.prog}: {message}\nFor examples, run: {self.prog} --help")

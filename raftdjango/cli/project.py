@@ -89,7 +89,7 @@ def load_for(command: Command, options: Namespace, words: list[str]) -> None:
     """Set up Django with the settings that a command needs."""
     manage_py = find_manage_py(Path.cwd())
     is_remote = command.needs is Needs.SITE
-    module = _select_site(manage_py, options.site) if is_remote else options.settings
+    module = _select_site(manage_py, command, options.site) if is_remote else options.settings
     # Settings and apps recognize the operator commands by these names. If manage.py passes its
     # arguments to another process, the invalid option keeps it from running with unsafe defaults.
     name = "raftsite" if is_remote else "raftctl"
@@ -128,10 +128,16 @@ def load_in_container(arguments: list[str]) -> None:
         )
 
 
-def _select_site(manage_py: Path, site: str | None) -> str:
+def _select_site(manage_py: Path, command: Command, site: str | None) -> str:
     from raftdjango.cli.sites import select_settings
 
-    module = select_settings(manage_py, site)
+    try:
+        module = select_settings(manage_py, site)
+    except UsageError as error:
+        if site is None and command.works_locally:
+            advice = "To act on this machine's own node instead, add --local."
+            raise UsageError(f"{error}\n{advice}") from None
+        raise
     os.environ[SITE_OPTION_VARIABLE] = f"--site {shlex.quote(site)}" if site else ""
     return module
 

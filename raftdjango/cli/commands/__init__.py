@@ -10,4 +10,6 @@ INTERRUPT_MESSAGE  optionally, what the user needs to know after pressing Ctrl-C
 check(options)     optionally, raises `UsageError` before the project is loaded
 local_arguments()  optionally, returns the arguments of manage.py that act on the local node
 run()              takes `(context, options)`, or `(options)` if the command needs no project
+
+`low_level.py` serves several commands, so it has `describe(command)` instead of the first two.
 """

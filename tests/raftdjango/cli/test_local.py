@@ -42,7 +42,7 @@ def test_nothing_is_guessed(monkeypatch):
     monkeypatch.setenv("RAFTDJANGO_LOCAL", "1")
     assert is_local("status")
     assert not any(map(is_local, ["status --site staging", "deploy", "rollback"]))
-    with pytest.raises(UsageError, match="always uses SSH"):
+    with pytest.raises(UsageError, match="cannot be combined with --site"):
         is_local("status --local --site staging")
 
 
@@ -61,6 +61,8 @@ def test_nothing_is_guessed(monkeypatch):
             {"file": "/copy", "replace": True, "same_site": True},
         ),
         ("remove n4 --json", {"verb": "remove", "node": "n4", "json": True}),
+        ("promote n4", {"verb": "promote", "node": "n4"}),
+        ("adopt", {"verb": "adopt", "file": None}),
         ("set-aside --all --only log", {"verb": "set-aside", "all": True, "only": "log"}),
     ],
 )
@@ -68,6 +70,14 @@ def test_raftctl_accepts_the_arguments(arguments_of, line, expected):
     name, *arguments = arguments_of(line)
     options = vars(Raftctl().create_parser("manage.py", name).parse_args(arguments))
     assert {key: options[key] for key in expected} == expected
+
+
+@pytest.mark.parametrize("name", ["adopt", "clone"])
+def test_a_file_is_relative_to_the_working_directory(arguments_of, name):
+    path = str(Path("files").absolute())
+    assert arguments_of(f"{name} --database files files")[2:] == ["--database", "files", path]
+    assert arguments_of(f"{name} files --storage bucket")[2] == "files"
+    assert arguments_of(f"{name} files --unknown")[2:] == ["files", "--unknown"]
 
 
 def test_manage_passes_its_arguments_on(arguments_of):
@@ -84,13 +94,15 @@ def test_low_level_commands_exist():
     assert {command.name for command in LOW_LEVEL} <= SUBCOMMANDS.keys()
 
 
-def test_a_command_for_one_machine_never_chooses_that_machine(monkeypatch):
+@pytest.mark.parametrize("words", [["recover", "--yes"], ["adopt", "old.sqlite3"]])
+def test_a_command_for_one_machine_never_chooses_that_machine(monkeypatch, words):
+    module = COMMANDS[words[0]].module
     run_on = mock.Mock(return_value=0)
     monkeypatch.setattr("raftdjango.hosting.raftsite.manage.run_on", run_on)
     context = mock.Mock(directory=Path())
     context.session.nodes = ["n1", "n2"]
     with pytest.raises(UsageError, match="Select it with --node"):
-        COMMANDS["recover"].module.run(context, parse("recover", "--yes"))
+        module.run(context, parse(*words))
     context.session.nodes = ["n2"]
-    COMMANDS["recover"].module.run(context, parse("recover", "--node", "n2", "--yes"))
-    assert run_on.call_args.args[2] == ["raftctl", "recover", "--yes"]
+    module.run(context, parse(*words, "--node", "n2"))
+    assert run_on.call_args.args[2] == ["raftctl", *words]

@@ -10,6 +10,7 @@ import pytest
 from raftdjango import __version__
 from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.main import main
+from raftdjango.cli.parser import Parser
 from raftdjango.ops.errors import UsageError
 from tests import ROOT
 from tests.raftdjango.cli.script import Result, parse
@@ -44,7 +45,7 @@ def parse_line(line):
 def test_overview_fits_on_one_screen(run):
     status, text, _ = run("--help")
     assert status == 0
-    others = re.findall(r"[\w-]+", text.partition("Others:")[2].partition("For examples")[0])
+    others = re.findall(r"[\w-]+", text.partition("More:")[2].partition("For examples")[0])
     assert sorted([*re.findall(r"^  (\w+) ", text, re.MULTILINE), *others]) == sorted(COMMANDS)
     assert len(text.splitlines()) < 24
     assert max(map(len, text.splitlines())) < 80
@@ -63,8 +64,15 @@ def test_help_starts_with_valid_examples(run, name):
     result = run(f"{name} --help")
     assert result == run(f"help {name}")
     assert result.stdout.startswith(f"examples:\n  raftdjango {name}")
-    for example in COMMANDS[name].module.EXAMPLES:
-        parse_line(example.replace("{name}", name))
+    for example in Parser(COMMANDS[name]).describe().examples:
+        parse_line(example)
+
+
+def test_help_of_a_dispatched_command_lists_its_arguments_without_a_project():
+    command = [sys.executable, "-m", "raftdjango", "set-aside", "--help"]
+    text = subprocess.check_output(command, env={}, cwd=ROOT, text=True)
+    assert all(f"\n  {option}" in text for option in ("--only", "--json", "--node", "--local"))
+    assert "--pythonpath" not in text
 
 
 def test_command_lines_in_the_manual_are_valid():

@@ -86,3 +86,17 @@ def test_manage_py_that_restarts_itself_does_not_run_the_released_command(projec
     result = run(project, "releases")
     assert result.returncode == 2
     assert "Connection refused" not in result.stderr
+
+
+def test_adopt_needs_only_the_app_and_the_engine(tmp_path):
+    project = SmallProject(tmp_path, None)
+    project.add_settings(
+        'INSTALLED_APPS = ["raftdjango"]',
+        'DATABASES["default"]["ENGINE"] = "raftdjango.backends.sqlite3"',
+    )
+    project.sql("CREATE TABLE note (id INTEGER PRIMARY KEY)")
+    result = run(project, "adopt")
+    assert result.returncode == 2
+    assert "add --local" in result.stderr
+    result = run(project, "adopt", "--local")
+    assert "db.sqlite3 has been adopted" in result.stdout, result.stderr

@@ -1,7 +1,7 @@
 """Context managers, decorators and querysets that set the consistency level of reads.
 
 By default, a request waits once for the writes that precede it, and other reads see the local
-machine's data, which may lag behind the cluster. See docs/ref/consistency.md.
+machine's data, which may lag behind the cluster. See docs/ref/transactions.md.
 """
 
 from raftdjango.client.consistency_levels import Level

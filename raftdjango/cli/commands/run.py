@@ -21,7 +21,8 @@ DESCRIPTION = (
     "Runs the whole site in a container, as the image's only command: the raftnode, the web "
     "server, the workers, the jobs, the backups and the alerts. It migrates when it starts, and "
     "restores the site if all volumes have been lost.\n\n"
-    "Environment variables configure it. To list them, run: raftdjango help ref/run"
+    "Environment variables configure it. To list them, run: "
+    "raftdjango help ref/settings/in-a-container"
 )
 ARGUMENTS = [
     Argument(verdict.OPTION, dest="inquiry", type=json.loads, help=SUPPRESS),

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _MOVE_ADVICE = (
     "The site was not changed. If you call configure_production(), pass the current directory as "
     "data_dir, or assign the current values after the call. To move the data instead, see "
-    f"'{help_command('ref/deploy/move-data')}'."
+    f"'{help_command('ref/hosting/move-data')}'."
 )
 
 

@@ -146,7 +146,7 @@ class _Planner:
                 f"The new migrations add {abbreviate(labels)}, which the database {alias!r} "
                 "already has. They would either fail or overwrite the existing values. Restore the "
                 "migration files as they were deployed, and delete the files that replaced them. "
-                f"For other options, see '{help_command('ref/cutover/rewriting-migrations')}'."
+                f"For other options, see '{help_command('ref/hosting/rewriting-migrations')}'."
             )
 
     def _analyze_extra(self, release_id: str, extra: dict[str, Keys]) -> ExtraReport:
@@ -196,7 +196,7 @@ class _Planner:
             "Restore the migration files as they were deployed, delete the files that replaced "
             "them, and run 'manage.py makemigrations'. If you have renamed an app or moved a "
             "model, undo that first. For other options, see "
-            f"'{help_command('ref/cutover/rewriting-migrations')}'."
+            f"'{help_command('ref/hosting/rewriting-migrations')}'."
         )
         if report["is_recreated"] or self._gaps or self._target["steps"]:
             return message

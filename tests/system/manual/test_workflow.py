@@ -9,7 +9,6 @@ import pytest
 
 from tests import ROOT
 from tests.support.needs import find
-from tests.system.recipes.page import Page
 
 WORKFLOW = ROOT / ".github/workflows/ci.yml"
 
@@ -26,7 +25,7 @@ def test_workflow_passes_actionlint() -> None:
 
 
 @pytest.mark.needs("actionlint")
-def test_workflow_in_the_deploy_guide_passes_actionlint() -> None:
-    workflow = Page("guides/deploy.md").take("runs-on:")
+def test_example_workflow_for_deploys_passes_actionlint() -> None:
+    workflow = (ROOT / "docs/examples/deployment/github-workflow.yml").read_text()
     done = subprocess.run([find("actionlint"), "-"], input=workflow, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

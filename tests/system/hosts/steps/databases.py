@@ -52,7 +52,7 @@ def test_databases_are_added_in_one_deploy_and_removed_in_another(site: Site) ->
 
 
 def test_data_directory_is_moved_as_the_manual_describes(site: Site) -> None:
-    manual = (ROOT / "docs/ref/deploy.md").read_text().partition("### Move data")[2]
+    manual = (ROOT / "docs/ref/hosting.md").read_text().partition("### Move data")[2]
     commands = re.search(r"(?m)(^    .*\n)+", manual)[0]
     for host in site.hosts:
         host.run("mkdir /mnt/disk")

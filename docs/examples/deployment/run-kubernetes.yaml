@@ -1,0 +1,60 @@
+# Three nodes under "raftdjango run". See the guide "Run in containers".
+# Don't add a liveness probe on port 8000, because a pod that refuses to serve still votes.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: mysite}
+spec:
+  replicas: 3
+  serviceName: mysite-raft
+  podManagementPolicy: Parallel       # No pod becomes ready alone.
+  selector: {matchLabels: {app: mysite}}
+  template:
+    metadata: {labels: {app: mysite}}
+    spec:
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 90
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {matchLabels: {app: mysite}}
+      containers:
+        - name: mysite
+          image: registry.example.com/mysite:1
+          envFrom: [{secretRef: {name: mysite}}]
+          env:
+            - name: RAFTDJANGO_PEERS
+              value: mysite-0.mysite-raft,mysite-1.mysite-raft,mysite-2.mysite-raft
+          volumeMounts: [{name: data, mountPath: /data}]
+          readinessProbe:
+            httpGet: {path: /raft/health, port: 8000}
+            periodSeconds: 2
+            timeoutSeconds: 5
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: 10Gi}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: mysite-raft}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true      # A node becomes ready only by talking to the others.
+  selector: {app: mysite}
+  ports: [{name: raft, port: 7001}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: mysite}
+spec:
+  selector: {app: mysite}
+  ports: [{name: http, port: 80, targetPort: 8000}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: mysite}
+spec:
+  maxUnavailable: 1
+  selector: {matchLabels: {app: mysite}}

@@ -394,7 +394,7 @@ def test_every_id_is_documented_and_no_other() -> None:
         )
     )
     assert len(used) > 20
-    documented = re.findall(r"^\| `raftdjango\.([EW]\d{3})` \|", DOCS.read_text(), re.MULTILINE)
+    documented = re.findall(r"^\| `raftdjango\.([EW]\d{3})`†? \|", DOCS.read_text(), re.MULTILINE)
     assert sorted(documented) == sorted(used)
 
 

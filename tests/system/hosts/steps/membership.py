@@ -34,18 +34,17 @@ def test_lost_machine_is_replaced_at_another_address(site: ManualSite) -> None:
 
 
 def test_machine_is_added_and_removed_and_its_id_is_reused(site: ManualSite) -> None:
-    first = site.hosts[0]
     added = site.boot_spare_machine()
     site.hosts.append(added)
     without_n4 = "machines={"
     with_n4 = f'machines={{"n4": "{added.address}", '
     deploy_change(site, without_n4, with_n4)
 
-    site.type(first, printed(REMOVE, "raftctl remove"))
-    wait_until(lambda: "n4" not in site.type(first, printed(REMOVE, "status")), "the removal")
+    site.type(None, printed(REMOVE, "raftdjango remove"))
+    wait_until(lambda: "n4" not in site.hosts[0].run("mysite-manage raftctl status"), "the removal")
     site.discard(added)
     deploy_change(site, with_n4, without_n4)
 
     site.hosts.append(site.boot_spare_machine())
-    site.type(first, printed(REMOVE, "raftctl add").replace("10.0.0.4", added.address))
+    site.type(None, printed(REMOVE, "raftdjango add").replace("10.0.0.4", added.address))
     deploy_change(site, without_n4, with_n4)

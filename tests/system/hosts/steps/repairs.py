@@ -8,7 +8,7 @@ from tests.system.hosts.host import Host
 from tests.system.hosts.procedures import DATA, ORDERS, ManualSite, printed, python, query
 from tests.system.hosts.waiting import wait_until
 
-SET_ASIDE = printed("guides/healing#Set aside a machine's data", "set-aside --all")
+SET_ASIDE = printed("troubleshooting#Set aside a machine's data", "set-aside --node")
 PROPOSE_ENDLESS_ENTRY = """
 from contextlib import suppress
 from raftdjango.client import proposal_ids
@@ -26,6 +26,11 @@ with suppress(CommitUncertain):
 """
 
 
+def for_host(script: str, host: Host) -> str:
+    """Adapt commands that the manual prints for n1 to another machine."""
+    return script.replace("10.0.0.1", host.address).replace("--node n1", f"--node {host.name}")
+
+
 def active_units(host: Host) -> set[str]:
     output = host.run("systemctl list-units --plain --no-legend --state=active 'mysite-*'")
     return {line.split()[0] for line in output.splitlines()}
@@ -40,23 +45,25 @@ def test_database_that_is_corrupt_everywhere_is_rebuilt(site: ManualSite) -> Non
         host.run(f"dd if=/dev/urandom of={DATA}/db.sqlite3 bs=4096 count=1 conv=notrunc")
         host.run("systemctl start multi-user.target timers.target")
 
-    site.type(site.hosts[0], printed("guides/healing#If a node cannot heal", "set-aside"))
+    option = printed("troubleshooting#A node's files are corrupt", "--only")
+    site.type(None, for_host(SET_ASIDE.replace("--all", option), site.hosts[0]))
 
 
 def test_set_aside_explains_how_to_stop_and_start_the_services(site: ManualSite) -> None:
     host = site.hosts[1]
     units = active_units(host)
-    stop, set_aside, start = SET_ASIDE.splitlines()
-    assert "the raftnode or another" in site.type(host, set_aside, status=1)
+    stop, set_aside, start = for_host(SET_ASIDE, host).splitlines()
+    assert "the raftnode or another" in site.type(None, set_aside, status=1)
     host.run("systemctl stop mysite-raftnode")
-    error = site.type(host, set_aside, status=1)
+    error = site.type(None, set_aside, status=1)
     assert re.search(r"process \d+ \(.+\) has \S+ open", error)
-    assert stop in error
-    assert start in error
+    # The error has the commands that the manual passes to ssh.
+    assert stop.split(maxsplit=2)[2].strip('"') in error
+    assert start.split(maxsplit=2)[2] in error
 
-    site.type(host, stop)
+    site.type(None, stop)
     assert not active_units(host)
-    output = site.type(host, f"{set_aside}\n{start}")
+    output = site.type(None, f"{set_aside}\n{start}")
 
     kept = re.search(r"\S+/db\.sqlite3\.set-aside-[\d-]+", output)[0]
     assert set(query(host, ORDERS, kept)) == site.orders
@@ -64,40 +71,38 @@ def test_set_aside_explains_how_to_stop_and_start_the_services(site: ManualSite)
 
 
 def test_diverged_node_is_resynced(site: ManualSite) -> None:
-    section = "guides/healing#Resync a node that has diverged"
+    section = "troubleshooting#A node's database has diverged"
     query(site.hosts[2], "UPDATE shop_order SET name = 'wrong'")
-    assert "diverged" in site.type(site.hosts[0], printed(section, "verify"), status=1)
-    site.type(site.hosts[0], printed(section, "resync"))
-    site.type(site.hosts[0], printed(section, "verify"))
+    assert "diverged" in site.type(None, printed(section, "verify"), status=1)
+    site.type(None, printed(section, "resync"))
+    site.type(None, printed(section, "verify"))
 
 
 def test_endless_entry_is_rejected(site: ManualSite) -> None:
     host = site.hosts[0]
     python(host, PROPOSE_ENDLESS_ENTRY)
     wait_until(lambda: site.status().get("stuck_entry"), "a stuck entry")
-    site.type(host, printed("guides/healing#Reject an entry that no node can apply", "reject"))
+    site.type(None, printed("troubleshooting#One write is blocking all later writes", "reject"))
     site.add_order()
 
 
 def test_alert_email_is_tested(site: ManualSite) -> None:
-    assert "ops@mysite.test" in site.type(site.hosts[0], printed("guides/monitoring#", "--test"))
+    assert "ops@mysite.test" in site.type(None, printed("guides/monitoring#", "--test"))
 
 
 def test_database_is_shrunk(site: ManualSite) -> None:
-    site.type(site.hosts[1], printed("guides/machines#Shrink the database file", "vacuum"))
+    script = printed("guides/machines#Shrink the database file", "vacuum")
+    site.type(None, for_host(script, site.hosts[1]))
 
 
 def test_machine_is_removed_emptied_and_added_again(site: ManualSite) -> None:
-    def run(subcommand: str) -> str:
-        command = printed("guides/machines#Remove a machine", f"raftctl {subcommand}")
-        # Removing n3 instead of n4 avoids the installation of a fourth machine.
-        return site.type(site.hosts[0], command.replace("4", "3"))
-
+    section = "guides/machines#Remove a machine"
     removed = site.hosts[2]
-    run("remove")
-    wait_until(lambda: "n3" not in run("status"), "the removal")
+    # Removing n3 instead of n4 avoids the installation of a fourth machine.
+    site.type(None, printed(section, "raftdjango remove").replace("4", "3"))
+    wait_until(lambda: "n3" not in site.hosts[0].run("mysite-manage raftctl status"), "the removal")
     advice = "sudo mysite-manage raftctl set-aside --all"
     wait_until(lambda: advice in removed.run("journalctl -u mysite-raftnode -n 50"), "the advice")
-    run("add")
-    site.type(removed, SET_ASIDE)
+    site.type(None, printed(section, "raftdjango add").replace("4", "3"))
+    site.type(None, for_host(SET_ASIDE, removed))
     wait_until(lambda: site.status()["health"]["survives"] == 1, "three voters")

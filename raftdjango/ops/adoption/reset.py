@@ -91,7 +91,7 @@ def check_is_development() -> None:
     if raw_settings().get("NODES"):
         raise OperationAborted(
             "Nothing was changed, because RAFTDJANGO['NODES'] is set, and this command is only for "
-            f"development. To replace a cluster's data, see '{help_command('guides/undo')}'."
+            f"development. To replace a cluster's data, see '{help_command('guides/restore')}'."
         )
     if not replicated_aliases():
         raise OperationAborted("Nothing was changed, because no database is replicated.")

@@ -30,4 +30,4 @@ def test_restored_wagtail_pages_come_with_the_repairs_from_the_manual(monkeypatc
     monkeypatch.setenv(SITE_OPTION_VARIABLE, "")
     plan = mock.Mock(tables=[TablePlan("wagtailcore_page", restored=1, relinked=0, conflicts=0)])
     _, commands = _describe_derived_data(plan).split("\n", 1)
-    assert commands in (ROOT / "docs/guides/undo.md").read_text()
+    assert commands in (ROOT / "docs/guides/restore.md").read_text()

@@ -42,7 +42,7 @@ ORDERS = "SELECT name FROM shop_order JOIN shop_line ON order_id = shop_order.id
 
 
 def printed(section: str, text: str) -> str:
-    """Return the first code that contains `text` in a section such as `guides/undo#Heading`.
+    """Return the first code that contains `text` in a section such as `guides/cron#Heading`.
 
     If the code is a transcript, return only its command.
     """

@@ -1,6 +1,6 @@
 """The staging recipes work as written while the production site keeps writing.
 
-Only the paths are replaced, and `--yes` skips the confirmation. Against the page's advice, all
+Only the source is replaced, and `--yes` skips the confirmation. Against the page's advice, all
 sites share a `SECRET`, and the cloned disks at first keep production's `ARCHIVE`.
 """
 
@@ -17,11 +17,15 @@ from pathlib import Path
 import pytest
 
 from raftdjango.archive import open_archive
-from tests.support.harness import ROOT, Cluster
+from tests.raftdjango.cli.script import parse
+from tests.support.harness import Cluster
 from tests.support.waiting import wait_until
 from tests.system.cluster.writers import Writers
+from tests.system.recipes.page import Page
 
 pytestmark = pytest.mark.cluster
+
+SOURCE = "--as-of latest --archive production"
 
 
 def site(directory: Path, size: int, **settings: object) -> Cluster:
@@ -77,28 +81,20 @@ def names(directory: Path, file: str, table: str) -> set[str]:
         return {name for (name,) in database.execute(f"SELECT name FROM {table}")}
 
 
-def follow(heading: str, production: Cluster, staging: Cluster) -> None:
-    page = (
-        (ROOT / "docs/guides/staging.md").read_text().replace("/mnt/nas", str(production.directory))
-    )
-    block = re.search(rf"^### {heading}\n.*?^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
-    targets = {
-        "On one machine of production": (production, ["n2"]),
-        "On each machine of staging": (staging, staging.names[::-1]),
-    }
-    for comment, commands in re.findall(r"# (.+)\n([^#]+)", block[1]):
-        cluster, machines = targets[comment]
-        for name in machines:
+def follow(staging: Cluster, source: str) -> None:
+    """Run the guide's steps, with `source` as the arguments that select production's data."""
+    block = Page("guides/staging.md").take("raftdjango clone")
+    assert SOURCE in block
+    for _, commands in re.findall(r"# (.+)\n([^#]+)", block.replace(SOURCE, source)):
+        for name in staging.names[::-1]:
             for line in commands.splitlines():
                 match line.split():
                     case ["sudo", "systemctl", "stop", _]:
-                        assert name not in cluster.running
+                        assert name not in staging.running
                     case ["sudo", "systemctl", "start", "mysite-raftnode"]:
-                        cluster.start(name)
-                    case ["sudo", "mysite-manage", "raftctl", "clone", *arguments]:
-                        cluster.raftctl(name, "clone", *arguments, "--yes")
-                    case ["sudo", "mysite-manage", "raftctl", *arguments]:
-                        cluster.raftctl(name, *arguments)
+                        staging.start(name)
+                    case ["raftdjango", *words]:
+                        staging.raftctl(name, *parse(*words).raftctl_arguments, "--yes")
                     case _:
                         pytest.fail(f"This test cannot type: {line}")
 
@@ -126,13 +122,17 @@ def test_staging_recipes_work_as_written(production: Cluster, tmp_path: Path) ->
         site(tmp_path / "b", 2) as from_backup,
         site(tmp_path / "c", 2, **shared) as from_disks,
     ):
-        follow("From the archive", production, from_archive)
-        follow("From a backup", production, from_backup)
+        follow(from_archive, f"--as-of latest --archive {production.settings['ARCHIVE']}")
+        backup = str(production.directory / "backups/site")
+        production.raftctl("n2", "backup", backup, "--all")
+        follow(from_backup, backup)
         copy_disks(production, from_disks, writers)
         refused = from_disks.manage("n1", "raftctl", "clone", "--yes")
         assert "Give this site its own location" in refused.stderr
         from_disks.settings["ARCHIVE"] = str(from_disks.directory)
-        follow("From cloned disks", production, from_disks)
+        for name in from_disks.names[::-1]:
+            from_disks.raftctl(name, "clone", "--yes")
+            from_disks.start(name)
         sites = {"a": from_archive, "b": from_backup, "c": from_disks}
         copied = {}
         for mark, staging in sites.items():

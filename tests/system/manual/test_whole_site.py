@@ -124,14 +124,14 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
         site.raftctl("n1", "backup", str(tmp_path / "cached"), "--database=cache")
         for directory in (daily, download):
             run(site, DELETE)
-            site.raftctl("n1", *command("backups", "restore /", directory), "--yes")
+            site.raftctl("n1", "restore", str(directory), "--all", "--yes")
             run(site, CHECK)
         assert site.await_status("n1", "cache")["last_backup"] is None
 
     with new_site(tmp_path / "production", 3) as site:
         site.start()
         site.settle()
-        site.raftctl("n1", *command("backups", "restore /", backup))
+        site.raftctl("n1", "restore", str(backup), "--all")
         run(site, CHECK, "n3")
         verified = site.raftctl("n1", *command("healing", "verify -"), "--json")
         assert json.loads(verified).keys() == site.databases.keys()
@@ -141,7 +141,7 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
         shutil.rmtree(site.data_dir("n1"))
         for path in site.database("n1").parent.glob("cache.sqlite3*"):
             path.unlink()
-        preview = site.raftctl("n1", *command("disaster-recovery", "recover --dry-run"), "--json")
+        preview = site.raftctl("n1", "recover", "--dry-run", "--json")
         assert json.loads(preview)["recoverable"]
         assert not site.data_dir("n1").exists()
         site.raftctl("n1", "recover", "--yes")
@@ -162,14 +162,14 @@ def test_restore_points_before_and_after_the_extra_databases_were_added(tmp_path
         run(site, ADD_USER)
         await_archive(site)
         before = datetime.now(UTC).isoformat()
-        site.raftctl("n1", *command("backups", "backup /", old_backup))
+        site.raftctl("n1", "backup", str(old_backup), "--all")
         site.stop("n1")
         use_extra_databases(site).start()
         run(site, UPLOAD)
         await_archive(site)
         after = datetime.now(UTC).isoformat()
         run(site, DELETE)
-        site.raftctl("n1", *command("undo", "restore --all", after), "--yes")
+        site.raftctl("n1", "restore", "--all", "--as-of", after, "--yes")
         run(site, CHECK)
         for source in (str(old_backup), f"--as-of={before}"):
             rejected = site.manage("n1", "raftctl", "restore", source, "--all", "--timeout=60")
@@ -184,7 +184,7 @@ def test_restore_points_before_and_after_the_extra_databases_were_added(tmp_path
         assert names_in(archive) == ["default", "files"]
 
     with new_site(tmp_path / "staging") as site:
-        site.raftctl("n1", *command("staging", "clone /", old_backup), "--exclude=files", "--yes")
+        site.raftctl("n1", "clone", str(old_backup), "--exclude=files", "--yes")
         site.start()
         run(site, CHECK_ROWS_AND_CACHE + UPLOAD)
 

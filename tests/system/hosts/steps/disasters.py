@@ -12,9 +12,14 @@ from tests.system.hosts.waiting import wait_until
 RECOVERY = "guides/disaster-recovery#Recover without a majority"
 STOP = printed(RECOVERY, "systemctl stop")
 START = printed(RECOVERY, "systemctl start")
-DRY_RUN = printed(RECOVERY, "manage raftctl recover --dry-run")
+DRY_RUN = printed(RECOVERY, "--dry-run")
 RECOVER = DRY_RUN.removesuffix(" --dry-run")
 SAVE_SECRETS = printed("guides/deploy#", "raftdjango secrets ~")
+
+
+def run_for(site: ManualSite, host: Host, command: str) -> str:
+    """Type a command on the developer's computer, with this machine as its `--node`."""
+    return site.type(None, re.sub(r"--node n\d", f"--node {host.name}", command))
 
 
 def wait_for_status(host: Host, pattern: str) -> str:
@@ -40,12 +45,12 @@ def test_lost_writes_are_recovered(site: ManualSite) -> None:
     first.run(START)
     wait_for_status(first, "raftctl resync")
 
-    site.type(first, printed(section, "resync"))
+    run_for(site, first, printed(section, "resync"))
     saved = wait_for_status(first, r"/\S+\.lost-writes-[\d-]+")
     preview = printed(section, "restore FILE").replace("FILE", saved)
-    assert "shop_order" in site.type(first, preview)
+    assert "shop_order" in run_for(site, first, preview)
     restore = printed(section, "--missing-rows").replace("FILE", saved)
-    site.type(first, restore.replace("TABLE ...", "shop_order shop_line"))
+    run_for(site, first, restore.replace("TABLE ...", "shop_order shop_line"))
     site.type(first, printed(section, "mv ").replace("FILE", saved))
 
 
@@ -54,19 +59,19 @@ def test_split_brain_after_a_recovery_without_the_log_is_resolved(site: ManualSi
     first, *others = site.hosts
     for host in site.hosts:
         host.run(STOP)
-    site.type(
-        first, printed("guides/disaster-recovery#If `recover` fails on a log entry", "set-aside")
-    )
-    site.type(first, f"{RECOVER} --database default")
+    without_log = printed("guides/disaster-recovery#If `recover` fails on a log entry", "set-aside")
+    run_for(site, first, without_log)
+    run_for(site, first, f"{RECOVER} --database default")
     for host in site.hosts:
         host.run("systemctl start mysite-raftnode")
     wait_for_status(others[0], "raftctl set-aside")
 
-    site.type(others[0], printed(section, "raftctl backup"))
+    run_for(site, others[0], printed(section, "raftdjango backup"))
+    site.checkout.run("rm -r ~/mysite-split")
     for host in others:
         site.type(host, printed(section, "systemctl stop"))
     for host in others:
-        site.type(host, printed(section, "set-aside"))
+        run_for(site, host, printed(section, "set-aside"))
         site.type(host, printed(section, "systemctl start"))
     first.run(START)
 
@@ -76,13 +81,14 @@ def test_cluster_is_recovered_from_one_machine(site: ManualSite) -> None:
     site.replace_with_empty_machine(lost)
     for host in (chosen, survivor):
         site.type(host, STOP)
-    assert "The last entry is" in site.type(survivor, DRY_RUN)
+    assert "The last entry is" in run_for(site, survivor, DRY_RUN)
 
-    site.type(chosen, f"{RECOVER}\n{START}")
+    run_for(site, chosen, RECOVER)
+    site.type(chosen, START)
     site.route_to([chosen])
     site.add_order()
 
-    site.type(survivor, printed(RECOVERY, "set-aside"))
+    run_for(site, survivor, printed(RECOVERY, "set-aside"))
     site.type(None, printed(RECOVERY, "raftdjango deploy"))
 
 
@@ -92,9 +98,10 @@ def test_cluster_is_recovered_from_the_database_files_alone(site: ManualSite) ->
         site.type(host, STOP)
     chosen.run(f"rm -r {DATA}/raft {DATA}/cache.sqlite3*")
 
-    site.type(chosen, f"{RECOVER}\n{START}")
+    run_for(site, chosen, RECOVER)
+    site.type(chosen, START)
     for host in others:
-        site.type(host, printed(RECOVERY, "set-aside"))
+        run_for(site, host, printed(RECOVERY, "set-aside"))
     site.type(None, printed(RECOVERY, "raftdjango deploy"))
 
 
@@ -113,7 +120,7 @@ def test_site_is_restored_after_all_disks_are_lost(site: ManualSite) -> None:
 
 def test_backup_on_the_laptop_is_imported_after_all_disks_are_lost(site: ManualSite) -> None:
     site.type(None, f"rm -f ~/mysite.env\n{SAVE_SECRETS}")
-    site.type(None, printed("guides/backups#Make a backup", "raftdjango backup"))
+    site.type(None, printed("guides/backups#Download a backup", "raftdjango backup"))
     for host in site.hosts:
         site.replace_with_empty_machine(host)
 

@@ -25,12 +25,13 @@ print(*QueuedTask.objects.filter(state=QueuedTask.State.ASIDE).values_list("task
 
 
 def clone(site: ManualSite, staging: Host, source: str) -> None:
-    hosts = {"On one machine of production": site.hosts[0], "On each machine of staging": staging}
-    for heading in ("Clone the data", source):
-        block = printed(f"guides/staging#{heading}", "sudo")
-        for comment, commands in re.findall(r"# (.+)\n([^#]+)", block):
-            site.type(hosts[comment], commands)
-    site.type(None, printed("guides/staging#Start the application", "deploy"))
+    """Follow the guide, with `source` as the arguments that select production's data."""
+    section = "guides/staging#Clone the data"
+    hosts = {"On your computer, for each machine": None, "On each machine of staging": staging}
+    block = printed(section, "sudo").replace("--as-of latest --archive production", source)
+    for comment, commands in re.findall(r"# (.+)\n([^#]+)", block):
+        site.type(hosts[comment], commands)
+    site.type(None, printed(section, "raftdjango deploy"))
     site.assert_has_data(staging)
     enabled = query(staging, "SELECT name FROM django_celery_beat_periodictask WHERE enabled")
     assert "tick" not in enabled
@@ -62,13 +63,13 @@ def test_staging_is_created_and_refreshed_and_the_refresh_is_undone(site: Manual
         checkout.replace("mysite/staging.py", '"/mnt/nas"', "None")
         site.type(None, printed("guides/staging#Prepare the staging settings", "deploy"))
         site.wait_until_archived()
-        clone(site, staging, "From the archive")
+        clone(site, staging, "--as-of latest --archive /mnt/nas/archive")
         newer_order = site.add_order()
-        clone(site, staging, "From a backup")
+        site.type(site.hosts[0], "sudo mysite-manage raftctl backup /mnt/nas/backups/site --all")
+        clone(site, staging, "/mnt/nas/backups/site")
 
         earlier = staging.run(f"ls {DATA}/db.sqlite3.set-aside-*[0-9]").split()[-1]
-        undo = printed("guides/staging#Undo a clone", "restore FILE")
-        site.type(staging, undo.replace("FILE", earlier).replace("ALIAS", "default"))
+        site.type(staging, f"sudo mysite-manage raftctl restore {earlier} --database default")
         assert set(query(staging, ORDERS)) == site.orders - {newer_order}
     finally:
         site.discard(staging)
@@ -106,8 +107,8 @@ def test_replica_is_started_and_its_backup_is_restored(site: ManualSite) -> None
         is_ready = in_shell("python manage.py raftctl status --check >&2; echo ready")
         wait_until(lambda: replica.run(is_ready, check=False), "the replica")
         site.add_order()
-        backup = printed("guides/disaster-recovery#", "raftctl backup DIRECTORY")
-        replica.run(in_shell(f"python manage.py {backup.replace('DIRECTORY', '~/backup')}"))
+        backup = printed("guides/disaster-recovery#", "raftdjango backup --local")
+        replica.run(in_shell(f"python -m {backup.replace('DIRECTORY', '~/backup')}"))
         replica.run("mv /home/mysite/backup /mnt/nas/replica")
     finally:
         site.discard(replica)
@@ -115,8 +116,7 @@ def test_replica_is_started_and_its_backup_is_restored(site: ManualSite) -> None
     site.add_order(survives=False)
     first = site.hosts[0]
     first.run("chown -R mysite /mnt/nas/replica")
-    restore = printed("guides/backups#Restore a backup", "/data/backup")
-    site.type(first, restore.replace("/srv/mysite/data/backup", "/mnt/nas/replica"))
+    site.type(first, "sudo mysite-manage raftctl restore /mnt/nas/replica --all")
 
 
 def run_without_raftdjango(site: ManualSite, database: str, commands: str) -> None:
@@ -139,16 +139,16 @@ def test_site_is_exported_for_plain_django(site: ManualSite) -> None:
     uploads = set(site.get(first, "/uploads/")["names"])
     for host in site.hosts:
         site.type(host, printed(page, "systemctl stop"))
-    assert site.type(first, printed(page, "Message.objects")).split()[-1] == "0"
+    assert site.type(None, printed(page, "Message.objects")).split()[-1] == "0"
     # The hosts have no Redis. The test of this page in `system/manual` uses a real server.
     script = printed(page, "QueuedTask").replace("redis://localhost:6379/0", "memory://")
-    first.path("/home/admin/move_tasks.py").write_text(script)
-    output = site.type(first, printed(page, "move_tasks.py"))
+    (site.checkout.directory / "move_tasks.py").write_text(script)
+    output = site.type(None, printed(page, "move_tasks.py"))
     not_moved = ast.literal_eval(output.partition("Not moved:")[2].strip())
     assert sorted(task_id for _, task_id in not_moved) == sorted(dead_letters)
-    site.type(first, printed(page, "raftfiles export"))
-    site.type(first, printed(page, "raftctl backup"))
-    site.type(first, printed(page, "export/default.yaml"))
+    site.type(None, printed(page, "raftdjango backup"))
+    site.type(None, printed(page, "export/default.yaml"))
+    site.type(None, printed(page, "raftfiles export"))
     site.type(None, printed(page, "tar -x"))
 
     export = site.checkout.directory / "export"
@@ -157,6 +157,6 @@ def test_site_is_exported_for_plain_django(site: ManualSite) -> None:
     run_without_raftdjango(site, "default.sqlite3", printed(page, "remove_stale_contenttypes"))
     run_without_raftdjango(site, "loaded.sqlite3", printed(page, "manage.py loaddata"))
 
-    site.checkout.run("rm -r export mysite/plain.py")
+    site.checkout.run("rm -r export move_tasks.py mysite/plain.py")
     for host in site.hosts:
         host.run("systemctl start multi-user.target timers.target")

@@ -10,21 +10,26 @@ from tests.system.hosts.deployment import current_release
 from tests.system.hosts.host import NAS
 from tests.system.hosts.procedures import ORDERS, ManualSite, printed, python, query
 
+UNDO = "guides/restore#Undo a deletion"
+WHOLE_SITE = "guides/restore#Restore the whole site"
+BACK_UP_ON_MACHINE = "sudo mysite-manage raftctl backup /srv/mysite/data/backup --all"
+RESTORE_ON_MACHINE = "sudo mysite-manage raftctl restore /srv/mysite/data/backup --all"
+
 
 def make_mistake(site: ManualSite, code: str) -> str:
     """Run the code, and return the restore point that `history` shows for it."""
     host = site.hosts[0]
     python(host, code)
     site.wait_until_archived()
-    command = printed("guides/undo#Find the mistake", "raftdjango history")
-    output = site.type(None, f"{command} {printed('guides/undo#Find the mistake', '--model')}")
+    command = printed(UNDO, "raftdjango history")
+    output = site.type(None, f"{command} {printed(UNDO, '--model')}")
     return str(max(map(int, re.findall(r"^default +(\d+) ", output, re.MULTILINE))) - 1)
 
 
 def test_deleted_rows_are_restored(site: ManualSite) -> None:
     index = make_mistake(site, "Order.objects.all().delete()")
     site.add_order()
-    command = printed("guides/undo#Restore deleted rows", "raftdjango restore")
+    command = printed(UNDO, "$ raftdjango restore")
     site.type(None, command.replace("26 --deleted-by 27", f"{index} --deleted-by {int(index) + 1}"))
 
 
@@ -33,50 +38,51 @@ def test_deleted_file_is_restored_with_its_row(site: ManualSite) -> None:
     before = datetime.now(UTC).isoformat()
     python(site.hosts[0], f"Order.objects.get(name={name!r}).delete()")
     python(site.hosts[0], f"default_storage.delete({name!r})")
-    commands = printed("guides/files#Bring back a deleted file", "raft_file")
-    site.type(site.hosts[0], commands.replace("14:02", before).replace("Invoice", "Order"))
+    command = printed("guides/files#Bring back a deleted file", "raft_file")
+    site.type(None, command.replace("14:02", before))
+    site.type(None, f"raftdjango restore {before} --missing-rows shop.Order")
 
 
 def test_overwritten_values_are_restored(site: ManualSite) -> None:
-    section = "guides/undo#Restore overwritten values"
-    host = site.hosts[1]
+    section = "guides/restore#Restore overwritten values"
+    export, shell = printed(section, "--as-of").replace("n1", "n2").splitlines()
     index = make_mistake(site, "assert Order.objects.filter(pk=1).update(name='wrong')")
-    site.type(host, printed(section, "raftctl backup").replace("26", index))
-    site.type(host, f"{printed(section, 'shell')} -c {shlex.quote(printed(section, 'import'))}")
-    site.type(host, printed(section, "rm "))
+    site.type(None, export.replace("26", index))
+    site.type(None, f"{shell} -c {shlex.quote(printed(section, 'bulk_update'))}")
 
 
 def test_database_is_rolled_back_and_the_restore_is_undone(site: ManualSite) -> None:
-    section = "guides/undo#Roll back the whole site"
+    command = printed(WHOLE_SITE, "14:02:59")
     host = site.hosts[0]
     before = datetime.now(UTC).isoformat()
     index = make_mistake(site, "Order.objects.update(name='wrong')")
 
-    output = site.type(None, printed(section, "restore 26").replace("26", index))
+    output = site.type(None, command.replace("14:02:59", index))
     site.assert_has_data(host)
 
     site.type(None, re.findall(r"raftdjango restore .*", output)[-1].strip())
     assert set(query(host, ORDERS)) == {"wrong"}
 
     python(host, f"default_storage.delete({min(site.orders)!r})")
-    site.type(None, printed(section, "14:02:59").replace("14:02:59", before))
+    site.type(None, command.replace("14:02:59", before))
 
 
 def test_backup_on_a_machine_is_restored(site: ManualSite) -> None:
     host = site.hosts[0]
-    site.type(host, printed("guides/backups#Make a backup", "raftctl backup"))
+    site.type(host, BACK_UP_ON_MACHINE)
     python(host, "Order.objects.all().delete()")
-    site.type(host, printed("guides/undo#Use a backup instead of the archive", "raftctl"))
+    file = "/srv/mysite/data/backup/default.sqlite3"
+    site.type(host, f"sudo mysite-manage raftctl restore {file} --missing-rows shop.Order")
     site.assert_has_data(host)
 
     site.add_order(survives=False)
-    site.type(host, printed("guides/backups#Restore a backup", "/data/backup"))
+    site.type(host, RESTORE_ON_MACHINE)
 
 
 def test_backup_on_the_laptop_is_restored(site: ManualSite) -> None:
-    site.type(None, printed("guides/backups#Make a backup", "raftdjango backup"))
+    site.type(None, printed("guides/backups#Download a backup", "raftdjango backup"))
     site.add_order(survives=False)
-    site.type(None, printed("guides/backups#Restore a backup", "raftdjango import"))
+    site.type(None, printed(WHOLE_SITE, "raftdjango import"))
     site.checkout.run("rm -r ~/mysite-backup")
 
 
@@ -89,13 +95,13 @@ def test_restored_task_is_held_and_canceled_in_the_celery_shell(site: ManualSite
         return site.type(first, f"echo {command} | {shell}")
 
     task_id = site.schedule_task()
-    site.type(first, printed("guides/backups#Make a backup", "raftctl backup"))
+    site.type(first, BACK_UP_ON_MACHINE)
     queues("--cancel --yes")
     assert task_id not in queues("--list")
 
     for host in site.hosts:
         host.run("systemctl stop mysite-celery")
-    site.type(first, printed("guides/backups#Restore a backup", "/data/backup") + " --hold-tasks")
+    site.type(first, f"{RESTORE_ON_MACHINE} --hold-tasks")
     for host in site.hosts:
         host.run("systemctl start mysite-celery")
 
@@ -108,19 +114,18 @@ def test_daily_backups_are_restored(site: ManualSite) -> None:
     assert "earliest" in site.type(None, printed("guides/backups#The archive", "raftdjango"))
     host.run("systemctl start mysite-backup")
     site.add_order(survives=False)
-    site.type(None, printed("guides/backups#Restore a backup", "--run latest"))
+    site.type(None, printed(WHOLE_SITE, "--run latest"))
     site.assert_has_data(host)
 
     site.add_order(survives=False)
     run = max(NAS.glob("backups/default-*")).stem.removeprefix("default-")
-    commands = printed("guides/backups#Restore an older daily backup", "--run")
-    site.type(None, commands.replace("2026-12-29", run))
+    site.type(None, printed(WHOLE_SITE, "--run latest").replace("latest", run))
 
 
 def test_retired_release_writes_only_after_its_id_is_cleared(site: ManualSite) -> None:
     host = site.hosts[0]
     release = current_release(host).name
-    shell = printed("ref/cutover#", "sudo RAFTDJANGO_RELEASE=")
+    shell = printed("ref/hosting#", "sudo RAFTDJANGO_RELEASE=")
     imports = "from raftdjango.hosting.cutover import records"
     retire = f"{imports}; records.retire(['default'], [{release!r}], cutover='test')"
     write = "Order.objects.create().delete()"

@@ -4,17 +4,22 @@ import re
 import shlex
 import subprocess
 import sys
+from argparse import _SubParsersAction
+from itertools import dropwhile
 
 import pytest
+from django.core.management import CommandError, load_command_class
 
 from raftdjango import __version__
-from raftdjango.cli.catalog import COMMANDS
+from raftdjango.cli.catalog import COMMANDS, LOW_LEVEL
+from raftdjango.cli.commands.low_level import raftctl_parser
 from raftdjango.cli.main import main
 from raftdjango.cli.parser import Parser
 from raftdjango.ops.errors import UsageError
 from tests import ROOT
 from tests.raftdjango.cli.script import Result, parse
 
+LAUNCHER = r"(?:python |(?:docker|podman|kubectl) [^`\n]*? )?"
 ALL_HELP = """
 import sys
 sys.modules.update(fcntl=None, pwd=None, grp=None)  # As on Windows.
@@ -38,8 +43,70 @@ def run(monkeypatch, capsys):
     return run
 
 
+def management_parser(name):
+    return load_command_class("raftdjango", name).create_parser("manage.py", name)
+
+
+def split(line):
+    return shlex.split(re.split(r" (?:[<>|]|&&) ", line)[0], comments=True)
+
+
 def parse_line(line):
-    return parse(*shlex.split(re.split(r" [<>|] ", line)[0], comments=True)[1:])
+    """Parse a command line, and then the arguments that it passes to our management commands."""
+    program, *words = split(line)
+    if program == "raftdjango":
+        options = parse(*words)
+        if words[0] != "manage" and COMMANDS[words[0]] not in LOW_LEVEL:
+            return
+        words = options.command if words[0] == "manage" else ["raftctl", *options.raftctl_arguments]
+    name, *arguments = words[1:] if words[0] == "--" else words
+    if name.startswith("raft"):
+        management_parser(name).parse_args(arguments)
+
+
+def management_parsers(words):
+    """Return the parsers of the management command and subcommand in `words`, if they are ours."""
+    words = list(dropwhile(lambda word: not word.startswith("raft"), words))
+    if not words:
+        return []
+    parser = management_parser(words[0])
+    subparsers = [action for action in parser._actions if isinstance(action, _SubParsersAction)]
+    if subparsers and words[1:] and words[1][0].islower():
+        return [parser, subparsers[0].choices[words[1]]]
+    return [parser]
+
+
+def check_mention(span):
+    """Check the names in a code span, which unlike a command line may be incomplete."""
+    program, name, *words = split(span)
+    if program != "raftdjango":
+        parsers = management_parsers([name, *words])
+    elif name == "manage":
+        if not (parsers := management_parsers(words)):
+            return  # The command is Django's or the project's.
+        parsers.append(Parser(COMMANDS[name]))
+    else:
+        parsers = [Parser(COMMANDS[name])]
+        if COMMANDS[name] in LOW_LEVEL:
+            parsers.append(raftctl_parser(name))
+    known = {option for parser in parsers for option in parser._option_string_actions}
+    unknown = {word.partition("=")[0] for word in words if re.match(r"--\w", word)} - known
+    assert not unknown
+
+
+def find_failures(pattern, check):
+    """Check each match in the manual. Return the number of matches and the errors."""
+    count = 0
+    failures = []
+    for page in [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]:
+        text = page.read_text().replace("\\\n", "")
+        for command in re.findall(pattern, text, re.MULTILINE):
+            count += 1
+            try:
+                check(command)
+            except (AssertionError, CommandError, ImportError, KeyError, UsageError) as error:
+                failures.append(f"{page.relative_to(ROOT)}: {command}: {error!r}")
+    return count, failures
 
 
 def test_overview_fits_on_one_screen(run):
@@ -76,13 +143,28 @@ def test_help_of_a_dispatched_command_lists_its_arguments_without_a_project():
 
 
 def test_command_lines_in_the_manual_are_valid():
-    pattern = re.compile(rf"^ *(raftdjango (?:{'|'.join(COMMANDS)})\b.*)", re.MULTILINE)
-    pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
-    text = "\n".join(page.read_text() for page in pages).replace("\\\n", "")
-    lines = [line for line in pattern.findall(text) if "[" not in line]
-    assert len(lines) > 20
-    for line in lines:
+    command = rf"raftdjango (?:{'|'.join(COMMANDS)})\b|manage\.py raft"
+    # A line with brackets is a synopsis.
+    count, failures = find_failures(rf"^ *(?:\$ )?{LAUNCHER}((?:{command})[^\[\n]*)$", parse_line)
+    assert count > 20
+    assert not failures, "\n".join(failures)
+
+
+def test_commands_in_the_manuals_sentences_exist():
+    pattern = rf"`{LAUNCHER}((?:raftdjango [a-z]|manage\.py raft)[^`\n]*)`"
+    count, failures = find_failures(pattern, check_mention)
+    assert count > 20
+    assert not failures, "\n".join(failures)
+
+
+@pytest.mark.parametrize(
+    "line", ["raftdjango verify --yes", "raftdjango manage raftfiles export --yes"]
+)
+def test_the_checks_of_the_manual_notice_a_wrong_argument(line):
+    with pytest.raises(CommandError):
         parse_line(line)
+    with pytest.raises(AssertionError):
+        check_mention(line)
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests import ROOT
 from tests.raftdjango.init.small_project import MANAGE_PY, SmallProject
 
 pytestmark = pytest.mark.extended
@@ -32,7 +33,7 @@ def run(project, *words):
     return subprocess.run(
         [sys.executable, "-m", "raftdjango", *words],
         cwd=project.root / "mysite",
-        env={"PATH": f"{project.root}/bin:{os.environ['PATH']}"},
+        env={"PATH": f"{project.root}/bin:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
     )

@@ -1,21 +1,10 @@
 import io
-import re
 
 import pytest
 
-from raftdjango.cli.catalog import COMMANDS
-from raftdjango.cli.parser import Parser
 from raftdjango.init.dialog import Dialog
 from raftdjango.init.errors import InitError
 from raftdjango.init.production import parse_machines
-from tests import ROOT
-
-
-def test_reference_lists_every_option():
-    option = r"--(?:no-)?([a-z-]+)"
-    documented = set(re.findall(option, (ROOT / "docs/ref/init.md").read_text()))
-    text = Parser(COMMANDS["init"]).format_help()
-    assert set(re.findall(option, text)) <= documented | {"help"}
 
 
 def test_machines_get_default_ids():

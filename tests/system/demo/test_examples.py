@@ -44,8 +44,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 
 @pytest.mark.needs("dig", "curl")
-def test_the_commands_of_the_manual_print_what_it_shows(site: Site, tmp_path: Path) -> None:
-    page = (ROOT / "docs/guides/examples.md").read_text()
+def test_the_commands_of_the_readme_print_what_it_shows(site: Site, tmp_path: Path) -> None:
+    page = (ROOT / "demo_site/README.md").read_text()
     blocks = re.findall(r"^```sh\n(.*?)^```\n\n```text\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert len(blocks) == page.count("```sh") > 0
     (tmp_path / ".digrc").write_text("+timeout=60\n")  # The default is only five seconds.

@@ -23,8 +23,12 @@ from tests.system.recipes.page import Page
 
 pytestmark = pytest.mark.cluster
 
-SUDO = 'sudo() { if [ "$1" = -u ]; then "${@:3}"; else python manage.py "${@:2}"; fi; }\n'
-"""A shell function that replaces `sudo -u mysite` and `sudo mysite-manage`."""
+REDIS_BACKENDS = """
+CACHES = dict(default=dict(BACKEND="django_redis.cache.RedisCache", LOCATION="redis://{0}/1"))
+CHANNEL_LAYERS = dict(
+    default=dict(BACKEND="channels_redis.core.RedisChannelLayer", CONFIG=dict(hosts=["redis://{0}/2"]))
+)
+"""
 
 
 class Site:
@@ -35,6 +39,7 @@ class Site:
         self.environment = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "PYTHONPATH": str(ROOT),
+            "RAFTDJANGO_LOCAL": "1",
             # Python could use stale bytecode if the settings change twice within a second.
             "PYTHONDONTWRITEBYTECODE": "1",
         }
@@ -47,8 +52,9 @@ class Site:
 
     def run(self, commands, *, stdin="", fails=False):
         """Return the output of shell commands, or their error output if `fails` is set."""
+        commands = commands.replace("/srv/mysite/data/", "").replace("--node n1 ", "")
         done = subprocess.run(
-            ["bash", "-eo", "pipefail", "-c", SUDO + commands.replace("/srv/mysite/data/", "")],
+            ["bash", "-eo", "pipefail", "-c", commands],
             cwd=self.directory,
             env=self.environment,
             input=stdin,
@@ -102,7 +108,7 @@ def test_leaving_for_sqlite(site):
     assert "would never fire: audit_orders" in site.python("Order.objects.create()", fails=True)
 
     site.configure(*replicated)
-    site.run(page.take("raftctl backup"))
+    site.run(page.take("raftdjango backup"))
     stop_raftnode(site.directory)
     site.configure(project.EXPORTED_SQLITE)
     site.run(page.take("remove_stale_contenttypes"), stdin="yes\n")
@@ -133,8 +139,11 @@ def test_leaving_for_postgresql_and_redis(site, postgresql_port, tmp_path):
     with running(Redis(tmp_path / "redis")) as redis:
         url = redis.settings["CELERY_BROKER_URL"]
         move_tasks = page.take("QueuedTask").replace("redis://localhost:6379/0", url)
-        assert site.python(move_tasks) == "Not moved: []\n"
-        site.run(page.take("raftfiles export") + page.take("export/default.yaml"))
+        assert site.run(page.take("Message.objects")) == "0\n"
+        (site.directory / "move_tasks.py").write_text(move_tasks)
+        assert site.run(page.command("raftdjango manage shell <")).endswith("Not moved: []\n")
+        site.run(page.take("raftdjango backup") + page.take("export/default.yaml"))
+        site.run(page.take("raftfiles export"))
         find_repeated_keys = page.take("seen = {}")
         assert "shop.coupon have the key welcome" in site.python(find_repeated_keys, fails=True)
         site.python("Coupon.objects.using('shard_1').update(code='hello')\n" + find_repeated_keys)
@@ -146,10 +155,9 @@ def test_leaving_for_postgresql_and_redis(site, postgresql_port, tmp_path):
 
         database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "site"}
         database |= {"HOST": "127.0.0.1", "PORT": postgresql_port}
-        backends = page.take("CACHES =") + page.take("CHANNEL_LAYERS =")
         site.configure(
             f"DATABASES = {{'default': {database}}}\nCELERY_BROKER_URL = {url!r}\n",
-            backends.replace("localhost:6379", urlsplit(url).netloc),
+            REDIS_BACKENDS.format(urlsplit(url).netloc),
         )
         site.run(page.take("loaddata"))
         assert site.python(project.DESCRIBE.format(aliases=["default"])) == before

@@ -50,6 +50,9 @@ OWN_WITH_TUPLES = {
 }
 CHANGED_ON_PURPOSE = {
     ("DATABASES", "default", "NAME"): {"from-postgresql.md", "tutorial.md"},
+    # The bare setup starts from a project that does not use raftdjango yet.
+    ("RAFTDJANGO", "VERIFY_HOURS"): {"README.md", "bare-setup.md"},
+    ("DATABASE_ROUTERS",): {"bare-setup.md"},
     **{
         ("DATABASES", "default", key): {"from-postgresql.md"}
         for key in ("ENGINE", "OPTIONS", "ATOMIC_REQUESTS", "TEST")
@@ -57,8 +60,8 @@ CHANGED_ON_PURPOSE = {
     ("STORAGES", "default", "BACKEND"): {
         "README.md",
         "adopt.md",
-        "configure.md",
         "files.md",
+        "settings.md",
     },
 }
 

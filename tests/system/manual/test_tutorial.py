@@ -24,8 +24,10 @@ from tests.support.harness.ports import free_ports
 from tests.support.waiting import wait_until
 
 PORTS = ("7001", "7002", "7003")
+STATUS = "raftdjango status --local || test $? = 1\n"
+"""The exit status is 1 if the cluster is degraded, which must not end the shell."""
 VARYING = re.compile(r"\b([0-9a-f]{32}|\d+( m?s\b)?)")
-"""The cluster id, terms, log indexes and times that `raftctl` prints."""
+"""The cluster id, terms, log indexes and times that `raftdjango` prints."""
 
 
 class Terminal:
@@ -91,10 +93,17 @@ def missing_lines(shown: str, output: str, commands: str) -> list[str]:
     """Return the lines that the page shows but that are missing from the commands' output."""
 
     def words(line: str) -> list[str]:
-        return (VARYING.sub("#", line) if "raftctl" in commands else line).split()
+        return (VARYING.sub("#", line) if "--local" in commands else line).split()
 
     printed = [words(line) for line in output.splitlines()]
-    return [line for line in shown.splitlines() if line != "..." and words(line) not in printed]
+
+    def is_printed(line: str) -> bool:
+        start = words(line.removesuffix("..."))
+        if line.endswith("..."):
+            return any(other[: len(start)] == start for other in printed)
+        return start in printed
+
+    return [line for line in shown.splitlines() if not is_printed(line)]
 
 
 def check_output(terminal: Terminal, commands: str, shown: str) -> None:
@@ -107,7 +116,7 @@ def check_output(terminal: Terminal, commands: str, shown: str) -> None:
 
     if commands.endswith("&\n"):
         wait_until(is_shown, shown)
-    elif commands.endswith("raftctl status\n") and not is_shown():
+    elif commands == STATUS and not is_shown():
         # Unlike a person, the test may run this command before the last heartbeat has arrived.
         wait_until(is_shown_next_time, shown, 60)
     else:
@@ -126,7 +135,7 @@ def test_tutorial_works_as_written(terminal: Terminal) -> None:
     commands = ""
     for language, text in blocks:
         if language == "sh":
-            commands = text
+            commands = STATUS if text.startswith("raftdjango status") else text
             terminal.run(commands)
         elif language == "text":
             check_output(terminal, commands, text)

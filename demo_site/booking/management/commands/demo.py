@@ -240,7 +240,7 @@ class Command(BaseCommand):
             f"  Cluster status: {admin_url}raftdjango/cluster/",
             f"  Periodic tasks: {admin_url}django_celery_beat/periodictask/",
             f"  Task queues:    {admin_url}raftdjango_celery/queuedtask/",
-            "  See docs/guides/examples.md for the key-value, DNS, measurement and file APIs.",
+            "  See demo_site/README.md for the key-value, DNS, measurement and file APIs.",
             f"  The DNS ports start at {layout.dns_port('n1')}.",
             "",
         ]

@@ -21,7 +21,7 @@ def test_the_guide_moves_every_value_key_and_sequence(site):
     assert "Next keys: 5 2" in expected
 
     site.append("mysite/settings.py", page.take("configure("))
-    assert "Applying shop" not in site.run(page.take("raftctl adopt"))
+    assert "Applying shop" not in site.run(page.take("raftdjango adopt"))
     assert site.python(project.DESCRIBE) == expected
     assert "already uses raftdjango" in site.convert(status=1)
 
@@ -197,7 +197,7 @@ def test_the_guide_imports_a_fixture_that_is_too_large_for_the_cluster(site):
     output = site.run(page.take("loaddata"))
     assert "SQLite rounded 2 of the values of shop.Item.price" in output
     assert "1234567890.12345678 (pk=2) became 1234567890.12346000" in output
-    site.run(page.take("raftctl adopt").replace("adopt", "adopt --yes"))
+    site.run(page.take("raftdjango adopt").replace("adopt", "adopt --yes"))
     assert site.python("from shop.models import Note; print(Note.objects.count())") == "20\n"
 
 

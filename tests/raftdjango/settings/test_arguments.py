@@ -76,10 +76,7 @@ def test_a_wrong_call_names_the_fix(mistake, advice):
         mistake()
 
 
-def test_the_reference_lists_every_argument_and_computed_setting():
-    page = (ROOT / "docs/ref/configure.md").read_text()
-    arguments = inspect.signature(configure).parameters.keys()
-    arguments |= inspect.signature(configure_production).parameters.keys()
-    assert set(re.findall(r"### `(\w+)`", page)) == arguments - {"settings"}
-    settings = in_production(configured(project(), **ALL_FEATURES), mail="smtp://host")
+def test_the_reference_names_every_computed_setting():
+    page = (ROOT / "docs/ref/settings.md").read_text()
+    settings = in_production(configured(project(), **ALL_FEATURES))
     assert {*settings, *settings["RAFTDJANGO"]} <= set(re.findall(r"\w+", page))

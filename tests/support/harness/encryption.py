@@ -1,4 +1,4 @@
-"""Encrypts a cluster's traffic with the exact code blocks and commands of the manual.
+"""Encrypts a cluster's traffic with the manual's example files and commands.
 
 Only addresses, paths and the node's name are substituted.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -21,7 +20,9 @@ from tests.support.harness.forked import ROOT
 from tests.support.harness.servers import Server
 from tests.support.needs import find
 
-PROXIES = ("nginx", "haproxy", "caddy")
+EXAMPLES = ROOT / "docs/examples/deployment/tls"
+PROXIES = {"nginx": "nginx.conf", "haproxy": "haproxy.cfg", "caddy": "Caddyfile"}
+"""The example file for each program."""
 
 # These templates confine a proxy to its directory and to loopback without changing its limits.
 NGINX = """
@@ -58,22 +59,10 @@ ARGUMENTS = {
 }
 
 
-def section() -> str:
-    """Return the manual's section on TLS."""
-    text = (ROOT / "docs/guides/manual-deployment.md").read_text()
-    return text.split("\n## TLS\n")[1].split("\n## ")[0]
-
-
-def blocks() -> list[str]:
-    """Return the code blocks: settings without and with a proxy, then each proxy's config."""
-    found = re.findall(r"^ *```\w+\n(.*?)^ *```$", section(), re.MULTILINE | re.DOTALL)
-    assert len(found) == 2 + len(PROXIES), "the manual has a block that no test runs"
-    return [textwrap.dedent(block) for block in found]
-
-
 def tls_settings(cluster: Cluster, name: str, *, proxied: bool = False) -> dict[str, Any]:
     """Return what the manual adds to a node's `RAFTDJANGO`."""
-    own, behind_proxy = blocks()[:2]
+    own = (EXAMPLES / "settings.py").read_text()
+    behind_proxy = (EXAMPLES / "behind_proxy.py").read_text()
     variables: dict[str, Any] = {"os": os, "RAFTDJANGO": {}}
     with mock.patch.dict(os.environ, RAFTDJANGO_NODE_ID=name):
         exec(_localized(own + behind_proxy * proxied, cluster, name), variables)
@@ -82,7 +71,8 @@ def tls_settings(cluster: Cluster, name: str, *, proxied: bool = False) -> dict[
 
 def make_certificates(cluster: Cluster) -> Path:
     """Run the manual's command for the cluster's `NODES`, and return the directory."""
-    (line,) = re.findall(r"^ +python manage\.py (raftcerts .*)$", section(), re.MULTILINE)
+    page = (ROOT / "docs/guides/manual-deployment.md").read_text()
+    (line,) = re.findall(r"`python manage\.py (raftcerts [^`]*)`", page)
     command, directory = shlex.split(line)
     made = cluster.manage("n1", command, str(cluster.directory / directory))
     assert made.returncode == 0, made.stdout + made.stderr
@@ -113,7 +103,7 @@ def encrypted(
 def _proxy(cluster: Cluster, name: str, proxy: str, edit: Callable[[str], str]) -> Server:
     directory = cluster.directory / name / proxy
     directory.mkdir()
-    (block,) = [text for text in blocks() if text.startswith(f"# /etc/{proxy}/")]
+    block = (EXAMPLES / PROXIES[proxy]).read_text()
     block = _localized(edit(block).replace("n1", name), cluster, name, as_n1=True)
     (directory / "config").write_text(FRAMES[proxy] % block)
     program = find(proxy)

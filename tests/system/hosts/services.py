@@ -15,7 +15,7 @@ from aiosmtpd.controller import Controller
 from tests.support.needs import find
 from tests.system.hosts import network, sandbox
 from tests.system.hosts.waiting import wait_until
-from tests.system.recipes.page import Page
+from tests.system.recipes.page import example
 
 WRITABLE_PATH = "/raft/health/writable"
 STATISTICS = """
@@ -28,7 +28,7 @@ frontend statistics
 
 def haproxy_configuration(certificate: Path, health_path: str) -> str:
     """Return the manual's recipe, with a fourth machine and a page that shows the machines."""
-    recipe = Page("guides/manual-deployment.md").take("frontend mysite")
+    recipe = example("servers/haproxy.cfg")
     replacements = {
         "/etc/haproxy/mysite.pem": str(certificate),
         WRITABLE_PATH: health_path,

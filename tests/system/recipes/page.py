@@ -1,4 +1,4 @@
-"""The code blocks of a page of the manual."""
+"""The code blocks of a page of the manual, and the example files that the manual links to."""
 
 from __future__ import annotations
 
@@ -8,6 +8,12 @@ import textwrap
 from tests.support.harness.forked import ROOT
 
 FENCED = re.compile(r"^ *```\w*\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
+EXAMPLES = ROOT / "docs/examples/deployment"
+
+
+def example(name: str) -> str:
+    """Return the text of an example file for a deployment."""
+    return (EXAMPLES / name).read_text()
 
 
 class Page:

@@ -1,4 +1,4 @@
-"""The files in separate-containers.md and kubernetes.md match their schemas, and their commands work."""
+"""The manual's files for containers match their schemas, and their commands work."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from typing import Any
 import pytest
 import yaml
 
+from raftdjango.settings.site_defaults import LATEST_DEFAULTS
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.recipes.machines import Machine, Network, Sandbox, Service
-from tests.system.recipes.page import Page
+from tests.system.recipes.page import EXAMPLES, Page, example
 from tests.system.recipes.project import (
     STEADY_SETTINGS,
     add_required_field,
@@ -29,41 +30,42 @@ VIA_HTTPS = "X-Forwarded-Proto: https"
 """The header that a load balancer adds after it has terminated TLS."""
 SECRET = "what-the-nodes-of-the-$tests-sign-with"
 TERMINATED = 128 + signal.SIGTERM
+GUIDE = Page("guides/manual-deployment.md")
+COMPOSE_VALIDATOR = "check-jsonschema --builtin-schema vendor.compose-spec"
+KUBERNETES_VALIDATOR = "kubernetes-validate --strict -k 1.29"
 
 
-def manifests(page: Page) -> dict[tuple[str, str], Any]:
+def manifests() -> dict[tuple[str, str], Any]:
     """Return the `spec` of each Kubernetes object, by its kind and name."""
-    found = yaml.safe_load_all(page.take("# mysite.yaml"))
+    found = yaml.safe_load_all(example("kubernetes/mysite.yaml"))
     return {
         (manifest["kind"], manifest["metadata"]["name"]): manifest["spec"] for manifest in found
     }
 
 
-@pytest.mark.parametrize(
-    ("page", "name", "validator"),
-    [
-        (
-            "separate-containers",
-            "compose.yaml",
-            "check-jsonschema --builtin-schema vendor.compose-spec",
-        ),
-        ("containers", "compose.yaml", "check-jsonschema --builtin-schema vendor.compose-spec"),
-        ("containers", "mysite.yaml", "kubernetes-validate --strict -k 1.29"),
-        ("kubernetes", "mysite.yaml", "kubernetes-validate --strict -k 1.29"),
-    ],
-)
-def test_container_files_match_their_schemas(
-    tmp_path: Path, page: str, name: str, validator: str
-) -> None:
-    (tmp_path / name).write_text(Page(f"guides/{page}.md").take(f"# {name}"))
+def validate(path: Path) -> None:
+    validator = COMPOSE_VALIDATOR if path.name == "compose.yaml" else KUBERNETES_VALIDATOR
     program, *options = validator.split()
-    command = [Path(sys.executable).with_name(program), *options, tmp_path / name]
+    command = [Path(sys.executable).with_name(program), *options, path]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.parametrize(
+    "name", ["separate-containers/compose.yaml", "kubernetes/mysite.yaml", "run-kubernetes.yaml"]
+)
+def test_example_files_match_their_schemas(name: str) -> None:
+    validate(EXAMPLES / name)
+
+
+def test_compose_file_for_one_container_matches_its_schema(tmp_path: Path) -> None:
+    path = tmp_path / "compose.yaml"
+    path.write_text(Page("guides/containers.md").take("# compose.yaml"))
+    validate(path)
+
+
 def test_manifests_have_the_settings_that_kubernetes_requires() -> None:
-    found = manifests(Page("guides/kubernetes.md"))
+    found = manifests()
     nodes = found["StatefulSet", "mysite"]
     assert nodes["podManagementPolicy"] == "Parallel"
     peers = found["Service", nodes["serviceName"]]
@@ -88,23 +90,20 @@ def test_manifests_have_the_settings_that_kubernetes_requires() -> None:
         assert labels == nodes["template"]["metadata"]["labels"]
 
 
-@pytest.mark.parametrize(
-    ("name", "marks"),
-    [
-        ("separate-containers", ["# compose.yaml", "# mysite.env", "configure_production"]),
-        ("kubernetes", ['"LISTEN"', "# mysite.yaml"]),
-    ],
-)
-def test_every_code_block_of_the_page_is_tested(name: str, marks: list[str]) -> None:
-    page = Page(f"guides/{name}.md")
-    for mark in marks:
-        page.take(mark)
-    assert not page.untaken, "the page has a block that the tests below do not run"
+@pytest.mark.parametrize("directory", ["servers", "separate-containers", "kubernetes", "tls"])
+def test_the_guide_links_to_every_example_file(directory: str) -> None:
+    linked = re.findall(rf"\(\.\./examples/deployment/{directory}/([^)]+)\)", GUIDE.text)
+    assert set(linked) == {path.name for path in (EXAMPLES / directory).iterdir()}
 
 
-@pytest.mark.parametrize("name", ["separate-containers", "kubernetes"])
+@pytest.mark.parametrize("directory", ["servers", "separate-containers", "kubernetes"])
+def test_example_settings_select_the_latest_defaults(directory: str) -> None:
+    assert f'defaults="{LATEST_DEFAULTS}"' in example(f"{directory}/production.py")
+
+
+@pytest.mark.parametrize("name", ["separate-containers/mysite.env", "kubernetes/mysite.yaml"])
 def test_secrets_are_quoted(name: str) -> None:
-    assert re.findall(r"SECRET(?:_KEY)?=(\S+)", Page(f"guides/{name}.md").text) == ["'...'"] * 2
+    assert re.findall(r"SECRET(?:_KEY)?=(\S+)", example(name)) == ["'...'"] * 2
 
 
 def place_order(network: Network, machine: Machine, name: str) -> int:
@@ -141,7 +140,7 @@ def back_up_and_restore(network: Network, sandbox: Sandbox) -> None:
     """
     first, second, _ = network.machines
     assert network.request(f"http://{first.address}:8000/", VIA_HTTPS, name="kept")[0] == 200
-    first.run("python manage.py raftctl autobackup --timeout 60", sandbox)
+    first.run("raftdjango autobackup --local --timeout 60", sandbox)
     await_archived("kept", first, lambda line: first.run(line, sandbox))
     first.run("python manage.py raftctl backup - > /tmp/backup", sandbox)
     assert network.request(f"http://{second.address}:8000/", VIA_HTTPS, name="undone")[0] == 200
@@ -152,10 +151,11 @@ def back_up_and_restore(network: Network, sandbox: Sandbox) -> None:
 class Compose:
     """Simulates Docker Compose running the Compose file on one machine."""
 
-    def __init__(self, page: Page, machine: Machine, node: str) -> None:
+    def __init__(self, machine: Machine, node: str) -> None:
         self.machine = machine
-        self.services = yaml.safe_load(page.take("# compose.yaml"))["services"]
-        text = page.take("# mysite.env").replace("=n1", f"={node}").replace("...", SECRET)
+        self.services = yaml.safe_load(example("separate-containers/compose.yaml"))["services"]
+        text = example("separate-containers/mysite.env")
+        text = text.replace("=n1", f"={node}").replace("...", SECRET)
         lines = shlex.split(text.replace("10.0.0.1", machine.address), comments=True)
         self._env_files = {"mysite.env": dict(line.split("=", 1) for line in lines)}
 
@@ -192,14 +192,14 @@ def start_healthy(hosts: list[Compose], name: str) -> list[Service]:
 @pytest.mark.cluster
 @pytest.mark.slow
 def test_compose_recipe_works(network: Network) -> None:
-    page = Page("guides/separate-containers.md")
-    write_project(network.project, page.take("configure_production") + STEADY_SETTINGS)
+    write_project(network.project, example("separate-containers/production.py") + STEADY_SETTINGS)
     share_directories(network)
-    hosts = [Compose(page, machine, f"n{n}") for n, machine in enumerate(network.machines, 1)]
+    hosts = [Compose(machine, f"n{n}") for n, machine in enumerate(network.machines, 1)]
     first = hosts[0]
     raftnodes = start_healthy(hosts, "raftnode")
-    check, migrate = (line.partition(" web ")[2] for line in page.commands("docker compose run "))
+    check, status, migrate = GUIDE.take("check --deploy").splitlines()
     first.run(check)
+    first.run(f"until {status}; do :; done")
     first.run(migrate)
     webs = start_healthy(hosts, "web")
     back_up_and_restore(network, first.sandbox("web"))
@@ -312,13 +312,9 @@ def await_ready(*pods: Pod) -> None:
 
 
 def create_pods(network: Network) -> list[Pod]:
-    page = Page("guides/kubernetes.md")
-    settings = Page("guides/separate-containers.md").take("configure_production") + page.take(
-        '"LISTEN"'
-    )
-    write_project(network.project, settings + STEADY_SETTINGS)
+    write_project(network.project, example("kubernetes/production.py") + STEADY_SETTINGS)
     share_directories(network)
-    nodes = manifests(page)["StatefulSet", "mysite"]
+    nodes = manifests()["StatefulSet", "mysite"]
     pods = [Pod(network, nodes["template"]["spec"], n) for n in range(nodes["replicas"])]
     names = [f"{pod.machine.address} {pod.name}.{nodes['serviceName']}\n" for pod in pods]
     for pod in pods:
@@ -369,13 +365,12 @@ def test_kubernetes_recipe_works(network: Network) -> None:
     )
 
     # The other two volumes never return.
-    page = Page("guides/kubernetes.md")
     first.delete()
     lose_volume(second.machine)
     lose_volume(third.machine)
-    for command in page.commands("raftctl recover --"):
-        first.run(f"python manage.py {command}")
-    joining = {"command": yaml.safe_load(page.command("[python, manage.py, raftnode"))}
+    for command in GUIDE.commands("raftdjango recover --local"):
+        first.run(command)
+    joining = {"command": yaml.safe_load(GUIDE.command("[python, manage.py, raftnode"))}
     for pod in pods:
         pod.running = [pod.start(pod.raftnode | joining)]
     await_ready(*pods)
@@ -399,7 +394,7 @@ def test_kubernetes_pods_stop_at_an_unsafe_migration(network: Network) -> None:
     first = pods[0]
     await_ready(first)
     assert place_order(network, first.machine, "kept") == 200
-    first.run("python manage.py raftctl autobackup --timeout 60")
+    first.run("raftdjango autobackup --local --timeout 60")
 
     # Only the backups survive, and the image is newer than they are.
     settings = network.project / "mysite/production.py"

@@ -1,4 +1,4 @@
-"""Deploy and restore a project by following manual-deployment.md, backups.md and undo.md."""
+"""Deploy and restore a project by following manual-deployment.md and restore.md."""
 
 from __future__ import annotations
 
@@ -12,10 +12,9 @@ import pytest
 
 from raftdjango.hosting.proxy.routing import HEALTH_TIMEOUT
 from tests.raftdjango.ops.databases import rows
-from tests.support.harness import encryption
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.recipes.machines import HOME, OUTSIDE, PATH, Machine, Network, Sandbox, Service
-from tests.system.recipes.page import Page
+from tests.system.recipes.page import Page, example
 from tests.system.recipes.project import STEADY_SETTINGS, await_archived, write_project
 
 pytestmark = pytest.mark.cluster
@@ -123,14 +122,15 @@ def extend_health_timeouts(network: Network) -> None:
         path.write_text(json.dumps(config))
 
 
-def start_load_balancer(network: Network, block: str) -> Service:
+def start_load_balancer(network: Network) -> Service:
     # Any certificate will do, because the clients don't verify it.
     pem = "".join((network.project / "tls" / name).read_text() for name in ("n1.crt", "n1.key"))
     network.outside.path("/etc/haproxy").mkdir()
     network.outside.path("/etc/haproxy/mysite.pem").write_text(pem)
     # On a busy computer, a healthy web server can exceed the timeout that the manual sets.
-    block = re.sub(r"timeout check \d+s", f"timeout check {TIMEOUT_S:.0f}s", block)
-    network.outside.path("/etc/haproxy.cfg").write_text(block)
+    config = example("servers/haproxy.cfg")
+    config = re.sub(r"timeout check \d+s", f"timeout check {TIMEOUT_S:.0f}s", config)
+    network.outside.path("/etc/haproxy.cfg").write_text(config)
     # On a real machine, HAProxy starts as root and is therefore allowed to bind port 80.
     allow = "echo 80 > /proc/sys/net/ipv4/ip_unprivileged_port_start"
     Service([*network.outside.enter, "sh", "-c", allow], network.directory / "sysctl.log").finish()
@@ -200,31 +200,24 @@ def check_partitioned_machine_is_avoided(network: Network, orders: list[str]) ->
     return sorted(orders + new_orders)
 
 
-def by_hand(command: str) -> str:
-    """Convert a command that is written for a deployed site to its form for a manual setup."""
-    command = command.replace("sudo mysite-manage", "python manage.py")
-    return command.replace("/mnt/nas/backups", "/backup")
-
-
 def check_restores(page: Page, network: Network) -> None:
     """Check that restoring either the daily backup or a manual backup discards a newer order."""
-    backups = Page("guides/backups.md")
     machine = network.machines[1]
-    shell(page, machine, by_hand(backups.command("sudo mysite-manage raftctl backup /")))
-    for directory in ("/mnt/nas/backups", "/srv/mysite/data/backup"):
+    shell(page, machine, "python manage.py raftctl backup /srv/mysite/data/backup --all")
+    for directory in ("/backup", "/srv/mysite/data/backup"):
         assert network.request(SITE, name="undone")[0] == 200
-        example = backups.command("sudo mysite-manage raftctl restore /")
-        restore = by_hand(example.replace("/srv/mysite/data/backup", directory))
+        restore = f"python manage.py raftctl restore {directory} --all"
         shell(page, machine, f"{restore} --yes --timeout 60")
         await_site(network, {"n1", "n2", "n3"}, ["kept"])
 
 
 def check_undo(page: Page, network: Network) -> None:
     """Check that a backup can undo the deletion of an order, and then a change to its name."""
-    undo = Page("guides/undo.md")
+    undo = Page("guides/restore.md")
     machine = network.machines[1]
     delete = "python manage.py shell -c 'assert Order.objects.all().delete()[0] == 1'"
-    restore = by_hand(undo.command("sudo mysite-manage raftctl restore /"))
+    file = "/srv/mysite/data/backup/default.sqlite3"
+    restore = f"python manage.py raftctl restore {file} --missing-rows shop.Order"
     shell(page, machine, delete, f"{restore} --yes --timeout 60")
 
     overwrite = "assert Order.objects.update(name='overwritten') == 1\n"
@@ -238,16 +231,16 @@ def check_undo(page: Page, network: Network) -> None:
 def test_deployment_checklist_works_as_written(network: Network) -> None:
     page = Page("guides/manual-deployment.md")
     first, second, _ = network.machines
-    write_project(network.project, page.take("configure_production") + STEADY_SETTINGS)
+    write_project(network.project, example("servers/production.py") + STEADY_SETTINGS)
     install_units(page, network)
     extend_health_timeouts(network)
     raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]
-    haproxy = start_load_balancer(network, page.take("frontend mysite"))
+    haproxy = start_load_balancer(network)
     await_raftnodes(network, raftnodes)
-    check, status = page.take("check --deploy").splitlines()
+    check, status, migrate = page.take("check --deploy").splitlines()
     assert re.findall(r"\(raftdjango\.(\w+)\)", shell(page, first, check)) == []
     shell(page, first, f"until {status}; do :; done")
-    shell(page, first, page.take("py migrate"))
+    shell(page, first, migrate)
     shell(page, first, page.command("python manage.py collectstatic"))
     webs = [start_site(page, machine)[0] for machine in network.machines]
     await_site(network, {"n1", "n2", "n3"}, [])
@@ -257,18 +250,19 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
     second.run(page.command("touch /run/"), Sandbox(writable=["/run/mysite-web"]))
     await_site(network, {"n1", "n3"}, [])
     assert health(network, second) == (503, {"status": "draining"})
+    probe = page.command("curl --unix-socket")
+    assert "draining" in second.run(probe, Sandbox(writable=["/run"]))
     second.run(page.command("rm /run/"), Sandbox(writable=["/run/mysite-web"]))
 
     assert network.request(SITE, name="kept")[0] == 200
     await_site(network, {"n1", "n2", "n3"}, ["kept"])
     await_archived("kept", second, partial(shell, page, second))
     assert start_unit(second, "backup").finish()
-    assert "No backup was made" in shell(page, first, page.take("autobackup"))
-    shell(page, second, page.take("rehearsal"))
+    first_backup = page.commands("raftdjango autobackup")[-1]
+    assert "No backup was made" in shell(page, first, first_backup)
     (backup,) = second.path("/backup").glob("default-*.sqlite3")
-    for file in (backup, second.path("/backup/rehearsal.sqlite3")):
-        assert rows(file, "SELECT name FROM shop_order") == [("kept",)]
-    assert page.untaken == encryption.blocks(), "the page has a block that no test runs"
+    assert rows(backup, "SELECT name FROM shop_order") == [("kept",)]
+    assert not page.untaken, "the page has a block that no test runs"
 
     check_restores(page, network)
     check_undo(page, network)
@@ -290,10 +284,10 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
 def test_deployment_works_with_celery_and_alerts(network: Network) -> None:
     page = Page("guides/manual-deployment.md")
     first = network.machines[0]
-    settings = page.take("configure_production") + STEADY_SETTINGS + PROMPT_ALERTS
+    settings = example("servers/production.py") + STEADY_SETTINGS + PROMPT_ALERTS
     write_project(network.project, settings, celery=True)
     install_units(page, network)
-    start_load_balancer(network, page.take("frontend mysite"))
+    start_load_balancer(network)
     network.outside.start(["redis-server", "--save", "", "--protected-mode", "no"], Sandbox())
 
     raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]

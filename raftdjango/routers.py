@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
-from django.db import DEFAULT_DB_ALIAS
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.migrations.loader import MigrationLoader
 
 from raftdjango.conf import model_aliases, replicated_aliases
 from raftdjango.models import ChannelMessage, ReplicatedModel, SystemTableModel
@@ -29,6 +30,21 @@ def replicated_alias_of(model: type[Model]) -> str | None:
     if not alias and aliases:
         alias = aliases[0]
     return alias or None
+
+
+def _was_kept_out_of(db: str, model: type[Model] | None) -> bool:
+    """Return whether a database has applied a historical model's creation without its table.
+
+    Once a model has been deleted from the code, this is the only record of where it was routed.
+    """
+    if model is None:
+        return False
+    connection = connections[db]
+    if model._meta.db_table in connection.introspection.table_names():
+        return False
+    loader = MigrationLoader(connection)
+    applied = [key for key in loader.applied_migrations if key in loader.graph.nodes]
+    return (model._meta.app_label, model._meta.model_name) in loader.project_state(applied).models
 
 
 class ReplicatedRouter:
@@ -67,7 +83,7 @@ class ReplicatedRouter:
             # from abstract base classes such as `ReplicatedModel`.
             model = apps.get_model(app_label, model_name)
         except LookupError:
-            return None
+            return False if _was_kept_out_of(db, hints.get("model")) else None
         # A channel layer may use any replicated database, so its table is created in all of them.
         if db == self.dumped_alias or model is ChannelMessage:
             return None

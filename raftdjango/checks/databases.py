@@ -17,8 +17,10 @@ from raftdjango.checks.lenient_settings import database_name_setting
 from raftdjango.checks.messages import error, warning
 from raftdjango.client.local_database import adoption_problem, how_to_adopt
 from raftdjango.fileio.permissions import first_inaccessible
+from raftdjango.models import ReplicatedModel
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import all_shards, is_sharded
+from raftdjango.system_tables.internal_models import InternalModel
 from raftdjango.system_tables.schema import PREFIX
 from raftdjango.wire.advice import MANAGE
 
@@ -39,7 +41,7 @@ RUNTIME_ONLY_HINT = (
 def check_databases(**kwargs: Any) -> list[CheckMessage]:
     """Check the SQLite version, the database files and the models.
 
-    This covers E021-E025, E033, E035, E036, W021, W022, W035 and W036.
+    This covers E021-E025, E033, E035, E036, W021, W022 and W034-W036.
     """
     # Routing a sharded model requires a current shard. All shards have the same models, so it is
     # enough to check the first shard.
@@ -158,7 +160,21 @@ def _check_models() -> Iterator[CheckMessage]:
             yield from _check_table_name(model)
             yield from _check_geometry_fields(model, alias)
             yield from _check_generated_fields(model)
+        else:
+            yield from _check_not_meant_to_be_replicated(model, alias)
         yield from _check_foreign_keys(model, alias, replicated)
+
+
+def _check_not_meant_to_be_replicated(model: type[Model], alias: str) -> Iterator[CheckMessage]:
+    # The services have their own checks for where their tables are.
+    if issubclass(model, ReplicatedModel) and not issubclass(model, InternalModel):
+        yield warning(
+            "W034",
+            f"{model._meta.label} is a ReplicatedModel, but it is routed to the database "
+            f"{alias!r}, which is not replicated. Each machine will have its own rows.",
+            "Put 'raftdjango.routers.ReplicatedRouter' at the beginning of DATABASE_ROUTERS. If "
+            "the model already has rows, copy them to the replicated database.",
+        )
 
 
 def _check_not_reserved(model: type[Model], alias: str) -> Iterator[CheckMessage]:

@@ -108,3 +108,26 @@ def test_only_the_replicated_model_is_shared(machines: Machines) -> None:
     machines.run("n1", f'python manage.py shell -c "{toggle}"')
     state = "Flag.objects.get().enabled, Visit.objects.count()"
     assert [machines.evaluate(node, state) for node in NODES] == ["True 1", "True 0", "True 0"]
+
+
+def test_models_can_be_deleted_from_either_database(machines: Machines) -> None:
+    page = machines.page
+    models = machines.project / "flags/models.py"
+    migrate = "python manage.py makemigrations flags\n" + page.take("--database replicated\n")
+    list_tables = (
+        'python manage.py shell -v 0 -c "from django.db import connections; print('
+        "[t for c in connections.all() for t in c.introspection.table_names() if 'flags' in t])\"\n"
+    )
+    machines.terminal.run("python manage.py startapp flags\n")
+    models.write_text(page.take("class Flag"))
+    machines.add_settings(page.take("ROUTERS") + 'INSTALLED_APPS += ["raftdjango", "flags"]\n')
+    machines.terminal.run(migrate + list_tables)
+    assert "['flags_visit', 'flags_flag']" in machines.terminal.output()
+
+    models.write_text("")
+    machines.terminal.run(migrate + list_tables)
+    assert "[]" in machines.terminal.output().splitlines()
+
+    # A new machine creates the tables before it deletes them.
+    machines.terminal.run("rm db.sqlite3\n" + migrate + list_tables)
+    assert "[]" in machines.terminal.output().splitlines()

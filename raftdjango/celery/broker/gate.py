@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from billiard.einfo import ExceptionInfo  # type: ignore[import-untyped]
+from billiard.pool import ApplyResult  # type: ignore[import-untyped]
 from celery import Task
 from celery.exceptions import Reject, TaskRevokedError
 from celery.worker import state
@@ -106,6 +107,7 @@ class TaskGate:
             except BaseException as error:
                 self._record_crash(held, request, error)
                 raise
+            held.pool_result = result
             if future := getattr(result, "f", None):
                 future.add_done_callback(reject_on_error)
 
@@ -234,7 +236,10 @@ class TaskGate:
     def _settle_dropped(self, held: HeldMessage) -> None:
         """Settle a task that an exiting worker has neither acknowledged nor rejected."""
         has_failed = bool(held.error_text) and not held.raised_reject
-        if _is_terminating() or not (has_failed or self._has_crashed()):
+        if held.state == State.STARTING and _may_have_begun(held.pool_result):
+            held.error_text = held.error_text or "The worker was shut down."
+            held.disposition = Disposition.DIED
+        elif _is_terminating() or not (has_failed or self._has_crashed()):
             # The task is not at fault. For example, Celery cancels tasks during a cold shutdown.
             held.disposition = Disposition.RETURNED
         else:
@@ -263,6 +268,20 @@ def _forget_request(request: Any) -> None:
     state.reserved_requests.discard(request)
     if state.requests.get(request.id) is request:
         del state.requests[request.id]
+
+
+def _may_have_begun(pool_result: Any) -> bool:
+    """Return whether a task without `acks_late` may have begun although it is not acknowledged.
+
+    A prefork child reports that it has accepted a task, and runs the task without waiting for the
+    parent to read that report. The other pools acknowledge a task before they call it.
+    """
+    if not isinstance(pool_result, ApplyResult):
+        return False
+    # Celery's asynchronous pool sets `_payload` when it buffers a task, and `_write_to` when it
+    # begins to send the task to a child.
+    is_buffered = hasattr(pool_result, "_payload") and pool_result._write_to is None
+    return not is_buffered
 
 
 def _started_state(task: Any) -> int:

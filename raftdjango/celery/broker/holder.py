@@ -30,7 +30,7 @@ from collections import defaultdict, deque
 from contextlib import ExitStack
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django.db import Error, connections, transaction
 
@@ -116,6 +116,8 @@ class HeldMessage:
     """The state of the row after the last commit, or None if the row is no longer this holder's."""
     has_started: bool = False
     """Whether the task has been selected and marked as started, so that it may enter the pool."""
+    pool_result: Any = None
+    """The object that the pool returned when the task was submitted."""
     disposition: Disposition | None = None
     error_text: str = ""
     """A description of the error that the task failed with, if any."""

@@ -67,8 +67,8 @@ class GateStep(bootsteps.StartStopStep):  # type: ignore[misc]
             logger.warning(
                 "This worker uses gevent or eventlet, so it cannot renew its lease while a task "
                 "blocks the process, for example in a C library or a long computation. If the "
-                "process is blocked for %g seconds, other workers take over its tasks, which may "
-                "then run twice. Use --pool=prefork for tasks that block.",
+                "process is blocked for %g seconds, other workers take over its tasks, so running "
+                "tasks that use acks_late may run twice. Use --pool=prefork for tasks that block.",
                 RENEWAL_TIMEOUT_S * MISSED_RENEWALS_MAX,
             )
         holder = consumer.task_consumer.channel.holder

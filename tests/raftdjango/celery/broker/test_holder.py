@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
 import pytest
+from billiard.pool import ApplyResult
 from celery.exceptions import TaskRevokedError
 from celery.worker import state
 from django.db import connection, transaction
@@ -280,6 +281,42 @@ def test_task_dropped_by_an_exiting_worker_is_requeued(
     worker.holder.close()
     worker.step()
     assert list(QueuedTask.objects.values_list("state", "deaths")) == [(State.READY, deaths)]
+
+
+@pytest.mark.parametrize("cold_exit_code", [None, 1], ids=["warm", "cold"])
+@pytest.mark.parametrize(
+    ("late", "job_attributes", "row_state"),
+    [
+        pytest.param(False, {"_payload": b"", "_write_to": "child"}, State.ASIDE, id="sent"),
+        pytest.param(False, {}, State.ASIDE, id="synchronous prefork pool"),
+        pytest.param(False, {"_payload": b""}, State.READY, id="still buffered"),
+        pytest.param(False, None, State.READY, id="pool without children"),
+        pytest.param(True, {"_payload": b"", "_write_to": "child"}, State.READY, id="acks_late"),
+    ],
+)
+def test_shutdown_requeues_an_unconfirmed_task_only_if_it_may_run_again(
+    world, monkeypatch, cold_exit_code, late, job_attributes, row_state
+):
+    """The worker shuts down before it has read that a pool process has accepted the task."""
+    job = None
+    if job_attributes is not None:
+        job = ApplyResult(cache={}, callback=None)
+        vars(job).update(job_attributes)
+    put("task", late=late)
+    worker = world.add()
+    worker.holder.step()
+    request = Request(worker.holder.undelivered.popleft())
+    request.execute_using_pool = Mock(return_value=job)
+    monkeypatch.setattr(worker.gate, "_submit", lambda request: request.execute_using_pool(None))
+    worker.gate.add(request.held, request)
+    worker.step()
+    assert request.held.has_started
+
+    monkeypatch.setattr("raftdjango.celery.broker.gate.ACK_TIMEOUT_S", -1)
+    monkeypatch.setattr(state, "should_terminate", cold_exit_code)
+    worker.holder.close()
+    worker.step()
+    assert rows() == {"task": (row_state, 0)}
 
 
 def test_worker_that_loses_the_race_for_a_task_releases_the_lock_without_writing():

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 @register(Tags.models)
 def check_shards(**kwargs: Any) -> list[CheckMessage]:
-    """Check the sharding configuration if the project has shards (E026-E029, W024, W026)."""
+    """Check the configuration of a project that has shards (E026-E029, W024, W026, W029)."""
     if not all_shards():
         return []
     return [
@@ -127,6 +127,15 @@ def _check_settings() -> Iterator[CheckMessage]:
             "ATOMIC_REQUESTS is enabled for the shards, so every request would lock every shard.",
             "Remove ATOMIC_REQUESTS from the shards' settings, and use "
             "transaction.atomic(using=current_shard()) in your views instead.",
+        )
+    if settings.DATABASES[DEFAULT_DB_ALIAS].get("ATOMIC_REQUESTS"):
+        yield warning(
+            "W029",
+            "ATOMIC_REQUESTS is enabled for the 'default' database, but it does not cover the "
+            "shards. If a view fails, its writes to a shard are not rolled back.",
+            "In each view that writes to a shard, wrap the writes in "
+            "`with transaction.atomic(using=current_shard()):`. Then add 'raftdjango.W029' to "
+            "SILENCED_SYSTEM_CHECKS.",
         )
 
 

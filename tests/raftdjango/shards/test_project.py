@@ -18,7 +18,7 @@ def test_tests_of_a_sharded_project_pass(tmp_path: Path) -> None:
             "n1", "test", "tests.raftdjango.shards.site.project_tests", timeout_s=300
         )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "Ran 20 tests" in done.stderr
+    assert "Ran 21 tests" in done.stderr
 
 
 def test_standard_django_features_work_with_shards(tmp_path: Path) -> None:

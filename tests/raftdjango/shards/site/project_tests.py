@@ -273,6 +273,21 @@ class Routing(TestCase):
             # Django reports E311 because the referenced field is not unique.
             assert sorted(found()) == ["fields.E311", "raftdjango.W024"]
 
+    def test_atomic_requests_warning_is_true_and_its_advice_works(self) -> None:
+        with mock.patch.dict(connections["default"].settings_dict, ATOMIC_REQUESTS=True):
+            (message,) = checks.run_checks(tags=["models"])
+            assert (message.id, message.level) == ("raftdjango.W029", checks.WARNING)
+            self.assertRaises(RuntimeError, self.client.post, "/failing", HTTP_TENANT="a")
+            assert counts() == [1, 0]
+
+            assert "with transaction.atomic(using=current_shard()):" in message.hint
+            self.assertRaises(
+                RuntimeError, self.client.post, "/failing-atomically", HTTP_TENANT="a"
+            )
+            assert counts() == [1, 0]
+            with override_settings(SILENCED_SYSTEM_CHECKS=["raftdjango.W029"]):
+                call_command("check", tags=["models"], fail_level="WARNING")
+
     def test_the_token_of_32_shards_is_small(self) -> None:
         """The token is in both a header and a cookie, and nginx allows 4 KiB for all headers."""
         (cluster, _), _ = read_your_writes._local_position("shard_0")

@@ -1,6 +1,7 @@
 """Views and an admin site that select the tenant from the `Tenant` header."""
 
 from django.contrib import admin
+from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
@@ -26,6 +27,16 @@ def everywhere(request: HttpRequest) -> HttpResponse:
     return HttpResponse(sum(queryset.filter(tenant="everywhere").count() for queryset in orders))
 
 
+def failing(request: HttpRequest) -> HttpResponse:
+    Order.objects.create(tenant=request.headers["Tenant"])
+    raise RuntimeError("The view has failed.")
+
+
+def failing_atomically(request: HttpRequest) -> HttpResponse:
+    with transaction.atomic(using=current_shard()):
+        return failing(request)
+
+
 class LineInline(admin.TabularInline):
     model = Line
 
@@ -36,4 +47,6 @@ urlpatterns = [
     path("admin/", admin.site.urls),
     path("order", order),
     path("everywhere", everywhere),
+    path("failing", failing),
+    path("failing-atomically", failing_atomically),
 ]

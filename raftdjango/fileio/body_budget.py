@@ -33,14 +33,24 @@ body_factory: ContextVar[Callable[[], SpooledBody] | None] = ContextVar("body", 
 """Creates the file for the current request's body. Only raftdjango's ASGI server sets it."""
 
 
+class BodyTooLarge(Exception):
+    """Raised when a body exceeds `MAX_UPLOAD_MB`. The message is meant for the visitor."""
+
+
 class BodyBudget:
     """Counts the bytes that each visitor's requests have stored."""
 
     def __init__(self, max_upload_mb: int | None) -> None:
-        largest_body = max_upload_mb * 1_000_000 if max_upload_mb else math.inf
-        self.limit = max(BUDGET_BYTES_MIN, UPLOADS_PER_BUDGET * largest_body)
+        self._max_upload_mb = max_upload_mb
+        self._body_bytes_max = max_upload_mb * 1_000_000 if max_upload_mb else math.inf
+        self.limit = max(BUDGET_BYTES_MIN, UPLOADS_PER_BUDGET * self._body_bytes_max)
         self._used: Counter[str] = Counter()
         self._lock = PerProcess(threading.Lock)
+
+    def check_size(self, size: int) -> None:
+        """Raise `BodyTooLarge` if a body is too large. A container has no proxy that does this."""
+        if size > self._body_bytes_max:
+            raise BodyTooLarge(f"This site accepts uploads of up to {self._max_upload_mb} MB.")
 
     def reserve(self, address: str, size: int, free_bytes: float) -> bool:
         """Reserve `size` more bytes for a visitor, and return whether that was possible."""
@@ -71,16 +81,18 @@ def _visitor_of(address: str) -> str:
 class BudgetedBody(SpooledBody):
     """A request body that raises `DiskFull` if it exceeds its visitor's share of the budget."""
 
-    def __init__(self, budget: BodyBudget, address: str) -> None:
+    def __init__(self, budget: BodyBudget, address: str, content_length: str = "") -> None:
         super().__init__(MEMORY_BYTES)
+        self._declared_bytes = int(content_length) if content_length.isdecimal() else 0
         self._budget = budget
         self._address = address
         self._reservations: list[int] = []
         self._reserved_bytes = 0
 
     def write(self, data: Any) -> int:
-        """Append data to the body."""
+        """Append data to the body. Raise `BodyTooLarge` if the whole body will be too large."""
         size = self.tell() + len(data)
+        self._budget.check_size(max(size, self._declared_bytes))
         if size > max(MEMORY_BYTES, self._reserved_bytes):
             self.rollover()
             self._reserve(size + CHECK_INTERVAL_BYTES - self._reserved_bytes)

@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from django.conf import settings
 
-from raftdjango.fileio.body_budget import MEMORY_BYTES, body_factory
+from raftdjango.fileio.body_budget import MEMORY_BYTES, BodyTooLarge, body_factory
 from raftdjango.fileio.scratch import UPLOAD_PREFIX, remove_leftovers
 from raftdjango.fileio.temporary import DiskFull, SpooledBody, check_space, temporary_directory
 
@@ -73,7 +73,7 @@ def relocate_body(read_body: Callable[..., Any]) -> Callable[..., Any]:
     async def wrapper(self: Any, receive: Callable[[], Any]) -> IO[bytes]:
         create_body = body_factory.get()
         memory_bytes = MEMORY_BYTES if create_body else settings.FILE_UPLOAD_MAX_MEMORY_SIZE
-        errors: list[DiskFull] = []
+        errors: list[DiskFull | BodyTooLarge] = []
 
         async def receive_and_store() -> dict[str, Any]:
             message = dict(await receive())
@@ -86,7 +86,7 @@ def relocate_body(read_body: Callable[..., Any]) -> Callable[..., Any]:
                     await asyncio.to_thread(body.write, data)
                 else:
                     body.write(data)
-            except DiskFull as error:
+            except (DiskFull, BodyTooLarge) as error:
                 errors.append(error)
                 body.close()
             return message

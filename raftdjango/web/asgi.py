@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from asgiref.compatibility import guarantee_single_callable
 
-from raftdjango.fileio.body_budget import BudgetedBody, body_factory
+from raftdjango.fileio.body_budget import BodyTooLarge, BudgetedBody, body_factory
 from raftdjango.fileio.temporary import DiskFull
 from raftdjango.web import full_disk
 from raftdjango.web.downloads import ASGIDownload
@@ -46,27 +46,35 @@ class ProxiedApplication:
             try:
                 streaming = _header(scope, b"x-raftdjango-streaming")
                 download = ASGIDownload(scope["method"], scope["path"], send, streaming)
-                with self._budgeting(address), closing(download):
+                length = _header(scope, b"content-length")
+                with self._budgeting(address, length), closing(download):
                     await self._application(scope, receive, download.send)
+            except BodyTooLarge as error:
+                await _respond(send, 413, str(error).encode())
             except DiskFull as error:
                 full_disk.log_rejection(scope["path"], error)
-                headers = [(b"content-type", b"text/plain")]
-                await send({"type": "http.response.start", "status": 507, "headers": headers})
-                await send({"type": "http.response.body", "body": full_disk.BODY})
+                await _respond(send, 507, full_disk.BODY)
         else:
             await self._application(scope, receive, send)
 
     @contextmanager
-    def _budgeting(self, address: str) -> Iterator[None]:
+    def _budgeting(self, address: str, content_length: str) -> Iterator[None]:
         """Charge the request's body to the visitor, if Django's handler stores that body."""
 
         def create_body() -> BudgetedBody:
+            body = BudgetedBody(self._budget, address, content_length)
             # Some versions of Django leave the body open after an error.
-            return cleanup.enter_context(closing(BudgetedBody(self._budget, address)))
+            return cleanup.enter_context(closing(body))
 
         with ExitStack() as cleanup:
             cleanup.callback(body_factory.reset, body_factory.set(create_body))
             yield
+
+
+async def _respond(send: Any, status: int, body: bytes) -> None:
+    headers = [(b"content-type", b"text/plain")]
+    await send({"type": "http.response.start", "status": status, "headers": headers})
+    await send({"type": "http.response.body", "body": body})
 
 
 def _header(scope: dict[str, Any], name: bytes) -> str:

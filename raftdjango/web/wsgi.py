@@ -15,7 +15,7 @@ from django.core.handlers.wsgi import get_path_info
 from raftdjango.admission.entering import admit
 from raftdjango.admission.gate import Overloaded
 from raftdjango.admission.rejections import rejection
-from raftdjango.fileio.body_budget import MEMORY_BYTES, BudgetedBody
+from raftdjango.fileio.body_budget import MEMORY_BYTES, BodyTooLarge, BudgetedBody
 from raftdjango.fileio.temporary import DiskFull
 from raftdjango.web import full_disk
 from raftdjango.web.downloads import CHUNK_BYTES, WSGIDownload
@@ -55,12 +55,18 @@ class ProxiedApplication:
             cleanup.callback(download.close)
             try:
                 if "CONTENT_LENGTH" in environ or "HTTP_TRANSFER_ENCODING" in environ:
-                    file = BudgetedBody(self._budget, environ["REMOTE_ADDR"])
+                    length = environ.get("CONTENT_LENGTH", "")
+                    file = BudgetedBody(self._budget, environ["REMOTE_ADDR"], length)
                     _receive_body(environ, cleanup.enter_context(closing(file)))
                 response = self._call_application(environ, download.start_response)
             except IncompleteRequest:
                 start_response("400 Bad Request", [("Content-Type", "text/plain")])
                 return [b"The request was not received completely. Send it again.\n"]
+            except BodyTooLarge as error:
+                cleanup.close()
+                _discard_body(environ)
+                start_response("413 Content Too Large", [("Content-Type", "text/plain")])
+                return [str(error).encode()]
             except DiskFull as error:
                 full_disk.log_rejection(environ["PATH_INFO"], error)
                 cleanup.close()

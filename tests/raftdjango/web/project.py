@@ -25,13 +25,19 @@ def write_and_report(body, data, write=body_budget.BudgetedBody.write):
     return count
 
 
-if Path("small_budget").exists():
+def limit_uploads(max_upload_mb):
     body_budget.BudgetedBody.write = write_and_report
-    body_budget.BUDGET_BYTES_MIN = 0
-    body_budget.UPLOADS_PER_BUDGET = 1
-    settings.RAFTDJANGO["DEPLOY"]["MAX_UPLOAD_MB"] = 16
+    settings.RAFTDJANGO["DEPLOY"]["MAX_UPLOAD_MB"] = max_upload_mb
     # The app would apply this patch, but this project does not install the app.
     ASGIHandler.read_body = relocate_body(ASGIHandler.read_body)
+
+
+if Path("small_budget").exists():
+    body_budget.BUDGET_BYTES_MIN = 0
+    body_budget.UPLOADS_PER_BUDGET = 1
+    limit_uploads(16)
+if Path("small_limit").exists():
+    limit_uploads(1)
 
 uvicorn_worker.REQUEST_WAIT_S = TIMEOUT_S  # The machine may be busy.
 downloads.BUFFER_MAX_S = TIMEOUT_S

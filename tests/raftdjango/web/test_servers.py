@@ -188,6 +188,27 @@ def test_unfinished_uploads_use_only_their_visitors_share_of_the_disk(site, inte
     wait_until(lambda: site.response(upload(7)).status == 200, "the release of the space")
 
 
+@both_servers
+def test_a_body_above_the_upload_limit_is_rejected_without_a_proxy(site, interface):
+    (site.directory / "small_limit").touch()
+    site.serve(interface)
+    largest = bytes(1_000_000)
+
+    def post(body):
+        with closing(site.connect()) as connection:
+            connection.request("POST", "/echo", body)
+            response = connection.getresponse()
+            return response.status, response.read()
+
+    rejection = (413, b"This site accepts uploads of up to 1 MB.")
+    assert post(largest + b"x") == rejection
+    assert not list(site.directory.glob("stored-*"))
+    assert post(iter([largest] * 3)) == rejection  # An iterator is sent in chunks.
+    assert not (site.directory / "echoed").exists()
+    assert post(largest) == post(iter([largest])) == (200, largest)
+    assert "Traceback" not in site.log.read_text()
+
+
 def test_large_bodies_chunked_bodies_and_files_arrive_intact(site):
     (site.directory / "file").write_bytes(LARGE_BODY)
     site.serve("wsgi")

@@ -62,8 +62,8 @@ ORIGINAL_KEYS = frozenset(
 """The keys of `DEPLOY` in release 0.5."""
 NOTICE = (
     "The site is hosted as in raftdjango 0.5. To get the proxy and cutovers, see "
-    f"'{help_command('guides/upgrades/from-05')}'. To hide this message, set DEPLOY['LEGACY'] to "
-    "True."
+    f"'{help_command('older-sites/convert-a-legacy-site')}'. To hide this message, set "
+    "DEPLOY['LEGACY'] to True."
 )
 
 

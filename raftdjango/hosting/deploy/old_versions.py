@@ -49,7 +49,7 @@ def _rejection(subject: str, version: str) -> OperationAborted:
         f"the site, run this command with raftdjango {OLDEST_SUPPORTED} on your computer. To "
         f"upgrade, pin raftdjango {OLDEST_SUPPORTED} in your project, deploy to all machines, and "
         f"then do the same with {__version__}. For details, see "
-        f"'{help_command('guides/upgrades/skipped-releases')}'."
+        f"'{help_command('older-sites/skipped-versions')}'."
     )
 
 

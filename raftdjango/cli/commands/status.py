@@ -26,6 +26,7 @@ def local_arguments(options: Namespace) -> list[str]:
         "raftctl",
         "status",
         "--check",
+        "--strict",
         "--skip-checks",
         *(["--summary", "--json"] if options.json else []),
     ]

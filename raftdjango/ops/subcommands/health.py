@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import SUPPRESS
 from typing import TYPE_CHECKING
 
 from raftdjango.node.problems import ProblemKind
@@ -58,6 +59,8 @@ class ShowStatus(Operation):
             action="store_true",
             help="Show only the site's health and problems, even if the local raftnode is down.",
         ),
+        # For `raftdjango status --local`, which must fail whenever it reports a problem.
+        Argument("--strict", action="store_true", help=SUPPRESS),
     )
     works_on_replica = True
     interrupt_message = NOTHING_CHANGED
@@ -84,7 +87,7 @@ class ShowStatus(Operation):
         if unreachable_reason is not None:
             raise Unreachable(unreachable_reason)
         if self.options.check:
-            _check_healthy(cluster, results)
+            _check_healthy(site if self.options.strict else cluster, results)
 
     @property
     def _prints_raftnode_status(self) -> bool:

@@ -351,7 +351,8 @@ def test_three_nodes(site, images):
 
 def wait_until_healthy(container):
     def is_healthy():
-        result = engine.run("podman", "exec", container.name, "raftdjango", "status", check=False)
+        command = ["raftdjango", "manage", "raftctl", "status", "--check", "--skip-checks"]
+        result = engine.run("podman", "exec", container.name, *command, check=False)
         return result.returncode == 0 and "survive the loss of 1 more" in result.stdout
 
     wait_until(is_healthy, "three healthy nodes", pause_s_min=2)

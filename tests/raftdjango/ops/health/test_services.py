@@ -3,6 +3,7 @@
 import fcntl
 import io
 import json
+from argparse import Namespace
 from datetime import timedelta
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from django.utils import timezone
 from raftdjango.celery.broker.queues import send_again
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from raftdjango.celery.unit_status import FINISHING_PREFIX
+from raftdjango.cli.commands.status import local_arguments
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import ownership_line
 from raftdjango.node.problems import Problem, ProblemKind
@@ -102,6 +104,15 @@ def checked_summary(monkeypatch, **status):
     output = io.StringIO()
     call_command("raftctl", "status", "--summary", "--check", "--json", stdout=output)
     return json.loads(output.getvalue())
+
+
+def test_local_status_fails_for_a_problem_that_check_ignores(monkeypatch):
+    add(1, state=State.ASIDE)
+    assert checked_summary(monkeypatch)["state"] == "degraded"
+    with pytest.raises(CommandError, match="Degraded"):
+        call_command(*local_arguments(Namespace(json=True)))
+    QueuedTask.objects.update(error=HELD_REASON)
+    call_command(*local_arguments(Namespace(json=True)))
 
 
 def test_dead_letters_degrade_the_site_but_held_tasks_do_not(monkeypatch):

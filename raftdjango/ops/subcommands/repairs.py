@@ -349,6 +349,11 @@ class Recover(Operation):
             "command with --dry-run on that member first. Recover from the machine with the "
             "highest term or, if the terms are equal, the highest log index."
         )
+        if other_members:
+            self.dialog.warn(
+                "An unreachable member may still be running and accepting writes behind a network "
+                "partition. Turn off every unreachable member before you recover."
+            )
 
 
 def _log_positions(states: Sequence[SurvivingState]) -> list[dict[str, object]]:

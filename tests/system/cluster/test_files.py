@@ -263,6 +263,7 @@ def test_last_machine_recovers_the_cluster_and_others_rejoin(cluster: Cluster) -
     asked = raftctl(cluster, left, "recover")
     assert asked.returncode == 1
     assert f"Unreachable members: {', '.join(gone)}" in asked.stdout
+    assert "network partition. Turn off every unreachable member" in asked.stderr
     assert raftctl(cluster, left, "recover", "--yes").returncode == 0
     # Recover again, this time from the database file alone.
     shutil.rmtree(cluster.data_dir(left))

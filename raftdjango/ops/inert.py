@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.applier import open_for_editing
+from raftdjango.manual import help_command
 from raftdjango.ops.text.lists import format_list
 from raftdjango.sql.schema import has_table
 
@@ -67,6 +68,16 @@ _SCHEDULES = (
 def enabled_schedules(connection: sqlite3.Connection) -> list[str]:
     """Return the names of the periodic tasks that a database would run, apart from housekeeping."""
     return [name for schedules in _SCHEDULES for name in _enabled_names(connection, schedules)]
+
+
+def format_schedule_warning(names: list[str]) -> str:
+    """Return the warning about enabled schedules for a site that may be a copy."""
+    return (
+        "These periodic tasks are enabled in the data, and will run as soon as the site "
+        f"starts:\n{format_list(names)}\nIf they could reach real customers, disable them in "
+        "the admin afterward, or make a copy whose tasks are disabled from the start. "
+        f"For that, see '{help_command('guides/staging')}'."
+    )
 
 
 def make_inert(path: Path) -> list[str]:

@@ -130,6 +130,10 @@ class RestoreLocal(RestoreSite):
             "only if it is no longer running. Continue?"
         )
 
+    def _may_be_copy(self) -> bool:
+        # Staging and production share an image, so the name of the settings may not tell.
+        return super()._may_be_copy() or bool(self.options.archive or self.options.same_site)
+
     def _create_printer(self, request: RestoreRequest) -> SiteRestorePrinter:
         return _PausingPrinter(self.dialog, self.site_options, self)
 

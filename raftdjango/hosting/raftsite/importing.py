@@ -29,13 +29,11 @@ from raftdjango.hosting.raftsite.import_files import (
     read,
     read_from_all,
 )
-from raftdjango.manual import help_command
 from raftdjango.ops.backups.runs.record import read_record, size_without_record
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.inert import enabled_schedules
+from raftdjango.ops.inert import enabled_schedules, format_schedule_warning
 from raftdjango.ops.subcommands.backup_text import format_backup
 from raftdjango.ops.subcommands.formatting import format_size
-from raftdjango.ops.text.lists import format_list
 from raftdjango.wire.advice import is_production
 
 if TYPE_CHECKING:
@@ -126,12 +124,7 @@ def _installed_values(session: Session) -> set[str]:
 def _warn_about_schedules(files: dict[str, Path], console: Console) -> None:
     """Warn instead of disabling the schedules, because an import may also move a real site."""
     if not is_production() and (names := read_from_all(files, enabled_schedules)):
-        console.warn(
-            "These periodic tasks are enabled in the data, and will run as soon as the site "
-            f"starts:\n{format_list(names)}\nIf they could reach real customers, disable them in "
-            "the admin after the import, or make a copy whose tasks are disabled from the start. "
-            f"For that, see '{help_command('guides/staging')}'."
-        )
+        console.warn(format_schedule_warning(names))
 
 
 def _replace_data(

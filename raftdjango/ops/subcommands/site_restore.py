@@ -16,6 +16,7 @@ from raftdjango.ops.restore import outcome, site_sources
 from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.restoring import Restore
 from raftdjango.ops.subcommands.site_restore_text import SiteOptions, SiteRestorePrinter
+from raftdjango.wire.advice import is_production
 
 if TYPE_CHECKING:
     from raftdjango.ops.restore.request import RestoreRequest
@@ -63,7 +64,12 @@ class RestoreSite(Restore):
             is_import=not (options.as_of or self.selects_run),
             is_before_deploy=options.before_deploy,
             timeout_s=options.timeout,
+            may_be_copy=self._may_be_copy(),
         )
+
+    def _may_be_copy(self) -> bool:
+        # A site that has never started may have been given another site's bucket.
+        return not is_production() and bool(self.options.archive or self.options.before_deploy)
 
     def _create_printer(self, request: RestoreRequest) -> SiteRestorePrinter:
         return SiteRestorePrinter(self.dialog, self.site_options)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections import defaultdict
+from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings, main_alias
@@ -10,6 +12,7 @@ from raftdjango.data_dir.undo_backups import UNDO_BACKUP_DAYS
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import get_status
+from raftdjango.ops.inert import enabled_schedules, format_schedule_warning
 from raftdjango.ops.restore import outcome, site_sources
 from raftdjango.ops.restore.plan import ReplacementPlan
 from raftdjango.ops.restore.tasks import RestoredTasks
@@ -47,6 +50,8 @@ class SiteOptions(NamedTuple):
     """Whether the operator has supplied the files, instead of choosing a time or a run."""
     is_before_deploy: bool = False
     timeout_s: float = 30
+    may_be_copy: bool = False
+    """Whether this may be a site like staging that is getting another site's data."""
 
 
 class SiteRestorePrinter(RestorePrinter):
@@ -71,6 +76,15 @@ class SiteRestorePrinter(RestorePrinter):
     def backup_selected(self, alias: str, name: str, time_ms: int, *, is_time_known: bool) -> None:
         if not self._options.is_import:  # An imported file would appear as recent as its upload.
             super().backup_selected(alias, name, time_ms, is_time_known=is_time_known)
+
+    def preview_plan(self, plan: RestorePlan) -> None:
+        super().preview_plan(plan)
+        # An import has already warned about its files.
+        needs_warning = self._options.may_be_copy and not self._options.is_import
+        if needs_warning and isinstance(plan, ReplacementPlan):
+            names = [name for item in plan.databases for name in _read_schedules(item.path)]
+            if names:
+                self._dialog.warn(format_schedule_warning(names))
 
     def _format_tasks(self, tasks: RestoredTasks) -> list[str]:
         groups = {
@@ -212,6 +226,12 @@ class SiteRestorePrinter(RestorePrinter):
         assert isinstance(plan, ReplacementPlan)
         warning = None if self._options.is_before_deploy else plan.findings.release_warning
         self._dialog.report({"release_warning": warning})
+
+
+def _read_schedules(path: Path) -> list[str]:
+    uri = f"{path.absolute().as_uri()}?immutable=1"
+    with closing(sqlite3.connect(uri, uri=True)) as database:
+        return enabled_schedules(database)
 
 
 def _find_unmanaged_machines(timeout_s: float) -> list[str]:

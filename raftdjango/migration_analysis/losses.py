@@ -3,7 +3,7 @@
 If migrations were reset or renamed, the deployed migrations appear to be obsolete and their
 replacements appear to be new. Reversing the former and applying the latter would give the right
 schema, but without the data. Comparing the schemas cannot reveal that, so this module follows each
-column through the operations.
+column through the operations. It also finds the data that the SQL of a pending migration drops.
 """
 
 from __future__ import annotations
@@ -62,11 +62,13 @@ def _identify_code(operation: Any) -> str | None:
     return None
 
 
+def _statements(sql: Any) -> list[str]:
+    items = sql if isinstance(sql, list | tuple) else [sql or ""]
+    return [str(item[0] if isinstance(item, list | tuple) else item) for item in items]
+
+
 def _normalize(sql: Any) -> str:
-    statements = sql if isinstance(sql, list | tuple) else [sql or ""]
-    text = "; ".join(
-        str(item[0] if isinstance(item, list | tuple) else item) for item in statements
-    )
+    text = "; ".join(_statements(sql))
     return " ".join(re.sub(r"""["'`\[\]]|\bmain\.""", "", text.lower()).split())
 
 
@@ -126,12 +128,53 @@ def find_other_losses(
 
 def _find_sql_losses(sql: str, needed: set[Column]) -> Iterator[str]:
     tables = {table for table, _ in needed}
-    for match in re.finditer(r"\bdrop (?:table|view) (?:if exists )?(\w+)", sql):
+    yield from (
+        f"the table {name}" for name in _dropped_tables(sql, "table|view") if name in tables
+    )
+    yield from (f"the column {'.'.join(name)}" for name in _dropped_columns(sql) if name in needed)
+
+
+def find_sql_drops(effects: Sequence[Effect]) -> list[str]:
+    """Return a label for each table and column that one migration's `RunSQL` operations drop.
+
+    Tables without a model count too, because a model is often removed before its table.
+    """
+    sql = _normalize(
+        [
+            re.sub(r"(?s)('[^']*')|--[^\n]*|/\*.*?\*/", r"\1 ", statement)  # Remove comments.
+            for effect in effects
+            if isinstance(effect.operation, migrations.RunSQL)
+            for statement in _statements(effect.operation.sql)
+        ]
+    )
+    created = {effect.added[0][0] for effect in effects if _created_model(effect)}
+    labels = [
+        f"the table {table}"
+        for table in _dropped_tables(sql, "table")
+        if table not in created and not _is_temporary(table, sql)
+    ]
+    labels += [f"the column {table}.{column}" for table, column in _dropped_columns(sql)]
+    return list(dict.fromkeys(labels))
+
+
+def _is_temporary(table: str, sql: str) -> bool:
+    """Return whether the statements create a table, or rename and copy it, and then drop it."""
+    created = rf"create (\w+ )?table (if not exists )?(temp\.)?{table}"
+    copied = rf"rename to {table}\b.*\bfrom {table}"
+    dropped = rf"drop table (if exists )?(temp\.)?{table}"
+    return bool(re.search(rf"\b({created}|{copied})\b.*\b{dropped}\b", sql))
+
+
+def _dropped_tables(sql: str, kinds: str) -> Iterator[str]:
+    for match in re.finditer(rf"\bdrop (?:{kinds}) (?:if exists )?(?:\w+\.)?(\w+)", sql):
         # SQLite's way to alter a table or a view is to replace it.
         replacement = rf"\b(rename to|into|create view( if not exists)?) {match[1]}\b"
-        if match[1] in tables and not re.search(replacement, sql[match.end() :]):
-            yield f"the table {match[1]}"
-    for match in re.finditer(r"\balter table (\w+) drop (?:column )?(\w+)", sql):
+        if not re.search(replacement, sql[match.end() :]):
+            yield match[1]
+
+
+def _dropped_columns(sql: str) -> Iterator[Column]:
+    for match in re.finditer(r"\balter table (\w+) drop (?!constraint )(?:column )?(\w+)", sql):
         replacement = rf"\brename (column )?\w+ to {match[2]}\b"
-        if match.groups() in needed and not re.search(replacement, sql[match.end() :]):
-            yield f"the column {match[1]}.{match[2]}"
+        if not re.search(replacement, sql[match.end() :]):
+            yield match[1], match[2]

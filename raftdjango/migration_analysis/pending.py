@@ -15,7 +15,7 @@ from django.utils.functional import cached_property
 from raftdjango.migration_analysis.databases import catch_up, migrated_aliases, read_states
 from raftdjango.migration_analysis.gaps import ModelCheck
 from raftdjango.migration_analysis.history import MigrationHistory, key_of, load_files, read_catalog
-from raftdjango.migration_analysis.losses import list_creations
+from raftdjango.migration_analysis.losses import find_sql_drops, list_creations
 from raftdjango.migration_analysis.reports import to_set
 from raftdjango.migration_analysis.schema import managed_tables, tables_of
 from raftdjango.migration_analysis.steps import Effects, new_step
@@ -115,5 +115,8 @@ class Pending:
             if migration.app_label in existing_apps:
                 effects = self._effects.of(migration, alias)
                 step["drops"] = [effect.drops for effect in effects if effect.drops]
+                if sql_drops := find_sql_drops(effects):
+                    step["drops"] += sql_drops
+                    step["sql_drops"] = sql_drops
             steps.append(step)
         return steps

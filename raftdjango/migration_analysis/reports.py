@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, TypedDict
+from typing import TYPE_CHECKING, Literal, NotRequired, TypedDict
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -41,6 +41,8 @@ class Step(TypedDict):
     """The rows of `django_migrations` that all exist if and only if the migration is applied."""
     drops: list[str]
     """The data that the step drops, such as "the column shop.Order.note"."""
+    sql_drops: NotRequired[list[str]]
+    """The items of `drops` that `RunSQL` operations drop, if there are any."""
 
 
 class Reversal(TypedDict):

@@ -81,7 +81,10 @@ class DryRun:
             except OperationAborted as error:
                 self.console.warn(f"The deploy would stop. {error}")
         if strategy.unconfirmed_drops(plan, self.request):
-            self.console.say("Would ask before dropping data. In a script, add --drop-data.")
+            if strategy.drops_need_flag(plan):
+                self.console.say("Would ask before dropping data. In a script, add --drop-data.")
+            else:
+                self.console.say("Would ask before dropping data. A script only gets a warning.")
         return {"migrations": plan.steps, "cutover": is_cutover}
 
     def _describe_machine(self, node: str, missing_certificates: Sequence[str]) -> list[str]:

@@ -81,6 +81,12 @@ def unconfirmed_drops(plan: MigrationPlan, request: DeployRequest) -> list[str]:
     return list(dict.fromkeys(labels))
 
 
+def drops_need_flag(plan: MigrationPlan) -> bool:
+    """Return whether a script needs `--drop-data`. It may predate the detection of SQL's drops."""
+    forward = [step for step in plan.steps if not step["is_backward"]]
+    return any(set(step["drops"]).difference(step.get("sql_drops", [])) for step in forward)
+
+
 def confirm_drops(
     plan: MigrationPlan, request: DeployRequest, console: Console, *, is_cutover: bool
 ) -> None:
@@ -89,7 +95,12 @@ def confirm_drops(
         note = (
             "A restore point is recorded first." if is_cutover else "No restore point is recorded."
         )
-        console.require(f"Drop the data in {', '.join(drops)}? {note}", flag="--drop-data")
+        question = f"Drop the data in {', '.join(drops)}? {note}"
+        if drops_need_flag(plan):
+            console.require(question, flag="--drop-data")
+        else:
+            console.warn(f"A RunSQL operation will drop the data in {', '.join(drops)}.")
+            console.confirm_if_present(question)
 
 
 def check_may_reverse(plan: MigrationPlan, request: DeployRequest) -> None:
@@ -149,7 +160,7 @@ def _check_can_hold(config: Config, request: DeployRequest, machines: Sequence[M
     if not nodes or request.allow_downtime:
         return
     if config.legacy:
-        advice = f"To get the proxy, see '{help_command('guides/upgrades/from-05')}'."
+        advice = f"To get the proxy, see '{help_command('older-sites/convert-a-legacy-site')}'."
     elif config.has_proxy:
         advice = "Deploy once without these migrations, which installs the proxy."
     else:

@@ -34,6 +34,7 @@ class Schema:
         self.failing_migration = None
         self.is_atomic = True
         self.drops = []
+        self.sql_drops = []
         self.retired = {}
         self.preloaded = None
         self.applied_on = {}
@@ -47,7 +48,12 @@ class Schema:
             numbers = range(self.applied + 1, wanted + 1)
             return MigrationPlan(
                 [
-                    migration_step(number, is_atomic=self.is_atomic, drops=self.drops)
+                    migration_step(
+                        number,
+                        is_atomic=self.is_atomic,
+                        drops=self.drops + self.sql_drops,
+                        sql_drops=self.sql_drops,
+                    )
                     for number in numbers
                 ]
             )

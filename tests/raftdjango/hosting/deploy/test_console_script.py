@@ -202,3 +202,17 @@ def test_first_successful_deploy_offers_to_save_the_secrets(operator, answers):
         assert not path.exists()
         assert output.endswith("raftdjango secrets --site staging\n")
     assert "secrets" not in operator.type("deploy")
+
+
+@pytest.mark.parametrize("command", [["deploy"], ["deploy --yes", "n"]])
+def test_sql_that_drops_data_stops_no_script(operator, command):
+    fleet = operator.fleet
+    operator.release(1)
+    fleet.project |= {"version": 2, "schema": 1}
+    fleet.schema.sql_drops = ["the table legacy"]
+    with pytest.raises(OperationAborted):
+        operator.type("deploy", "n")
+    assert fleet.schema.applied == 0
+    assert "A script only gets a warning" in operator.type("deploy --dry-run")
+    assert "will drop the data in the table legacy" in operator.type(*command)
+    assert fleet.schema.applied == 1

@@ -432,6 +432,13 @@ def test_plan_lists_data_that_is_dropped_indirectly(site):
     assert plan.steps[0]["drops"] == ["the column shop.Line._order", "the column shop.Order.total"]
 
 
+def test_plan_lists_data_that_sql_drops(site):
+    site.deploy(V1)
+    drop = migration("shop.0002", "RunSQL('DROP TABLE legacy')", after=["shop.0001"])
+    (step,) = site.plan(site.build(V1 | drop)).steps
+    assert step["drops"] == step["sql_drops"] == ["the table legacy"]
+
+
 def test_nested_irreversible_operation_prevents_the_reversal(site):
     operation = "SeparateDatabaseAndState([RunSQL('SELECT 1')])"
     site.deploy(V1 | migration("shop.0002", operation, after=["shop.0001"]))

@@ -75,7 +75,7 @@ LOW_LEVEL = [
     Command("adopt", "Bring an existing SQLite database into the cluster."),
     Command("alerts", "Watch the site and send alerts, or send a test email with --test."),
     Command("autobackup", "Make a daily backup now, or test the backup locations with --test."),
-    Command("clone", "Turn a copy of a machine's data into a separate site."),
+    Command("clone", "Turn a backup or a copy of a machine's data into a separate site."),
     Command("promote", "Turn an observer into a voter."),
     Command("recover", "Continue from one machine's data after losing a majority."),
     Command("reject", "Skip a log entry that no node can apply."),

@@ -38,7 +38,7 @@ class MailProbe:
         if self._server is None:
             return
         host, port = self._server
-        test_command = site_command("manage raftctl alerts --test")
+        test_command = site_command("alerts --test")
         errors = on_each(self._machines, lambda item: item.call(mail_server.finish_mail_probe))
         for error in dict.fromkeys(filter(None, errors.values())):
             nodes = ", ".join(node for node in errors if errors[node] == error)

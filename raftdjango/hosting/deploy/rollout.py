@@ -335,7 +335,7 @@ class Rollout(RolloutContext):
         for summary in dict.fromkeys(status["health"]["summary"] for status in statuses.values()):
             self.console.say(summary)
         for node in cluster.unlisted_members(statuses, self.config.nodes):
-            command = site_command(f"manage raftctl remove {node}")
+            command = site_command(f"remove {node}")
             self.console.warn(
                 f"{node} is a member of the cluster, but it is not in NODES and was not deployed "
                 f"to. To remove it, run '{command}'."

@@ -30,6 +30,7 @@ def test_unreachable_mail_server_causes_a_warning(fleet, settings, output, dry_r
         settings.EMAIL_HOST, settings.EMAIL_PORT = server.getsockname()
         fleet.deploy(2, dry_run=dry_run)
         (warning,) = [line for line in output if "mail server" in line]
+        assert "manage raftctl" not in warning
         assert warning.startswith("n1, n2, n3: No alerts can be sent")
         assert f"port {settings.EMAIL_PORT} (Connection refused)" in warning
         output.clear()

@@ -146,7 +146,7 @@ def _run(options: Namespace) -> None:
         raise InitError(f"{error}\n\nNothing was changed.") from None
     execution.run()
     if execution.steps:
-        _show_next_steps(plan)
+        _show_next_steps(plan, options.settings)
 
 
 def _show(plan: Plan, execution: Execution, notes: list[str]) -> None:
@@ -164,13 +164,13 @@ def _show(plan: Plan, execution: Execution, notes: list[str]) -> None:
     say()
 
 
-def _show_next_steps(plan: Plan) -> None:
+def _show_next_steps(plan: Plan, selected_settings: str | None) -> None:
     say("\nThe project is set up. Run your tests, and commit the changes.")
     if plan.production_module:
         if plan.image:
             _show_first_start(plan, plan.image)
         else:
-            _show_first_deploy(plan)
+            _show_first_deploy(plan, selected_settings)
         _show_leftovers(plan.survey.project, plan.production_module)
     elif not plan.survey.is_set_up:
         say("To configure production later, run init again with --production.")
@@ -200,10 +200,17 @@ def _show_first_start(plan: Plan, image: Image) -> None:
     say("    raftdjango help guides/containers")
 
 
-def _show_first_deploy(plan: Plan) -> None:
+def _backup_command(plan: Plan, directory: str, selected_settings: str | None) -> str:
+    if not plan.survey.project.manage_py:
+        module = plan.survey.settings.module
+        return f"python -m raftdjango raftctl backup {directory} --all --settings {module}"
+    # --local uses the settings of manage.py, and cannot be combined with --settings.
+    prefix = f"DJANGO_SETTINGS_MODULE={selected_settings} " if selected_settings else ""
+    return f"{prefix}raftdjango backup {directory} --local"
+
+
+def _show_first_deploy(plan: Plan, selected_settings: str | None) -> None:
     project = plan.survey.project
-    program = project.relative(project.manage_py) if project.manage_py else "-m raftdjango"
-    development = f"--settings {plan.survey.settings.module}"
     is_default = read_sites(project.working_directory).get(PRODUCTION) == plan.production_module
     options = "" if is_default else f" --site {plan.production_module}"
     if plan.deploy_options:
@@ -212,7 +219,7 @@ def _show_first_deploy(plan: Plan) -> None:
         # The backup contains all the data, so it must stay out of the repository.
         backup = shlex.quote(str(Path.home() / f"{project.name}-data"))
         say("Then deploy it with the data that is on this computer:")
-        say(f"    python {program} raftctl backup {backup} --all {development}")
+        say(f"    {_backup_command(plan, backup, selected_settings)}")
         say(f"    raftdjango import {backup}{options}")
         say("To deploy it without that data, run this command instead:")
     else:

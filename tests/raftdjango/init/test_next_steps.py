@@ -24,8 +24,8 @@ def test_existing_data_is_backed_up_for_the_import(site, monkeypatch, tmp_path_f
     output = site.init("--yes", *PRODUCTION)
     assert output.endswith(f"without that data, run this command instead: {DEPLOY}")
 
-    (backup,) = re.findall(r"python (manage.py raftctl backup .+?) raftdjango import", output)
-    subprocess.run([sys.executable, *shlex.split(backup)], check=True)
+    (backup,) = re.findall(r"(raftdjango backup .+? --local) raftdjango import", output)
+    subprocess.run([sys.executable, "-m", *shlex.split(backup)], check=True)
     (directory,) = re.findall(r"raftdjango import '(.+?)' To", output)
     assert rows(Path(directory, "default.sqlite3"), "SELECT id FROM note") == [(7,)]
 
@@ -57,6 +57,12 @@ def test_the_commands_pass_on_the_keys_of_a_bucket(site):
     output = site.init("--yes", *PRODUCTION, "--backups=s3://shop?endpoint_url=http://127.0.0.1:1")
     options = "--env AWS_ACCESS_KEY_ID --env AWS_SECRET_ACCESS_KEY"
     assert re.search(rf"raftdjango import \S+ {options} To .* {DEPLOY} {options}$", output)
+
+
+def test_the_backup_uses_the_selected_settings(site):
+    site.sql("CREATE TABLE note (id INTEGER PRIMARY KEY);")
+    output = site.init("--yes", "--settings=mysite.settings", *PRODUCTION)
+    assert "DJANGO_SETTINGS_MODULE=mysite.settings raftdjango backup " in output
 
 
 def test_setting_with_the_development_key_is_named(site):

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.init.errors import InitError
-from raftdjango.init.text import format_arguments, literal
+from raftdjango.init.text import format_arguments
 from raftdjango.settings.site_defaults import LATEST_DEFAULTS
 
 if TYPE_CHECKING:
@@ -32,6 +32,7 @@ OPTIONS = (
 """The options that imply `--production`."""
 STORAGE_EXTRAS = {"s3": "s3", "gs": "google", "azure": "azure"}
 """The extra of django-storages for each kind of bucket."""
+LINE_LENGTH = 100
 
 
 @dataclass(frozen=True)
@@ -100,12 +101,25 @@ class Production:
         operations["defaults"] = LATEST_DEFAULTS
         opening = "configure_production("
         indent = " " * len(opening)
-        return [
-            f"{opening}globals(), {', '.join(format_arguments(site))},",
-            f"{indent}{', '.join(format_arguments(network))},",
-            *([f"{indent}processes={literal(processes)},"] if processes else []),
-            f"{indent}{', '.join(format_arguments(operations))})",
+        groups = [
+            ["globals()", *format_arguments(site)],
+            format_arguments(network),
+            format_arguments({"processes": processes} if processes else {}),
+            format_arguments(operations),
         ]
+        rows = [row for group in groups for row in _fill(group, LINE_LENGTH - len(opening))]
+        return (opening + f",\n{indent}".join(rows) + ")").split("\n")
+
+
+def _fill(arguments: list[str], width: int) -> list[str]:
+    """Join arguments into rows that leave room for a comma. An argument is never split."""
+    rows: list[str] = []
+    for argument in arguments:
+        if rows and len(f"{rows[-1]}, {argument},") <= width:
+            rows[-1] += f", {argument}"
+        else:
+            rows.append(argument)
+    return rows
 
 
 def choose_production(survey: Survey, options: Namespace, dialog: Dialog) -> Production | None:

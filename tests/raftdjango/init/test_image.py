@@ -38,3 +38,10 @@ def test_existing_files_are_left_to_their_owner(site):
 
 def test_machines_are_for_servers(site):
     assert "RAFTDJANGO_PEERS" in site.rejection(*CONTAINER, "--machines=10.0.0.1")
+
+
+def test_long_arguments_are_wrapped(site):
+    backups = "--backups=s3://mysite-backups?endpoint_url=http://127.0.0.1:1"
+    site.init(*CONTAINER, backups, "--alerts=ops@example.com", "--mail=smtp://user@127.0.0.1:1")
+    lines = (site.root / "mysite/production.py").read_text().splitlines()
+    assert max(map(len, lines)) <= 100

@@ -29,10 +29,17 @@ if TYPE_CHECKING:
 class CloneCheck:
     """Each public method yields notes, or raises `InitError` if the deploy would fail."""
 
-    def __init__(self, project: Project, repository: Repository, edits: dict[str, Edit]) -> None:
+    def __init__(
+        self,
+        project: Project,
+        repository: Repository,
+        edits: dict[str, Edit],
+        databases: list[Path],
+    ) -> None:
         self._project = project
         self._repository = repository
         self._edits = edits
+        self._databases = databases
 
     def check_development(self, requirements: list[Path]) -> Iterator[str]:
         paths = [*(edit.path for edit in self._edits.values()), *requirements]
@@ -130,6 +137,8 @@ class CloneCheck:
         paths = {*files, settings.path}
         for included in self._included(settings):
             paths.update(path for path in [included, *included.rglob("*")] if path.is_file())
+        # A link to a database would resolve to this checkout, as if its path were hard-coded.
+        paths.difference_update(self._databases)
         with TemporaryDirectory() as directory:
             root = Path(directory).resolve() / "clone"
 

@@ -142,7 +142,7 @@ def _prepare_for_clones(plan: Plan, notes: list[str]) -> Plan:
     gitignore.keep_files(sorted(new_files - plan.requirements.edits.keys()))
     requirements = [*plan.requirements.edits, *gitignore.keep_wheels(wheels)]
 
-    check = CloneCheck(project, repository, plan.settings.edits)
+    check = CloneCheck(project, repository, plan.settings.edits, data.databases)
     if plan.settings.production:
         notes += check.check_production(plan.settings.production, [plan.deploy_file, *requirements])
     notes += check.check_development(requirements)

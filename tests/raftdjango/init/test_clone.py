@@ -89,3 +89,11 @@ def test_directory_of_a_new_module_must_exist(site):
     assert "the directory ops does not exist" in site.rejection("--yes", *options)
     (site.root / "ops").mkdir()
     assert "fresh clone" not in site.plan(*options)
+
+
+def test_tracked_database_is_not_mistaken_for_a_hard_coded_path(site, tmp_path):
+    site.sql("CREATE TABLE note (id INTEGER PRIMARY KEY);")
+    check_out(tmp_path)
+    output = site.plan("--container", "--domain=example.com", "--backups=none", "--alerts=none")
+    assert "Git tracks db.sqlite3" in output
+    assert "would use the database" not in output

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.init.local_data import COMMENT, escape
+from raftdjango.init.repository import is_tracked
 from raftdjango.init.text import Edit
 
 if TYPE_CHECKING:
@@ -24,21 +25,29 @@ if TYPE_CHECKING:
 
 DOCKERFILE = re.compile(r"(Docker|Container)file([._-].+)?|.+\.[Dd]ockerfile")
 IGNORE_FILES = (".dockerignore", ".containerignore")
+PRIVATE_FILES = (".git", "**/*.env")
 INSTALLER = re.compile(rb"\b(pip3?|uv|poetry|pdm|pipenv)\b")
 
 
 class DockerFiles:
     """The files with which a project builds its images."""
 
-    def __init__(self, project: Project, repository: Repository) -> None:
+    def __init__(
+        self, project: Project, repository: Repository, *, for_production: bool = False
+    ) -> None:
+        """`for_production` says whether this run sets up the site to run in containers."""
         self._project = project
+        self._for_production = for_production
+        files = repository.files()
         directories = [project.working_directory, *project.working_directory.parents]
         self._contexts = [path for path in directories if path.is_relative_to(repository.root)]
         # Skip the images of other services, such as a database or a proxy.
         self.dockerfiles = [
-            path
-            for path in repository.files()
-            if _is_dockerfile(path) and INSTALLER.search(path.read_bytes())
+            path for path in files if _is_dockerfile(path) and INSTALLER.search(path.read_bytes())
+        ]
+        # The project's own image may rely on a committed file, so that file is not excluded.
+        self.kept_env_files = [
+            path for path in files if self.dockerfiles and is_env_file(path) and is_tracked(path)
         ]
 
     def edits(
@@ -47,9 +56,34 @@ class DockerFiles:
         """`new_context` is the directory of the Dockerfile that init writes, if it writes one."""
         for path in [new_context / IGNORE_FILES[0]] if new_context else self._ignore_files():
             patterns = [_translate(pattern) for pattern in data.patterns(path.parent)]
-            patterns += _developer_files(new_context) if new_context else []
+            if new_context:
+                patterns += _developer_files(new_context)
+            elif self._for_production and not path.exists():
+                patterns += self._private_patterns(path.parent)
             if edit := _edit_ignore_file(path, patterns, wheels):
                 yield edit
+
+    def _private_patterns(self, context: Path) -> list[str]:
+        kept = [
+            path.relative_to(context) for path in self.kept_env_files if context in path.parents
+        ]
+        return [*PRIVATE_FILES, *(f"!{escape(path.as_posix())}" for path in kept)]
+
+    def _notes_about_private_files(self) -> Iterator[str]:
+        for path in self._ignore_files():
+            name = self._project.relative(path)
+            if not path.exists():
+                yield (
+                    f"The new {name} changes your image: it excludes .git, and any .env or *.env "
+                    "file that Git does not track, because these files may contain secrets. Give "
+                    "their variables to each container instead. If your build needs one of the "
+                    "files, for example to read its version from Git, remove that line."
+                )
+            elif missing := _unlisted_private_files(path):
+                yield (
+                    f"{name} does not list {' or '.join(missing)}, so your image may contain "
+                    "secrets. Exclude these files unless the image needs them."
+                )
 
     def _ignore_files(self) -> list[Path]:
         candidates = [context / name for context in self._contexts for name in IGNORE_FILES]
@@ -68,6 +102,8 @@ class DockerFiles:
                 "project, add 'COPY vendor ./vendor' directly above that RUN instruction, with a "
                 "source path that is relative to the build context."
             )
+            if self._for_production:
+                yield from self._notes_about_private_files()
         for path in self.dockerfiles:
             own_file = path.with_name(f"{path.name}.dockerignore")
             if own_file.exists():
@@ -87,8 +123,21 @@ def _edit_ignore_file(path: Path, patterns: list[str], wheels: list[Path]) -> Ed
     return edit if missing or exceptions else None
 
 
+def is_env_file(path: Path) -> bool:
+    return path.name.endswith(".env")
+
+
+def _unlisted_private_files(ignore_file: Path) -> list[str]:
+    patterns = [line.strip(" /") for line in Edit.of(ignore_file).lines()]
+    return [
+        name
+        for name in (".git", ".env")
+        if not any(_may_exclude(pattern, Path(name)) for pattern in patterns)
+    ]
+
+
 def _developer_files(context: Path) -> list[str]:
-    patterns = [".git", "**/*.env", "**/.venv", "**/__pycache__", "**/node_modules"]
+    patterns = [*PRIVATE_FILES, "**/.venv", "**/__pycache__", "**/node_modules"]
     virtualenv = Path(sys.prefix).resolve()
     if context in virtualenv.parents and virtualenv.name != ".venv":
         patterns.append(escape(virtualenv.relative_to(context).as_posix()))

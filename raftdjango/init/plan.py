@@ -66,6 +66,10 @@ class Plan:
         return self.production.deploy_options if self.production else ""
 
     @property
+    def uses_containers(self) -> bool:
+        return self.production is not None and self.production.is_container
+
+    @property
     def edits(self) -> list[Edit]:
         return [*self.settings.edits.values(), *self.other_edits]
 
@@ -127,7 +131,7 @@ def _prepare_for_clones(plan: Plan, notes: list[str]) -> Plan:
     outermost = min([project.root, *(wheel.parents[1] for wheel in wheels)])
     repository = Repository.find(project.root, default=outermost)
     data = LocalData.of(plan.settings.development, plan.features.upload_directory)
-    docker = DockerFiles(project, repository)
+    docker = DockerFiles(project, repository, for_production=plan.uses_containers)
     image = _plan_image(plan, docker, outermost)
     edits = [*plan.other_edits, *(image.edits() if image else ())]
     is_new_image = image is not None and not image.own_dockerfiles
@@ -150,7 +154,7 @@ def _prepare_for_clones(plan: Plan, notes: list[str]) -> Plan:
 
 
 def _plan_image(plan: Plan, docker: DockerFiles, context: Path) -> Image | None:
-    if not plan.production or not plan.production.is_container:
+    if not plan.uses_containers:
         return None
     assert plan.settings.production is not None
     content = plan.requirements.edits.get(plan.deploy_file) or read_if_exists(plan.deploy_file)

@@ -1,5 +1,7 @@
 """Tests of the edits and notes for a project that builds container images."""
 
+import subprocess
+
 import pytest
 
 from raftdjango.init.docker import DockerFiles
@@ -8,6 +10,8 @@ from raftdjango.init.project import Project
 from raftdjango.init.repository import Repository
 
 pytestmark = pytest.mark.needs("git")
+
+CONTAINER = ["--container", "--domain=example.com", "--backups=none", "--alerts=none"]
 
 
 @pytest.mark.cluster
@@ -36,3 +40,26 @@ def test_patterns_are_relative_to_the_context(tmp_path, rule, hides_wheel):
     assert ("!src/vendor/raftdjango-*.whl" in edit.lines()) == hides_wheel
     edit.path.write_bytes(edit.new)
     assert not list(docker.edits(data, wheels))
+
+
+@pytest.mark.cluster
+def test_new_ignore_file_excludes_secrets_but_not_committed_files(site):
+    site.append("Dockerfile", "RUN pip install .")
+    site.append("config/defaults.env", "COLOR=blue")
+    for arguments in (["init"], ["add", "."]):
+        subprocess.run(["git", *arguments], check=True, capture_output=True)
+    site.append(".env", "TOKEN=secret")
+    output = site.plan(*CONTAINER)
+    assert "+.git +**/*.env +!config/defaults.env " in output
+    assert "!.env" not in output
+    assert "The new .dockerignore changes your image" in output
+    assert "*.env" not in site.plan()
+
+
+@pytest.mark.cluster
+def test_existing_ignore_file_only_gets_a_note_about_secrets(site):
+    site.append("Dockerfile", "RUN pip install .")
+    site.append(".dockerignore", ".git/")
+    output = site.plan(*CONTAINER)
+    assert ".dockerignore does not list .env, so" in output
+    assert "*.env" not in output

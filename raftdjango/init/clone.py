@@ -14,6 +14,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
+from raftdjango.init.docker import is_env_file
 from raftdjango.init.errors import InitError
 from raftdjango.init.project import Project
 from raftdjango.init.text import literal
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class CloneCheck:
-    """Each public method yields notes, or raises `InitError` if the deploy would fail."""
+    """Each `check_` method yields notes, or raises `InitError` if the deploy would fail."""
 
     def __init__(
         self,
@@ -60,6 +61,15 @@ class CloneCheck:
             raise InitError(self._describe(omitted))
         if files := self._repository.files():
             yield from self._check_loading(settings, files)
+
+    def required_variables(self, settings: SettingsInfo, env_files: list[Path]) -> tuple[str, ...]:
+        """Return the variables that the settings require in an image, or raise `InitError`.
+
+        An image has none of the user's exported variables, and only the given `.env` files.
+        """
+        files = [path for path in self._repository.files() if not is_env_file(path)]
+        cloned = self._load_in_clone(settings, [*files, *env_files], inherits_variables=False)
+        return cloned.missing_variables
 
     def _included(self, settings: SettingsInfo) -> list[Path]:
         paths = [(self._project.working_directory / name).resolve() for name in settings.includes]
@@ -133,7 +143,9 @@ class CloneCheck:
             and "site-packages" not in path.parts
         )
 
-    def _load_in_clone(self, settings: SettingsInfo, files: list[Path]) -> SettingsInfo:
+    def _load_in_clone(
+        self, settings: SettingsInfo, files: list[Path], *, inherits_variables: bool = True
+    ) -> SettingsInfo:
         paths = {*files, settings.path}
         for included in self._included(settings):
             paths.update(path for path in [included, *included.rglob("*")] if path.is_file())
@@ -154,7 +166,9 @@ class CloneCheck:
             manage_py = self._project.manage_py
             project = Project(moved(self._project.root), moved(manage_py) if manage_py else None)
             try:
-                return project.load_settings(settings.module, edits)
+                return project.load_settings(
+                    settings.module, edits, inherits_variables=inherits_variables
+                )
             except InitError as error:
                 raise InitError(str(error).replace(f"{root}/", "")) from None
 

@@ -96,6 +96,8 @@ class Image:
     """The project's image. The paths are absolute."""
 
     settings: SettingsInfo
+    required_variables: Sequence[str]
+    """The environment variables without which the settings don't load in the image."""
     project_directory: Path
     """The directory of manage.py."""
     requirements: Path
@@ -147,7 +149,7 @@ class Image:
         commands = list(self.build_commands)
         if not commands and "django.contrib.staticfiles" in self.settings.apps:
             commands = ["manage.py collectstatic"]
-        names = dict.fromkeys(["SECRET_KEY", *self.settings.missing_variables])
+        names = dict.fromkeys(["SECRET_KEY", *self.required_variables])
         placeholders = " ".join(f"{name}=unused" for name in names)
         commands = [text.replace("collectstatic", "collectstatic --no-input") for text in commands]
         return [f"RUN {placeholders} python {command}" for command in commands]
@@ -187,7 +189,7 @@ class Image:
 
     def _compose(self) -> str:
         dockerfile = self._relative(self.dockerfile)
-        names = [name for name in self.settings.missing_variables if name != "SECRET_KEY"]
+        names = [name for name in self.required_variables if name != "SECRET_KEY"]
         return COMPOSE.format(
             build="."
             if dockerfile == "Dockerfile"

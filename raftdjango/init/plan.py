@@ -132,7 +132,8 @@ def _prepare_for_clones(plan: Plan, notes: list[str]) -> Plan:
     repository = Repository.find(project.root, default=outermost)
     data = LocalData.of(plan.settings.development, plan.features.upload_directory)
     docker = DockerFiles(project, repository, for_production=plan.uses_containers)
-    image = _plan_image(plan, docker, outermost)
+    check = CloneCheck(project, repository, plan.settings.edits, data.databases)
+    image = _plan_image(plan, docker, check, outermost, notes)
     edits = [*plan.other_edits, *(image.edits() if image else ())]
     is_new_image = image is not None and not image.own_dockerfiles
     edits += docker.edits(data, wheels, new_context=outermost if is_new_image else None)
@@ -146,20 +147,32 @@ def _prepare_for_clones(plan: Plan, notes: list[str]) -> Plan:
     gitignore.keep_files(sorted(new_files - plan.requirements.edits.keys()))
     requirements = [*plan.requirements.edits, *gitignore.keep_wheels(wheels)]
 
-    check = CloneCheck(project, repository, plan.settings.edits, data.databases)
     if plan.settings.production:
         notes += check.check_production(plan.settings.production, [plan.deploy_file, *requirements])
     notes += check.check_development(requirements)
     return replace(plan, other_edits=[*edits, *gitignore.finish()], image=image)
 
 
-def _plan_image(plan: Plan, docker: DockerFiles, context: Path) -> Image | None:
+def _plan_image(
+    plan: Plan, docker: DockerFiles, check: CloneCheck, context: Path, notes: list[str]
+) -> Image | None:
     if not plan.uses_containers:
         return None
-    assert plan.settings.production is not None
+    settings = plan.settings.production
+    assert settings is not None
+    try:
+        variables = check.required_variables(settings, docker.kept_env_files)
+    except InitError as error:
+        variables = settings.missing_variables
+        notes.append(
+            "init could not find out which environment variables the image requires, because "
+            f"{settings.module} does not load in a fresh clone without your variables. Add any "
+            f"missing variables to the Dockerfile and the Compose file. The error was: {error}"
+        )
     content = plan.requirements.edits.get(plan.deploy_file) or read_if_exists(plan.deploy_file)
     return Image(
-        settings=plan.settings.production,
+        settings=settings,
+        required_variables=variables,
         project_directory=plan.survey.project.working_directory,
         requirements=plan.deploy_file,
         requirements_text=(content or b"").decode(errors="replace"),

@@ -35,6 +35,8 @@ class Request:
     """The function to call, as `module:name` within `raftdjango.init.child`."""
     arguments: dict[str, Any]
     result_file: Path
+    inherits_variables: bool
+    """Whether the project's code sees the variables that the user has exported."""
 
 
 @dataclass(frozen=True)
@@ -75,9 +77,21 @@ class Project:
         """Return the form of a path that is shown to the user."""
         return os.path.relpath(path, self.root)
 
-    def load_settings(self, module: str, edits: Mapping[str, Edit] | None = None) -> SettingsInfo:
+    def load_settings(
+        self,
+        module: str,
+        edits: Mapping[str, Edit] | None = None,
+        *,
+        inherits_variables: bool = True,
+    ) -> SettingsInfo:
         """Return a module's values. Required variables that are not set get placeholders."""
-        info: SettingsInfo = self.call("settings:describe", module, edits, use_placeholders=True)
+        info: SettingsInfo = self.call(
+            "settings:describe",
+            module,
+            edits,
+            inherits_variables=inherits_variables,
+            use_placeholders=True,
+        )
         return info
 
     def call(
@@ -87,12 +101,15 @@ class Project:
         edits: Mapping[str, Edit] | None = None,
         *,
         show_output: bool = False,
+        inherits_variables: bool = True,
         **arguments: Any,
     ) -> Any:
         """Call a function in a new process, and return its result or raise `InitError`."""
         with TemporaryDirectory() as directory:
             result_file = Path(directory, "result")
-            request = Request(self, module, edits or {}, function, arguments, result_file)
+            request = Request(
+                self, module, edits or {}, function, arguments, result_file, inherits_variables
+            )
             process = subprocess.run(
                 [sys.executable, "-P", "-m", "raftdjango.init.child"],
                 input=pickle.dumps(request),

@@ -23,6 +23,9 @@ from raftdjango.ops.errors import OperationAborted
 if TYPE_CHECKING:
     from raftdjango.init.project import Request
 
+BASE_VARIABLES = {"HOME", "LANG", "PATH"}
+"""The variables that are also set while an image is built."""
+
 
 def main() -> None:
     request: Request = pickle.load(sys.stdin.buffer)  # noqa: S301
@@ -38,6 +41,9 @@ def main() -> None:
 
 
 def _prepare(request: Request) -> None:
+    if not request.inherits_variables:
+        for name in os.environ.keys() - BASE_VARIABLES:
+            del os.environ[name]
     sys.path[:0] = map(str, request.project.import_paths)
     sys.meta_path.insert(0, EditedModules(request.edits))
     selection = {"DJANGO_SETTINGS_MODULE": request.module} if request.module else {}

@@ -45,3 +45,27 @@ def test_long_arguments_are_wrapped(site):
     site.init(*CONTAINER, backups, "--alerts=ops@example.com", "--mail=smtp://user@127.0.0.1:1")
     lines = (site.root / "mysite/production.py").read_text().splitlines()
     assert max(map(len, lines)) <= 100
+
+
+@pytest.mark.needs("git")
+def test_variables_that_only_this_computer_has_get_placeholders(site, monkeypatch):
+    monkeypatch.setenv("STRIPE_KEY", "exported secret")
+    monkeypatch.setenv("COLOR", "blue")
+    site.append(".env", "secret")
+    site.add_settings(
+        'INSTALLED_APPS = ["django.contrib.staticfiles"]',
+        'STATIC_URL = "static/"',
+        'if os.path.exists(".env"): os.environ["TOKEN"] = Path(".env").read_text()',
+        'KEYS = os.environ["STRIPE_KEY"], os.environ["TOKEN"], os.environ["PATH"]',
+        'COLOR = os.environ.get("COLOR")',
+    )
+    output = site.plan(*CONTAINER)
+    assert "RUN SECRET_KEY=unused STRIPE_KEY=unused TOKEN=unused python manage.py" in output
+    assert "STRIPE_KEY: ${STRIPE_KEY:?}" in output
+    assert "exported secret" not in output
+
+
+def test_variable_that_rejects_a_placeholder_gets_a_note(site, monkeypatch):
+    monkeypatch.setenv("REGION", "eu-west")
+    site.add_settings('AREA, ZONE = os.environ["REGION"].split("-")')
+    assert "could not find out which environment variables" in site.plan(*CONTAINER)

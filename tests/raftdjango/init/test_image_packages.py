@@ -16,7 +16,8 @@ def dockerfile(directory, lock_name, lock, pyproject):
     (directory / lock_name).write_text(lock)
     (directory / "pyproject.toml").write_text(pyproject)
     image = Image(
-        settings=SimpleNamespace(module="settings", apps=[], missing_variables=[]),
+        settings=SimpleNamespace(module="settings", apps=[]),
+        required_variables=[],
         project_directory=directory,
         requirements=directory / lock_name,
         requirements_text=lock,

@@ -7,6 +7,7 @@ import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.manual import TROUBLESHOOTING, help_command
+from raftdjango.manual.moved import MOVED_TOPICS
 from raftdjango.manual.pages import page_files
 from raftdjango.manual.text import format_markdown, wrap
 
@@ -50,7 +51,7 @@ class Manual:
             self._add_page(page, path.read_text(encoding="utf-8"))
 
     def _add_page(self, page: str, markdown: str) -> None:
-        # The other pages only include a file, or say where a page has moved.
+        # The other pages only include a file.
         if markdown.startswith("# "):
             self._pages.append(page)
         for section in _split_sections(page, markdown):
@@ -69,7 +70,8 @@ class Manual:
         name = re.sub(r"^docs/|\.md\b", "", topic.lower()).replace("#", "/").strip("/")
         prefixes = [""] if ".md" in topic else [f"{TROUBLESHOOTING}/", "guides/", "ref/", ""]
         for prefix in prefixes:
-            if section := self._topics.get(prefix + name):
+            candidate = prefix + name
+            if section := self._topics.get(MOVED_TOPICS.get(candidate, candidate)):
                 return section
         lines = [f"The manual has no topic {topic!r}."]
         if similar := self._similar_topics(name):

@@ -195,7 +195,7 @@ def _log_loss(lease: RowLease) -> None:
             "repeated side effects. %s",
             lease.caller,
             lease.alias,
-            see_help("ref/transactions/limits-of-row-locks"),
+            see_help("limits/a-lock-can-be-lost-while-its-holder-runs"),
         )
     finally:
         connections.close_all()

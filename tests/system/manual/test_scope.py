@@ -1,0 +1,41 @@
+"""The guides teach one command, and only a few pages describe earlier versions."""
+
+import re
+
+import pytest
+
+from raftdjango import __version__
+from raftdjango.manual.pages import page_files
+from tests import ROOT
+
+PAGES = {"README": ROOT / "README.md", **page_files()}
+LINK_TARGET = re.compile(r"\]\([^)]*\)")
+LOW_LEVEL_PAGES = {"guides/manual-deployment", "older-sites"}
+GUIDES = [
+    name
+    for name in PAGES
+    if not name.startswith(("ref/", "internals/")) and name not in LOW_LEVEL_PAGES
+]
+ABOUT_EARLIER_VERSIONS = {"older-sites", "guides/upgrades", "internals/formats"}
+
+
+@pytest.mark.parametrize("name", GUIDES)
+def test_guides_teach_only_the_console_script(name):
+    # A few rare procedures reach the low-level tool through `raftdjango manage`.
+    text = re.sub(r"raftdjango manage .*", "", PAGES[name].read_text())
+    assert re.findall(r"\w+-manage .*|(?:raftctl|raftsite) [a-z].*", text) == []
+
+
+@pytest.mark.parametrize("name", sorted(PAGES.keys() - ABOUT_EARLIER_VERSIONS))
+def test_pages_describe_only_the_current_version(name):
+    text = LINK_TARGET.sub("]", PAGES[name].read_text())
+    named = re.findall(
+        r"(?:[Rr]elease|[Vv]ersion|raftdjango|[Ss]ince|runs?) (0\.\d+)\b(?! m?s)", text
+    )
+    assert {version for version in named if not __version__.startswith(version)} == set()
+
+
+def test_the_index_lists_every_page():
+    index = PAGES["index"].read_text()
+    titled = {name for name, path in page_files().items() if path.read_text().startswith("# ")}
+    assert set(re.findall(r"\]\((\w[\w/-]*)\.md", index)) == titled - {"index"}

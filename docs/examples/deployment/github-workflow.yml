@@ -15,8 +15,9 @@
 # "--group production" to "uv run" if you have that group. If your settings require environment
 # variables, set them in the last step too.
 #
-# A deploy that would ask a question, for example before it drops a column, fails here. Run that
-# deploy from your computer.
+# A deploy that would ask a question, for example before it removes a field, fails here. Run that
+# deploy from your computer. If only RunSQL drops a table or a column, the deploy continues with a
+# warning.
 name: Deploy
 on:
   push:

@@ -20,7 +20,9 @@ myst_heading_anchors = 4
 
 INCLUDED = {"README": "overview", "CHANGELOG": "changelog"}
 """Maps each file in the repository's root to the page that includes it."""
-OUTSIDE = re.compile(r"\[([^]]+)\]\((?:\.\./)*((?:tests|demo_site)/[^)]+|CONTRIBUTING\.md|SECURITY\.md)\)")
+OUTSIDE = re.compile(
+    r"\[([^]]+)\]\((?:\.\./)*((?:tests|demo_site)/[^)]+|CONTRIBUTING\.md|SECURITY\.md)\)"
+)
 """Matches a link to a repository file that has no page. The link is replaced by the file's path."""
 
 

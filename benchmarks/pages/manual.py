@@ -16,7 +16,7 @@ from benchmarks.pages.report import (
     many_users,
     tables,
 )
-from benchmarks.pages.results import FIRST, OTHERS, Results, Run, bystander_ms, rate, time_ms
+from benchmarks.pages.results import FIRST, OTHERS, Results, Run, rate, time_ms
 
 PAGES = ("README.md", "docs/ref/benchmarks.md")
 SYSTEMS = {
@@ -24,13 +24,7 @@ SYSTEMS = {
     "postgresql": "PostgreSQL",
     "postgresql-local": "PostgreSQL, reading from local standbys",
 }
-WAITING_SYSTEMS = {
-    OURS: "raftdjango",
-    f"{OURS}, `yield_lock`": "raftdjango with `yield_lock()`",
-    "postgresql": "PostgreSQL",
-}
 DISTANT_RESULTS = ROOT / "artifacts/distant.json"
-HEADLINE_PAYMENTS = ("pay", 12)
 HEADLINE_ROUND_TRIP_MS = 1
 HEADLINE_PAGES = {"list": "a page with 11 queries", "checkout": "a checkout"}
 HEADLINE_MACHINES = {FIRST: "the leader's machine", OTHERS: "another machine"}
@@ -83,24 +77,6 @@ def headline(results: Results) -> str:
     return markdown(["Measurement", *SYSTEMS.values()], rows)
 
 
-def payment_runs(results: Results) -> list[list[Run]]:
-    return [
-        results.select(system, *HEADLINE_PAYMENTS, HEADLINE_ROUND_TRIP_MS)
-        for system in WAITING_SYSTEMS
-    ]
-
-
-def payments_headline(results: Results) -> str:
-    """Return the README's table of transactions that wait."""
-    columns = payment_runs(results)
-    rates = [f"{figure(rate(runs))} pages/s" for runs in columns]
-    latencies = [f"{figure(bystander_ms(runs))} ms" for runs in columns]
-    return markdown(
-        ["Checkouts with a 200 ms payment, 12 users", *WAITING_SYSTEMS.values()],
-        [["Throughput", *rates], ["Latency of an unrelated write", *latencies]],
-    )
-
-
 def fill_in(text: str, parts: dict[str, str]) -> str:
     """Replace the text between `<!-- pages: NAME -->` and `<!-- end -->` with `parts[NAME]`."""
     return re.sub(
@@ -117,7 +93,6 @@ def files(results: Results, distant: Results, payments: Results) -> dict[str, st
         "headline": headline(results),
         "distant": f"{many_users(distant)}\n\n{conditions(distant)}",
         "waiting": f"{waiting.table(payments)}\n\n{conditions(payments)}",
-        "waiting-headline": payments_headline(payments),
     }
     return {page: fill_in((ROOT / page).read_text(), parts) for page in PAGES}
 
@@ -134,7 +109,6 @@ def main() -> None:
         set(SYSTEMS) <= set(results.systems)
         and HEADLINE_ROUND_TRIP_MS in results.round_trips_ms
         and {("list", 1), ("checkout", 1), ("mix", 6)} <= set(results.workloads)
-        and all(payment_runs(payments))
     ):
         parser.error(f"The results are incomplete. {advice}")
     for path, text in files(results, distant, payments).items():

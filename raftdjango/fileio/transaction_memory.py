@@ -4,7 +4,8 @@
 can hold. The application process therefore checks its own machine, while the transaction runs and
 before it is sent. The raftnode then checks every member before it proposes the transaction.
 
-The factors are rounded up from the measurements under "Memory use" in docs/ref/settings.md.
+The factors are rounded up from the measurements under "Large transactions" in
+docs/ref/benchmarks.md.
 """
 
 from __future__ import annotations

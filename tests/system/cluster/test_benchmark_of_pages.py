@@ -102,10 +102,9 @@ def test_the_manual_gets_every_table() -> None:
     distant = Results("distant", "the versions", 0, pings_ms=[(80, 80)])
     distant.runs.append(Run("raftdjango", "checkouts", 24, 9, times, 0, 80))
     payments = Results("waiting", "the versions", 0, pings_ms=[(1, 1)])
-    for n, system in enumerate(manual.WAITING_SYSTEMS, 1):
+    for n, system in enumerate(["raftdjango", "raftdjango, `yield_lock`", "postgresql"], 1):
         payments.runs.append(Run(system, "pay", 12, n, {}, 0, 1, bystander_ms=[10 * n]))
     files = manual.files(results, distant, payments)
-    assert "unrelated write | 10.0 ms | 20.0 ms | 30.0 ms |" in files["README.md"]
     assert "`yield_lock` | 2.0 | 0.67 | 20.0 |" in files["docs/ref/benchmarks.md"]
     assert "| `checkouts` | 24 | 80 | 9.0 (5.0) |" in files["docs/ref/benchmarks.md"]
     assert manual.headline(results) in files["README.md"]

@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.harness.ports import free_ports
 from tests.support.waiting import wait_until
-from tests.system.manual.test_tutorial import Terminal
+from tests.system.manual.terminal import Terminal
 from tests.system.recipes.page import Page
 
 pytestmark = pytest.mark.cluster

@@ -30,7 +30,7 @@ def test_guides_teach_only_the_console_script(name):
 def test_pages_describe_only_the_current_version(name):
     text = LINK_TARGET.sub("]", PAGES[name].read_text())
     named = re.findall(
-        r"(?:[Rr]elease|[Vv]ersion|raftdjango|[Ss]ince|runs?) (0\.\d+)\b(?! m?s)", text
+        r"(?:(?<!-)[Rr]elease|[Vv]ersion|raftdjango|[Ss]ince|runs?) (0\.\d+)\b(?! m?s)", text
     )
     assert {version for version in named if not __version__.startswith(version)} == set()
 

@@ -55,6 +55,8 @@ def probed_machines() -> list[str]:
     """Return the machines whose proxies this machine probes."""
     settings = get_settings()
     deploy = deploy_settings()
+    if deploy.container:  # It has no proxy, and `check_container()` covers its web server.
+        return []
     if deploy.domains or "DOMAINS" in deploy.errors:
         return list(settings.nodes)
     is_probed = "BALANCER" in deploy.given_keys and settings.node_id in settings.nodes

@@ -192,6 +192,13 @@ def test_each_machine_probes_only_itself_behind_a_load_balancer(site):
     assert set(site.probes) == {(name, name, 9000) for name in NAMES}
 
 
+def test_a_container_has_no_proxy_to_probe(site):
+    site.deploy = {"BALANCER": [], "CONTAINER": True}
+    site.states["n2"] = ProblemKind.UNRESPONSIVE_PROXY
+    assert site.run() == []
+    assert not site.probes
+
+
 @pytest.mark.parametrize(
     ("deploy", "failing"), [({"NAME": "shop"}, []), ({"DOMAINS": "not a list"}, ["n1", "n2"])]
 )

@@ -575,12 +575,13 @@ class RowPlan:
             yield self._format_count(message, table, count)
 
     def _modified_row_notes(self, table: str) -> Iterator[str]:
-        count = self._count(
-            f"FROM old.{quote(table)} AS o JOIN main.{quote(table)} AS n"
+        (count,) = self._execute(
+            f"SELECT count(*) FROM old.{quote(table)} AS o JOIN main.{quote(table)} AS n"
             f" ON {self.missing.same_key_sql(table, 'n', 'o')}"
-            f" WHERE NOT {self._is_selected_sql(table)}"
-            f" AND {_columns_differ_sql(self.missing.common_columns(table))}"
-        )
+            f" WHERE NOT {self._is_selected_sql(table)} AND {self.missing.is_in_change_sql(table)}"
+            f" AND {_columns_differ_sql(self.missing.common_columns(table))}",
+            {"table": table},
+        ).fetchone()
         if count:
             message = ngettext(
                 "%(count)s row in %(table)s has been modified, or its primary key has been reused. "

@@ -107,6 +107,16 @@ class MissingRows:
             self._create_scratch_table(table, f"raftdjango_gone_{len(self.scratch_names_by_table)}")
         return self.scratch_names_by_table[table]
 
+    def is_in_change_sql(self, table: str) -> str:
+        """Return an SQL condition that limits the earlier rows `o` to those of `--deleted-by`.
+
+        The statement must bind the parameter `:table`.
+        """
+        if table not in self._limited_tables:
+            return "1"
+        key = key_text("o", self.old_tables[table].key_names)
+        return f"EXISTS (SELECT 1 FROM {DELETED_KEYS} AS d WHERE d.name = :table AND d.key = {key})"
+
     def same_key_sql(self, table: str, left: str, right: str) -> str:
         """Return an SQL condition that compares the primary keys of two table aliases.
 
@@ -198,16 +208,10 @@ class MissingRows:
             f"CREATE TABLE {scratch} ({ROW_NUMBER} INTEGER PRIMARY KEY, {', '.join(MARKS)},"
             f" {', '.join(definitions)})"
         )
-        is_in_change = "1"
-        if table in self._limited_tables:
-            is_in_change = (
-                f"EXISTS (SELECT 1 FROM {DELETED_KEYS} AS d"
-                f" WHERE d.name = :table AND d.key = {key_text('o', old.key_names)})"
-            )
         execute(
             f"INSERT INTO {scratch} SELECT NULL{', NULL' * len(MARKS)}, o.* FROM old.{quote(table)}"
             f" AS o WHERE NOT EXISTS (SELECT 1 FROM main.{quote(table)} AS n"
-            f" WHERE {self.same_key_sql(table, 'n', 'o')}) AND {is_in_change}"
+            f" WHERE {self.same_key_sql(table, 'n', 'o')}) AND {self.is_in_change_sql(table)}"
             f" ORDER BY {column_list('o', old.key_names)}",
             {"table": table},
         )

@@ -77,7 +77,8 @@ class Site:
             self.shop.connection.backup(copy)
             copy.execute("ATTACH ? AS old", (str(file.path),))
             copy.execute("ATTACH ? AS change", (str(keys),))
-            self.conflicts = RowPlan(copy, options.missing_rows, is_one_change=True).conflicts
+            plan = RowPlan(copy, options.missing_rows, is_one_change=True)
+            self.conflicts, self.notes = plan.conflicts, plan.notes
             return contents(copy)
 
 
@@ -106,6 +107,17 @@ def test_a_row_returns_with_the_code_that_it_had_before(site, request_number):
     output = raftctl("history", "--since", "2025-06-02")
     assert f"checks was updated just before the deletion, starting at index {renaming}." in output
     assert f"--as-of {renaming - 1}\n" in output, "A full restore also begins before the update."
+
+
+def test_the_preview_mentions_only_modified_rows_that_the_change_deleted(site):
+    deletion = site.run("DELETE FROM checks WHERE id IN (1, 2)")
+    site.run("UPDATE checks SET hits = 7 WHERE id > 2", machine="n2")
+    site.undo(deletion)
+    assert site.notes == []
+
+    site.run("INSERT INTO checks VALUES (2, 'another', 0)", machine="n2")
+    assert site.undo(deletion)["checks"][:2] == [(1, "code 1", 0), (2, "another", 0)]
+    assert site.notes[0].startswith("1 row in checks has been modified, or its primary key")
 
 
 def test_an_old_update_is_kept(site):

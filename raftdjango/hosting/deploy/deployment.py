@@ -100,8 +100,10 @@ def deploy(
     except OperationAborted as error:
         raise OperationAborted(console.redact(add_machine_advice(str(error)))) from None
     if not request.dry_run:
-        action = "rollback" if request.release else "deploy"
-        console.say(f"The {action} took {time.monotonic() - started_at:.0f} s.")
+        action = "The rollback" if request.release else "The deploy"
+        if request.raftnodes_only:
+            action = "Installing the raftnodes"
+        console.say(f"{action} took {time.monotonic() - started_at:.0f} s.")
     # The locks have been released, so an unanswered question blocks no other deploy.
     if on_started:
         deployment.report_variables(on_started)

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import probes, services
 from raftdjango.hosting.deploy.rollout import Rollout
@@ -483,6 +484,13 @@ def test_two_empty_machines_are_not_started_beside_one_with_data(
     with pytest.raises(OperationAborted):
         fleet.deploy(1)
     assert fleet.hosts["n2"].starts == fleet.hosts["n3"].starts == []
+
+
+def test_installing_only_the_raftnodes_is_not_reported_as_a_finished_deploy(new_fleet, monkeypatch):
+    output = []
+    monkeypatch.setattr(Console, "say", lambda self, text: output.append(text))
+    new_fleet().deploy(1, raftnodes_only=True)
+    assert output[-1].startswith("Installing the raftnodes took ")
 
 
 def test_empty_machines_do_not_form_a_cluster_without_a_skipped_machine(fleet):

@@ -259,8 +259,9 @@ def _default_prefixes(survey: Survey, entries: list[Path], *, is_unattended: boo
 
 def _suggest_prefixes(survey: Survey, entries: list[Path]) -> str:
     text = ""
-    if existing := sorted(f"{path.name}/" for path in entries if path.is_dir()):
-        text += f" The existing directories include: {' '.join(existing[:10])}."
+    existing = {f"{path.name}/" for path in entries if path.is_dir()}
+    if prefixes := sorted(existing | survey.site.upload_prefixes):
+        text += f" The upload directories include: {' '.join(prefixes[:10])}."
     if "wagtail.images" in survey.settings.apps:
         text += (
             f" Wagtail needs {' '.join(WAGTAIL_PUBLIC)} to be public. Don't list documents/, "

@@ -106,6 +106,8 @@ class SiteInfo:
     """The app label and the name of each unapplied migration."""
     file_fields: frozenset[str]
     """The names of the file fields of all models."""
+    upload_prefixes: frozenset[str]
+    """The top directories, with a final slash, that the file fields name in `upload_to`."""
     uses_celery: bool
     uses_spatialite: bool
     """Whether the default database has SpatiaLite's tables, or would need them."""

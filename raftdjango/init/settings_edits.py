@@ -24,6 +24,7 @@ from raftdjango.init.compressor import BUILD_COMMANDS, plan_compression
 from raftdjango.init.engine import describe_replacement, replacement_lines
 from raftdjango.init.errors import InitError
 from raftdjango.init.features import QUESTIONS, needs_atomic_requests
+from raftdjango.init.repository import Repository
 from raftdjango.init.text import Edit, Expression, format_arguments, literal
 
 if TYPE_CHECKING:
@@ -222,7 +223,7 @@ class SettingsEditor:
         modules = self._survey.modules
         existing = self._find_production_module(selected)
         if existing is None:
-            name = selected or self._new_module(self._before.path, "production")
+            name = selected or self._new_module(self._before.path, self._production_stem())
             self._warn_about_development_overrides(name)
             return name, self.development
         if existing.info is None:
@@ -267,6 +268,12 @@ class SettingsEditor:
                 "directory, and run init again."
             )
         return modules.load(selected) if path.exists() else None
+
+    def _production_stem(self) -> str:
+        """Avoid production.py if Git ignores it, as in projects whose users write their own."""
+        root = self._survey.project.root
+        path = self._before.path.with_stem("production")
+        return "cluster" if Repository.find(root, default=root).ignored([path]) else "production"
 
     def _new_module(self, neighbor: Path, stem: str) -> str:
         modules = self._survey.modules

@@ -10,6 +10,7 @@ import django
 from asgiref.sync import iscoroutinefunction
 from django.apps import apps
 from django.conf import settings
+from django.core.files.storage import default_storage
 from django.db import connection
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import FileField
@@ -27,19 +28,25 @@ def describe(*, database: Path | None) -> SiteInfo:
     exists = database is None or database.exists()
     loader = MigrationLoader(connection if exists else None)
     tables = connection.introspection.table_names() if exists else []
+    fields = [field for model in apps.get_models() for field in model._meta.fields]
+    file_fields = [field for field in fields if isinstance(field, FileField)]
     return SiteInfo(
         has_tables=bool(tables),
         needs_adopting=bool(database and adoption_instructions(database)),
         pending_migrations=tuple(sorted(loader.graph.nodes.keys() - loader.applied_migrations)),
-        file_fields=frozenset(
-            field.name
-            for model in apps.get_models()
-            for field in model._meta.fields
-            if isinstance(field, FileField)
-        ),
+        file_fields=frozenset(field.name for field in file_fields),
+        upload_prefixes=frozenset(filter(None, map(_upload_prefix, file_fields))),
         uses_celery=_uses_celery(),
         uses_spatialite=bool(database) and _uses_spatialite(tables),
     )
+
+
+def _upload_prefix(field: FileField) -> str:
+    """Return a field's top directory in the default storage, or "" if it has no fixed one."""
+    if callable(field.upload_to) or field.storage is not default_storage:
+        return ""
+    name = str(field.upload_to).partition("/")[0]
+    return f"{name}/" if name and "%" not in name else ""
 
 
 def _uses_spatialite(tables: list[str]) -> bool:

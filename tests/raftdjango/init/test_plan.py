@@ -79,6 +79,22 @@ def test_yes_does_not_decide_whether_existing_uploads_are_public(site):
     assert "public_uploads" not in site.plan("--no-public-uploads")
 
 
+def test_the_question_about_uploads_lists_directories_that_have_no_files_yet(site):
+    site.append("media/invoices/1.txt", "private")
+    site.append(
+        "gallery/models.py",
+        "from django.core.files.storage import FileSystemStorage",
+        "from django.db import models",
+        "class Photo(models.Model):",
+        "    image = models.FileField(upload_to='photos/%Y/')",
+        "    dated = models.FileField(upload_to='%Y/')",
+        "    computed = models.FileField(upload_to=lambda row, name: name)",
+        "    elsewhere = models.FileField(upload_to='other/', storage=FileSystemStorage('/srv'))",
+    )
+    site.add_settings("INSTALLED_APPS = [*INSTALLED_APPS, 'gallery']")
+    assert "directories include: invoices/ photos/." in site.rejection("--yes")
+
+
 @pytest.mark.parametrize(
     ("settings", "feature"),
     [

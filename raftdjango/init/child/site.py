@@ -28,8 +28,7 @@ def describe(*, database: Path | None) -> SiteInfo:
     exists = database is None or database.exists()
     loader = MigrationLoader(connection if exists else None)
     tables = connection.introspection.table_names() if exists else []
-    fields = [field for model in apps.get_models() for field in model._meta.fields]
-    file_fields = [field for field in fields if isinstance(field, FileField)]
+    file_fields = _file_fields()
     return SiteInfo(
         has_tables=bool(tables),
         needs_adopting=bool(database and adoption_instructions(database)),
@@ -39,6 +38,11 @@ def describe(*, database: Path | None) -> SiteInfo:
         uses_celery=_uses_celery(),
         uses_spatialite=bool(database) and _uses_spatialite(tables),
     )
+
+
+def _file_fields() -> list[FileField]:
+    fields = (field for model in apps.get_models() for field in model._meta.fields)
+    return [field for field in fields if isinstance(field, FileField)]
 
 
 def _upload_prefix(field: FileField) -> str:

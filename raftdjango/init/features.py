@@ -72,16 +72,21 @@ def choose_features(survey: Survey, options: Namespace, dialog: Dialog) -> Featu
     return Features(frozenset(names), upload_directory=_find_earlier_uploads(survey))
 
 
+def find_original_uploads(survey: Survey) -> Path | None:
+    """Return the directory from which an earlier run imported the uploads, if it still has any."""
+    settings = survey.settings
+    return _if_importable(settings.media_root, survey) if "uploads" in settings.features else None
+
+
 def _find_earlier_uploads(survey: Survey) -> Path | None:
     """Return the uploads of a developer who has pulled the new settings but has older data.
 
     After the adoption, another import would bring back the files that have since been deleted.
     """
-    settings = survey.settings
-    if "uploads" not in settings.features or not survey.site.needs_adopting:
+    if not survey.site.needs_adopting:
         return None
-    directory = _if_importable(settings.media_root, survey)
-    database = settings.database.path
+    directory = find_original_uploads(survey)
+    database = survey.settings.database.path
     return None if database and directory in database.parents else directory
 
 

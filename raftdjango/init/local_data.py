@@ -23,7 +23,7 @@ class LocalData:
 
     @classmethod
     def of(cls, settings: SettingsInfo, uploads: Path | None) -> LocalData:
-        """Return the databases, the raftnode's directory and the uploads that this run imports.
+        """Return the databases, the raftnode's directory and the directory of imported uploads.
 
         The uploads may be private, so they are included unless the project tracks their directory.
         """

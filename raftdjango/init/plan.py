@@ -11,7 +11,7 @@ from raftdjango.init.database import plan_database
 from raftdjango.init.docker import DockerFiles
 from raftdjango.init.engine import confirm_replacement
 from raftdjango.init.errors import InitError
-from raftdjango.init.features import choose_features
+from raftdjango.init.features import choose_features, find_original_uploads
 from raftdjango.init.gitignore import GitignoreEditor
 from raftdjango.init.image import Image
 from raftdjango.init.local_data import LocalData
@@ -123,6 +123,14 @@ def _plan_production(
     return settings.module, servers | production.packages
 
 
+def _find_local_data(plan: Plan) -> LocalData:
+    uploads = plan.features.upload_directory
+    if uploads is None and plan.uses_containers:
+        # The image's ignore file may not have existed when the uploads were imported.
+        uploads = find_original_uploads(plan.survey)
+    return LocalData.of(plan.settings.development, uploads)
+
+
 def _prepare_for_clones(plan: Plan, notes: list[str]) -> Plan:
     """Add the edits to the ignore files, and check that a clone would have all that it needs."""
     project = plan.survey.project
@@ -130,7 +138,7 @@ def _prepare_for_clones(plan: Plan, notes: list[str]) -> Plan:
     # The requirements and their wheels may be in a parent directory of manage.py.
     outermost = min([project.root, *(wheel.parents[1] for wheel in wheels)])
     repository = Repository.find(project.root, default=outermost)
-    data = LocalData.of(plan.settings.development, plan.features.upload_directory)
+    data = _find_local_data(plan)
     docker = DockerFiles(project, repository, for_production=plan.uses_containers)
     check = CloneCheck(project, repository, plan.settings.edits, data.databases)
     image = _plan_image(plan, docker, check, outermost, notes)

@@ -57,6 +57,14 @@ def test_new_ignore_file_excludes_secrets_but_not_committed_files(site):
 
 
 @pytest.mark.cluster
+def test_new_ignore_file_excludes_the_uploads_that_an_earlier_run_imported(site):
+    site.append("media/invoices/1.txt", "private")
+    site.init("--yes", "--no-cache", "--no-public-uploads")
+    site.init("--yes", *CONTAINER)
+    assert "media" in (site.root / ".dockerignore").read_text().splitlines()
+
+
+@pytest.mark.cluster
 def test_existing_ignore_file_only_gets_a_note_about_secrets(site):
     site.append("Dockerfile", "RUN pip install .")
     site.append(".dockerignore", ".git/")

@@ -87,7 +87,7 @@ class CloneCheck:
         return InitError(
             f"init would create {self._project.relative(path)}, but the deploy would omit that "
             f"file because Git ignores it ({self._repository.ignored([path])[path]}). Name a "
-            "module that Git does not ignore, as in --production-settings cluster_settings."
+            "module that Git does not ignore, as in --production-settings live_settings."
         )
 
     def _describe(self, omitted: dict[Path, str]) -> str:

@@ -107,7 +107,7 @@ class SiteInfo:
     file_fields: frozenset[str]
     """The names of the file fields of all models."""
     upload_prefixes: frozenset[str]
-    """The top directories, with a final slash, that the file fields name in `upload_to`."""
+    """The fixed top directories of the file fields and of thumbnails, each with a final slash."""
     uses_celery: bool
     uses_spatialite: bool
     """Whether the default database has SpatiaLite's tables, or would need them."""

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from raftdjango.init.production import Production
     from raftdjango.init.survey import Survey
 
+FALLBACK_MODULE = "cluster_settings"
 ATOMIC_REQUESTS = 'DATABASES["default"]["ATOMIC_REQUESTS"] = True  # noqa: F405'
 THIS_FILE = "pathlib.Path(__file__).resolve()"
 """The class is qualified, because the settings may import another `Path`, as from `environ`."""
@@ -223,7 +224,7 @@ class SettingsEditor:
         modules = self._survey.modules
         existing = self._find_production_module(selected)
         if existing is None:
-            name = selected or self._new_module(self._before.path, self._production_stem())
+            name = selected or self._new_production_module()
             self._warn_about_development_overrides(name)
             return name, self.development
         if existing.info is None:
@@ -269,11 +270,14 @@ class SettingsEditor:
             )
         return modules.load(selected) if path.exists() else None
 
-    def _production_stem(self) -> str:
+    def _new_production_module(self) -> str:
         """Avoid production.py if Git ignores it, as in projects whose users write their own."""
         root = self._survey.project.root
-        path = self._before.path.with_stem("production")
-        return "cluster" if Repository.find(root, default=root).ignored([path]) else "production"
+        development = self._before.path
+        if Repository.find(root, default=root).ignored([development.with_stem("production")]):
+            # The rule often covers every new file in the settings package.
+            return self._new_module(self._survey.modules.path_of(FALLBACK_MODULE), FALLBACK_MODULE)
+        return self._new_module(development, "production")
 
     def _new_module(self, neighbor: Path, stem: str) -> str:
         modules = self._survey.modules

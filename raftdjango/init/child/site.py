@@ -20,6 +20,12 @@ from raftdjango.client.local_database import adoption_instructions
 from raftdjango.init.errors import InitError
 from raftdjango.init.info import SiteInfo
 
+THUMBNAIL_DIRECTORIES = {
+    "imagekit": ("IMAGEKIT_CACHEFILE_DIR", "CACHE/images"),
+    "sorl.thumbnail": ("THUMBNAIL_PREFIX", "cache/"),
+}
+"""Maps an app to the setting for the directory of its thumbnails, and to that setting's default."""
+
 
 def describe(*, database: Path | None) -> SiteInfo:
     """Describe the site. `database` is its SQLite file, or None if it uses a database server."""
@@ -34,7 +40,7 @@ def describe(*, database: Path | None) -> SiteInfo:
         needs_adopting=bool(database and adoption_instructions(database)),
         pending_migrations=tuple(sorted(loader.graph.nodes.keys() - loader.applied_migrations)),
         file_fields=frozenset(field.name for field in file_fields),
-        upload_prefixes=frozenset(filter(None, map(_upload_prefix, file_fields))),
+        upload_prefixes=_upload_prefixes(file_fields),
         uses_celery=_uses_celery(),
         uses_spatialite=bool(database) and _uses_spatialite(tables),
     )
@@ -45,12 +51,22 @@ def _file_fields() -> list[FileField]:
     return [field for field in fields if isinstance(field, FileField)]
 
 
-def _upload_prefix(field: FileField) -> str:
-    """Return a field's top directory in the default storage, or "" if it has no fixed one."""
-    if callable(field.upload_to) or field.storage is not default_storage:
-        return ""
-    name = str(field.upload_to).partition("/")[0]
-    return f"{name}/" if name and "%" not in name else ""
+def _upload_prefixes(fields: list[FileField]) -> frozenset[str]:
+    paths = [
+        str(field.upload_to)
+        for field in fields
+        if field.storage is default_storage and not callable(field.upload_to)
+    ]
+    names = {path.partition("/")[0] for path in [*paths, *_thumbnail_directories()]}
+    return frozenset(f"{name}/" for name in names if name and "%" not in name)
+
+
+def _thumbnail_directories() -> list[str]:
+    return [
+        str(getattr(settings, setting, default))
+        for app, (setting, default) in THUMBNAIL_DIRECTORIES.items()
+        if apps.is_installed(app)
+    ]
 
 
 def _uses_spatialite(tables: list[str]) -> bool:

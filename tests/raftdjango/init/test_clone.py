@@ -18,19 +18,19 @@ def check_out(directory):
 
 
 def test_init_avoids_a_production_module_that_git_ignores(site, tmp_path):
-    site.append(".gitignore", "production.py")
+    site.append("mysite/.gitignore", "*", "!__init__.py", "!settings.py", "!urls.py", "!wsgi.py")
     site.init("--yes", "--no-cache", "--no-uploads", *PRODUCTION)
     check_out(tmp_path)
-    assert "mysite.cluster" in (tmp_path / "raftdjango.toml").read_text()
-    assert run_python_text(["-c", "import mysite.cluster"], cwd=tmp_path).returncode == 0
+    assert "cluster_settings" in (tmp_path / "raftdjango.toml").read_text()
+    assert run_python_text(["-c", "import cluster_settings"], cwd=tmp_path).returncode == 0
     site.init("--yes")
     assert not (site.root / "mysite/production.py").exists()
 
 
 def test_ignored_production_module_needs_another_name(site, tmp_path):
-    site.append(".gitignore", "cluster.py", "production.py", "*.toml")
+    site.append(".gitignore", "cluster_settings.py", "production.py", "*.toml")
     output = site.rejection("--yes", *PRODUCTION)
-    assert "('cluster.py' in .gitignore, line 1)" in output
+    assert "('cluster_settings.py' in .gitignore, line 1)" in output
     option = re.search(r"--production-settings \w+", output)[0].split()
     site.init("--yes", "--no-cache", "--no-uploads", *PRODUCTION, *option)
     check_out(tmp_path)

@@ -91,8 +91,9 @@ def test_the_question_about_uploads_lists_directories_that_have_no_files_yet(sit
         "    computed = models.FileField(upload_to=lambda row, name: name)",
         "    elsewhere = models.FileField(upload_to='other/', storage=FileSystemStorage('/srv'))",
     )
-    site.add_settings("INSTALLED_APPS = [*INSTALLED_APPS, 'gallery']")
-    assert "directories include: invoices/ photos/." in site.rejection("--yes")
+    site.append("imagekit/__init__.py", "")
+    site.add_settings("INSTALLED_APPS = [*INSTALLED_APPS, 'gallery', 'imagekit']")
+    assert "directories include: CACHE/ invoices/ photos/." in site.rejection("--yes")
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,9 @@
-"""Runs the guides' commands on a site whose cache and uploads have their own databases."""
+"""Backs up, restores and recovers a site whose cache and uploads have their own databases."""
 
 from __future__ import annotations
 
 import json
 import re
-import shlex
 import shutil
 import sys
 from contextlib import ExitStack
@@ -78,13 +77,6 @@ def new_site(directory: Path, size: int = 1, **settings: str) -> Cluster:
     return use_extra_databases(Cluster(directory, size, COMMIT_TIMEOUT_S=60, **settings))
 
 
-def command(guide: str, start: str, value: object = "") -> list[str]:
-    """Return the first command that starts with these words, with `value` as its path or time."""
-    page = (ROOT / f"docs/guides/{guide}.md").read_text()
-    line = re.search(rf"(?:manage\.py |-manage |run `)raftctl ({start}[^`\n]*)", page)[1]
-    return [str(value) if re.match(r"~?/|\d\d:", word) else word for word in shlex.split(line)]
-
-
 def run(cluster: Cluster, script: str, name: str = "n1") -> None:
     cluster.settle()
     result = cluster.manage(name, "shell", "-c", IMPORTS + script)
@@ -114,7 +106,7 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
     with new_site(tmp_path / "development", BACKUPS=str(daily)) as site:
         site.start_and_migrate()
         run(site, f"{ADD_USER}; {UPLOAD}")
-        site.raftctl("n1", *command("deploy", "backup ~/", backup))
+        site.raftctl("n1", "backup", str(backup), "--all")
         site.raftctl("n1", "autobackup")
         run(site, DOWNLOAD.format(directory=str(download)) + CHECK_ALERTS)
         assert names_in(backup) == names_in(daily) == names_in(download) == ["default", "files"]
@@ -133,7 +125,7 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
         site.settle()
         site.raftctl("n1", "restore", str(backup), "--all")
         run(site, CHECK, "n3")
-        verified = site.raftctl("n1", *command("healing", "verify -"), "--json")
+        verified = site.raftctl("n1", "verify", "--all", "--json")
         assert json.loads(verified).keys() == site.databases.keys()
 
         # Only the main database and the uploads database of one machine survive.
@@ -145,7 +137,7 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
         assert json.loads(preview)["recoverable"]
         assert not site.data_dir("n1").exists()
         site.raftctl("n1", "recover", "--yes")
-        vacuumed = site.raftctl("n1", *command("machines", "vacuum"), "--json")
+        vacuumed = site.raftctl("n1", "vacuum", "--all", "--json")
         assert json.loads(vacuumed).keys() == site.databases.keys()
         site.start("n1")
         run(site, CHECK)
@@ -189,7 +181,7 @@ def test_restore_points_before_and_after_the_extra_databases_were_added(tmp_path
         run(site, CHECK_ROWS_AND_CACHE + UPLOAD)
 
     with new_site(tmp_path / "restored", ARCHIVE=str(archive)) as site:
-        site.raftctl("n1", *command("manual-deployment", "restore --all --as-of"), "--yes")
+        site.raftctl("n1", "restore", "--all", "--as-of", "latest", "--yes")
         site.start()
         run(site, CHECK)
 

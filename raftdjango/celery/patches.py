@@ -112,6 +112,7 @@ FEATURES = (
             *_prefixed("celery.concurrency.base:BasePool.", "is_green", "num_processes"),
             "celery.concurrency.base#limit",
             "celery.concurrency.thread#f",
+            *_prefixed("celery.concurrency.asynpool#", "_payload", "_write_to"),
             "celery.worker.worker:WorkController.exitcode",
         ),
         instance_patches=(

@@ -39,6 +39,7 @@ OF_OTHERS = {
     *("_asdict", "_fields", "_make", "_replace"),  # named tuples
     *("_exit", "_value_"),  # os, enum
     "_request",  # REST framework
+    "_actions",  # argparse
     "_cache",  # botocore
     "_name",  # our operations
 }

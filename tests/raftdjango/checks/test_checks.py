@@ -237,7 +237,7 @@ class TestDatabases:
         }
 
     @isolate_apps("tests.raftdjango.checks")
-    def test_a_replicated_model_needs_its_router(self, settings: Any) -> None:
+    def test_a_replicated_model_needs_its_router(self) -> None:
         class Flag(ReplicatedModel):
             class Meta:
                 app_label = "checks"
@@ -246,8 +246,8 @@ class TestDatabases:
         with override_settings(DATABASES={"default": plain, "shared": replicated()}):
             (message,) = self.messages_about([Flag])
             assert message.id == "raftdjango.W034"
-            settings.DATABASE_ROUTERS = re.findall(r"'(\S+)'", message.hint)
-            assert self.messages_about([Flag]) == []
+            with override_settings(DATABASE_ROUTERS=re.findall(r"'(\S+)'", message.hint)):
+                assert self.messages_about([Flag]) == []
 
     @isolate_apps("tests.raftdjango.checks")
     def test_raftdjango_table_prefix_is_reserved(self) -> None:

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, contextmanager
 import pytest
 
 from raftdjango.archive import open_archive
-from raftdjango.hosting.raftsite import importing, restore_steps
+from raftdjango.hosting.raftsite import import_files, restore_steps
 from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite import machines
 from tests.support.harness import ROOT, Cluster
@@ -255,7 +255,7 @@ def test_yes_decides_neither_about_tasks_nor_about_undo_points(start_site, tmp_p
 @pytest.mark.slow
 def test_a_half_imported_site_gets_its_workers_back_by_an_undo(start_site, tmp_path, monkeypatch):
     for name in ("backed_up_aliases", "replicated_aliases"):
-        monkeypatch.setattr(importing, name, lambda: ["default", "files"])
+        monkeypatch.setattr(import_files, name, lambda: ["default", "files"])
     with start_site(2) as site:
         site.cluster.raftctl("n1", "backup", str(tmp_path), "--all")
         site.python(CHANGE)

@@ -14,7 +14,7 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.archive import open_archive
-from raftdjango.hosting.raftsite import importing
+from raftdjango.hosting.raftsite import import_files
 from tests.raftdjango.hosting.raftsite import machines
 from tests.support.harness import ROOT, Cluster
 from tests.support.waiting import wait_until
@@ -188,9 +188,9 @@ def test_restore_points_before_and_after_the_extra_databases_were_added(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.needs("ssh")
-def test_a_downloaded_backup_is_imported_over_ssh(tmp_path: Path, monkeypatch, capfd) -> None:
+def test_a_downloaded_backup_is_imported_over_ssh(tmp_path: Path, monkeypatch) -> None:
     for name in ("backed_up_aliases", "replicated_aliases"):
-        monkeypatch.setattr(importing, name, lambda: ["default", "files"])
+        monkeypatch.setattr(import_files, name, lambda: ["default", "files"])
     backup = tmp_path / "backup"
     with new_site(tmp_path / "site") as site, ExitStack() as cleanup:
         site.start_and_migrate()
@@ -202,8 +202,7 @@ def test_a_downloaded_backup_is_imported_over_ssh(tmp_path: Path, monkeypatch, c
         host.on_manage(f'cd "{ROOT}"; exec "{sys.executable}" -m django "$@"')
         machines.run("backup", backup)
         run(site, DELETE)
-        with pytest.raises(CommandError, match="did not complete"):
+        with pytest.raises(CommandError, match=r"Nothing was changed\. .* Pass --yes"):
             machines.run("import", backup, "--replace")
-        assert "Pass --yes" in capfd.readouterr().out
         machines.run("import", backup, "--replace", "--yes")
         run(site, CHECK)

@@ -68,10 +68,9 @@ class ChangeRecorder:
         self._connection = cursor.connection
         self._schema = schema
         self._generation = _NO_GENERATION
-        """The value of `SchemaCache.generation` when the triggers were created.
-
-        A rollback starts a new generation, which causes the triggers to be recreated.
-        """
+        """The value of `SchemaCache.generation` when the triggers were created."""
+        self._has_uncommitted_triggers = False
+        """Whether the open transaction has created or dropped triggers."""
         self._has_created_triggers = False
         self._tables: dict[str, _SubscribedTable] = {}
         self._traces_by_key_width: dict[int, TraceTable] = {}
@@ -82,10 +81,19 @@ class ChangeRecorder:
         """The tables in which the entry may replace rows. All of their keys have been traced."""
         self._reset_tables: set[str] = set()
 
+    def begin_transaction(self) -> None:
+        """Record that all earlier changes to the triggers have been committed or discarded."""
+        self._has_uncommitted_triggers = False
+
+    def discard_uncommitted(self) -> None:
+        """Recreate the triggers before the next entry if a rollback has undone changes to them."""
+        if self._has_uncommitted_triggers:
+            self._generation = _NO_GENERATION
+
     # -- write-sets -----------------------------------------------------------------------------
 
     def begin(self, entry: LogEntry) -> None:
-        """Prepare to record an entry's changes. Call this outside the entry's savepoint."""
+        """Prepare to record an entry's changes."""
         if self._generation != self._schema.generation:
             self._create_triggers()
         if self._tables:
@@ -237,6 +245,7 @@ class ChangeRecorder:
     def drop_triggers(self) -> None:
         """Drop the triggers. The next call to `begin()` recreates them."""
         self._generation = _NO_GENERATION
+        self._has_uncommitted_triggers = True
         if self._has_created_triggers:
             for name in names(self._connection, "trigger", database="temp"):
                 if name.startswith(TRACE_PREFIX):

@@ -38,6 +38,10 @@ class CommitGroup(NamedTuple):
     foreign_keys_on: bool = False
     """Whether SQLite's own foreign key checks are enabled, as required for SQL statements."""
 
+    def through(self, index: int) -> CommitGroup:
+        """Return the part of the group that ends with the entry at `index`."""
+        return self._replace(entries=self.entries[: index - self.entries[0][0].index + 1])
+
     def is_migration(self) -> bool:
         """Return whether the group consists of a single write-set proposed by `migrate`."""
         command = self.entries[0][1] if self.is_exclusive else None

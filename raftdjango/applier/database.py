@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import ProgressCallback
 
 CACHED_STATEMENTS_MAX = 512
+CACHE_KIB = 16 * 1024
+"""Size of the applier's page cache. A larger transaction writes pages to the log before COMMIT."""
 OPEN_TIMEOUT_S = 30.0
 """Busy timeout that applies while a connection is being opened.
 
@@ -77,7 +79,7 @@ def _configure(connection: sqlite3.Connection, *, for_applier: bool, timeout_s: 
     connection.execute("PRAGMA synchronous = NORMAL")
     # Overwrite deleted rows with zeros. Only some builds of SQLite do that by default.
     connection.execute("PRAGMA secure_delete = ON").fetchall()
-    connection.execute("PRAGMA cache_size = -16384")
+    connection.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
     # Perform an initial read, which prevents other connections from locking the file exclusively.
     connection.execute("PRAGMA schema_version").fetchall()
     connection.execute(f"PRAGMA busy_timeout = {int(timeout_s * 1000)}")

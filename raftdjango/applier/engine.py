@@ -7,13 +7,20 @@ There are two entry points: the applier thread calls `apply_batch()`, and the ev
 `apply_inline()`. They differ only in their preliminary checks. Once a transaction has begun, both
 run `_commit()` with the same connection settings. This must remain true, because any difference
 could make two nodes compute different apply results.
+
+A transaction never commits after a part of it was rolled back, so the applier uses no savepoints
+and never continues after a failed write. SQLite before 3.50.2 can otherwise commit frames with
+invalid checksums to its write-ahead log. The database looks intact until the next crash, when
+recovery discards that commit and all later ones (see docs/internals/sqlite.md). If an entry is
+rejected after it has begun to execute, the applier rolls back the whole transaction, repeats the
+entries before it, records the rejection, and commits.
 """
 
 from __future__ import annotations
 
 import sqlite3
 import time
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -23,7 +30,7 @@ from raftdjango.applier.commit_groups import CommitGroup, commit_groups
 from raftdjango.applier.errors import (
     Locked,
     OutOfOrder,
-    TransactionLost,
+    RollbackRequired,
     environment_fault,
     is_corrupt_full_text_index,
     is_io_error,
@@ -48,14 +55,14 @@ from raftdjango.entries import (
 )
 from raftdjango.sql.computed_indexes import computed_indexes, is_index_mismatch, reindex
 from raftdjango.sql.pinning import Pinning
-from raftdjango.sql.virtual_tables import rebuild_indexes
+from raftdjango.sql.virtual_tables import rebuild_index, virtual_tables
 from raftdjango.system_tables.changes import ALL_TABLES
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import AppliedState, create_tables, has_system_tables
 from raftdjango.system_tables.statistics import delete_own_statistics, has_own_statistics
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from raftdjango.applier.log_entries import Applied, LogEntry
@@ -63,6 +70,8 @@ if TYPE_CHECKING:
 
 LOCK_TIMEOUT_S = 5.0
 CACHE_RELEASE_INTERVAL_S = 1.0
+INLINE_ATTEMPTS_MAX = 3
+"""How often the event loop executes a batch before it leaves the rejections to the thread."""
 
 
 class Applier:
@@ -167,15 +176,12 @@ class Applier:
             raise environment_fault(error, self._state.applied_index) from error
 
     def _reindex(self, names: Collection[str]) -> list[str]:
-        if not names:
-            return []
-        self._lock.begin()
-        try:
-            failures = reindex(self._connection, names)
-            self._cursor.execute("COMMIT")
-        except BaseException:
-            self._roll_back()
-            raise
+        failures: dict[str, str] = {}
+        for name in sorted(set(names)):
+            with self._transaction():
+                if failure := reindex(self._connection, [name]):
+                    failures |= failure
+                    self._roll_back()
         # Any time zone errors are already reported in `failures` and must not fail the next entry.
         self._time_zone_errors.clear()
         other_failures = {
@@ -183,6 +189,24 @@ class Applier:
         }
         self.rebuild_errors_by_index = other_failures | failures
         return sorted(set(names) - failures.keys())
+
+    def _rebuild_full_text_indexes(self) -> None:
+        for name in sorted(virtual_tables(self._connection)):
+            with self._transaction():
+                if not rebuild_index(self._connection, name):
+                    self._roll_back()
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        """Begin a transaction, and commit it unless the block has rolled it back or raised."""
+        self._lock.begin()
+        try:
+            yield
+            if self._connection.in_transaction:
+                self._cursor.execute("COMMIT")
+        except BaseException:
+            self._roll_back()
+            raise
 
     def apply_batch(self, entries: Sequence[LogEntry]) -> list[Applied]:
         """Apply and commit a batch of entries that directly follows the applied index.
@@ -247,7 +271,7 @@ class Applier:
             if batch.existing_rows and has_large_row(self._connection, batch.existing_rows):
                 self._abandon_unused_transaction()
                 return None
-            return self._commit(batch.group)
+            return self._commit_small_group(batch.group)
         except Exception as error:
             if (len(entries) > 1 or is_index_mismatch(error)) and not self._may_have_committed:
                 # `apply_batch()` will hit the same error, and can then isolate the failing entry
@@ -256,6 +280,17 @@ class Applier:
             if isinstance(error, EnvironmentFault):
                 raise
             raise environment_fault(error, self._state.applied_index) from error
+
+    def _commit_small_group(self, group: CommitGroup) -> list[Applied] | None:
+        """Commit the whole group, or return None if that takes too many attempts or a wait."""
+        rejections: dict[int, RollbackRequired] = {}
+        while True:
+            try:
+                return self._commit(group, rejections)
+            except RollbackRequired as rejection:
+                rejections[rejection.index] = rejection
+            if len(rejections) >= INLINE_ATTEMPTS_MAX or not self._lock.try_begin():
+                return None
 
     def _abandon_unused_transaction(self) -> None:
         """Roll back a transaction that has not written anything, without clearing the caches."""
@@ -291,23 +326,30 @@ class Applier:
         self._set_foreign_keys(on=group.foreign_keys_on)
         if group.is_migration():
             self._checkpoints.finish_pending()
-        self._lock.begin()
-        try:
-            yield from self._commit(group)
-        except Exception as error:
-            is_mismatch = is_index_mismatch(error)
-            is_repairable = is_mismatch or is_corrupt_full_text_index(error)
-            if self._may_have_committed or not (len(group.entries) > 1 or is_repairable):
-                raise
-        else:
-            return
-        if len(group.entries) > 1:
-            for entry in group.entries:
-                yield from self._apply_group(group._replace(entries=[entry]))
-        else:
-            yield from self._repair_and_retry(group, is_mismatch=is_mismatch)
+        while group.entries:
+            applied = self._try_to_commit(group)
+            if applied is None:
+                for entry in group.entries:
+                    yield from self._apply_group(group._replace(entries=[entry]))
+                return
+            yield from applied
+            group = group._replace(entries=group.entries[len(applied) :])
 
-    def _repair_and_retry(self, group: CommitGroup, *, is_mismatch: bool) -> Iterator[Applied]:
+    def _try_to_commit(self, group: CommitGroup) -> list[Applied] | None:
+        """Call `_commit_through_rejection()`. Return None if one of several entries has failed."""
+        try:
+            return self._commit_through_rejection(group)
+        except Exception as error:
+            if self._may_have_committed or isinstance(error, Locked):
+                raise
+            if len(group.entries) > 1:
+                return None
+            is_mismatch = is_index_mismatch(error)
+            if not is_mismatch and not is_corrupt_full_text_index(error):
+                raise
+        return self._repair_and_retry(group, is_mismatch=is_mismatch)
+
+    def _repair_and_retry(self, group: CommitGroup, *, is_mismatch: bool) -> list[Applied]:
         """Rebuild the indexes that may have caused an entry to fail, and apply the entry again.
 
         If `is_mismatch` is true, rebuild the computed indexes. Otherwise, rebuild the full-text
@@ -317,50 +359,50 @@ class Applier:
             # If the mismatch is not in a computed index, the entry fails again, which triggers an
             # integrity check of the file.
             self._reindex(computed_indexes(self._connection))
-            self._lock.begin()
-            yield from self._commit(group)
+            applied = self._commit_through_rejection(group)
             self.on_stale_index()
-            return
+            return applied
         # An apply result must not depend on a corrupt full-text index, so rebuild the index from
         # the table's rows.
+        self._rebuild_full_text_indexes()
+        return self._commit_through_rejection(group)
+
+    def _commit_through_rejection(self, group: CommitGroup) -> list[Applied]:
+        """Commit a group, but stop after the first entry whose rejection requires a rollback.
+
+        Committing there ensures that a group with many rejections executes no entry a third time.
+        """
         self._lock.begin()
         try:
-            rebuild_indexes(self._connection)
-        except BaseException:
-            self._roll_back()
-            raise
-        yield from self._commit(group)
+            return self._commit(group, {})
+        except RollbackRequired as error:
+            # The traceback would keep the rows of a large entry in memory.
+            rejection = RollbackRequired(error.index, error.result, error.leased_table)
+        self._lock.begin()
+        return self._commit(group.through(rejection.index), {rejection.index: rejection})
 
-    def _commit(self, group: CommitGroup) -> list[Applied]:
-        """Apply a group in the transaction that the caller has begun, and commit it."""
+    def _commit(
+        self, group: CommitGroup, rejections: Mapping[int, RollbackRequired]
+    ) -> list[Applied]:
+        """Apply a group in the transaction that the caller has begun, and commit it.
+
+        `rejections` has the entries that earlier attempts rejected, by log index. Any exception
+        rolls the transaction back.
+        """
         started_at = time.monotonic()
         try:
-            try:
-                applied = self._apply_entries(group)
-            except TransactionLost as error:
-                if not group.is_exclusive:
-                    raise
-                self._lock.begin()
-                applied = self._apply_entries(group, error.result)
+            applied = self._apply_entries(group, rejections)
             self.gate.before_commit(group.entries[-1][0].index)
             is_long_migration = (
                 group.is_migration() and time.monotonic() - started_at > LONG_MIGRATION_THRESHOLD_S
             )
-            try:
-                with self._checkpoints.in_background() if is_long_migration else nullcontext():
-                    self._cursor.execute("COMMIT")
-            except sqlite3.IntegrityError as error:
-                if not group.is_exclusive:
-                    raise
-                # The entry's statements violated a deferred foreign key. The entry is alone in its
-                # transaction, so every node gets the same error.
-                self._roll_back()
-                self._lock.begin()
-                result = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, message=str(error))
-                applied = self._apply_entries(group, result)
-                self._cursor.execute("COMMIT")
+            with self._checkpoints.in_background() if is_long_migration else nullcontext():
+                self._execute_commit(group)
         except BaseException as error:
-            self._roll_back()
+            # Rejections are common, and only statements can change the tables of the project.
+            self._roll_back(
+                keeps_schema=isinstance(error, RollbackRequired) and not group.is_exclusive
+            )
             if not is_io_error(error):
                 self.gate.rolled_back(self._state.applied_index)
             raise
@@ -368,13 +410,21 @@ class Applier:
         self._state = self._machine.state
         return applied
 
-    def _apply_entries(
-        self, group: CommitGroup, forced_result: ApplyResult | None = None
-    ) -> list[Applied]:
-        """Apply a group without committing it.
+    def _execute_commit(self, group: CommitGroup) -> None:
+        try:
+            self._cursor.execute("COMMIT")
+        except sqlite3.IntegrityError as error:
+            if not group.is_exclusive:
+                raise
+            # The entry's statements violated a deferred foreign key. The entry is alone in its
+            # transaction, so every node gets the same error.
+            result = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, message=str(error))
+            raise RollbackRequired(group.entries[0][0].index, result) from error
 
-        If `forced_result` is given, record it as the entry's result instead of executing the entry.
-        """
+    def _apply_entries(
+        self, group: CommitGroup, rejections: Mapping[int, RollbackRequired]
+    ) -> list[Applied]:
+        """Apply a group without committing it."""
         state_machine = self._machine
         if self._file_check.check(self._state):
             self.on_foreign_write()
@@ -387,16 +437,34 @@ class Applier:
                     f"Cannot apply entry {entry.index} out of order. Expected entry {index}."
                 )
             self.current = index, command
-            entry_result = self.gate.before_entry(index) or forced_result
-            applied.append(state_machine.apply(entry, command, entry_result))
+            forced_result = self.gate.before_entry(index)
+            if index in rejections:
+                applied.append(state_machine.apply_rejected(entry, command, rejections[index]))
+                continue
+            try:
+                applied.append(state_machine.apply(entry, command, forced_result))
+            except RollbackRequired as error:
+                self._check_rejection(group, error)
+                raise
         self._time_zone_errors.check()
         state_machine.store(group.entries[-1][0])
         return applied
 
-    def _roll_back(self) -> None:
+    def _check_rejection(self, group: CommitGroup, rejection: RollbackRequired) -> None:
+        """Raise `EnvironmentFault` if other nodes might not record this rejection."""
+        if not group.is_exclusive and not self._connection.in_transaction:
+            # Every release stops here, so recording a result would need a new format version. The
+            # message may be included in the reason of a `Reject` entry.
+            raise EnvironmentFault(
+                "An entry's SQL rolled back the transaction for the whole batch."
+            ) from rejection
+        self._time_zone_errors.check()
+
+    def _roll_back(self, *, keeps_schema: bool = False) -> None:
         self._time_zone_errors.clear()
         self._machine.discard_uncommitted()
-        self._machine.schema.clear()
+        if not keeps_schema:
+            self._machine.schema.clear()
         if self._connection.in_transaction:
             self._cursor.execute("ROLLBACK")
 

@@ -64,24 +64,31 @@ class OutOfOrder(EnvironmentFault):
     """The caller passed an entry that does not follow the database's applied index."""
 
 
-class TransactionLost(EnvironmentFault):
-    """An entry's SQL, such as INSERT OR ROLLBACK, failed and rolled back the whole transaction.
-
-    If the entry was alone in the transaction, the applier records `result` in a new transaction.
-    """
-
-    def __init__(self, result: ApplyResult) -> None:
-        # This message may be included in the reason of a `Reject` entry.
-        super().__init__("An entry's SQL rolled back the transaction for the whole batch.")
-        self.result = result
-
-
 class Rejected(Exception):
-    """Aborts the current entry with the given apply result. The entry's changes are rolled back."""
+    """Aborts the current entry with the given apply result."""
 
     def __init__(self, result: ApplyResult) -> None:
         super().__init__(result)
         self.result = result
+
+    @property
+    def is_failed_statement(self) -> bool:
+        """Whether SQLite itself aborted a statement, and may thus have rolled back its changes."""
+        return getattr(self.__cause__, "sqlite_errorcode", None) is not None
+
+
+class RollbackRequired(Exception):
+    """An entry was rejected after it had begun to execute, so its transaction must not commit.
+
+    After the rollback, pass this exception to `StateMachine.apply_rejected()`.
+    """
+
+    def __init__(self, index: int, result: ApplyResult, leased_table: str = "") -> None:
+        super().__init__(f"Entry {index} was rejected.")
+        self.index = index
+        self.result = result
+        self.leased_table = leased_table
+        """The table in which the rejected entry keeps the key that it leased, if any."""
 
 
 def operational_error(message: str, table: str = "") -> Rejected:

@@ -90,6 +90,8 @@ class OperationExecutor:
         self._returned_rows: list[Row] = []
         self.changed_tables: set[str] = set()
         """The tables in which the current write-set has changed rows."""
+        self.leased_table = ""
+        """The last table in which the current write-set may have leased keys for new rows."""
         self.next_keys: dict[str, int] = {}
         """A cache of the next free key of each AUTOINCREMENT table.
 
@@ -127,6 +129,7 @@ class OperationExecutor:
         self._row_count = 0
         self._returned_rows = []
         self.changed_tables.clear()
+        self.leased_table = ""
         has_statements = has_operation(write_set, Statement)
         self._legacy_reads.begin(has_statements=has_statements)
         self._execute_operations(write_set, has_statements=has_statements)
@@ -197,8 +200,8 @@ class OperationExecutor:
     def _insert_rows(self, sql: str, rows: Sequence[Row]) -> int:
         """Execute an INSERT once for each row and return the number of inserted rows.
 
-        A multi-row INSERT would be slower, because inside a savepoint SQLite journals the affected
-        pages a second time, in a temporary file.
+        A multi-row INSERT would be slower, because SQLite journals the pages that such a statement
+        affects a second time, in a temporary file.
         """
         if len(rows) == 1:
             return self._cursor.execute(sql, rows[0]).rowcount
@@ -313,6 +316,7 @@ class OperationExecutor:
         first_key = self.next_keys.pop(name, INTEGER_MAX)
         if first_key + count > INTEGER_MAX:
             first_key = key_leases.choose_keys(self._cursor, self._schema, name, count)
+            self.leased_table = name
         return first_key
 
     def _check_keys_not_exhausted(

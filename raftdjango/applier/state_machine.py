@@ -6,8 +6,8 @@ Each entry goes through these steps:
 2. A command other than a write-set is passed to `commands.py`.
 3. A write-set is rejected if it comes from a `migrate` that has lost the migration lock, or if the
    schema or any row has changed since its snapshot.
-4. The write-set's operations are executed inside a savepoint, which is rolled back if any operation
-   is rejected. `change_recorder.py` records the changed rows of subscribed tables.
+4. The write-set's operations are executed, and `change_recorder.py` records the changed rows of
+   subscribed tables. If an operation is rejected, the caller must roll back (see `engine.py`).
 5. The apply result is recorded under the proposal's id.
 """
 
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import commands, conflicts, key_leases, legacy, migration_lock, staging
 from raftdjango.applier.change_recorder import ChangeRecorder
-from raftdjango.applier.errors import Rejected, TransactionLost, operational_error
+from raftdjango.applier.errors import Rejected, RollbackRequired, operational_error
 from raftdjango.applier.foreign_key_checks import defer_sqlite_checks
 from raftdjango.applier.log_entries import Applied
 from raftdjango.applier.operations import OperationExecutor
@@ -56,7 +56,6 @@ if TYPE_CHECKING:
     from raftdjango.applier.log_entries import LogEntry
     from raftdjango.entries import Body, Command
 
-_SAVEPOINT = "raftdjango_entry"
 _EXPIRED = ApplyResult(ApplyResultKind.EXPIRED)
 
 
@@ -125,11 +124,12 @@ class StateMachine:
         """
         self.state = state
         self._foreign_keys_on = foreign_keys_on
+        self.recorder.begin_transaction()
 
     def apply(
         self, entry: LogEntry, command: Command | None, forced_result: ApplyResult | None = None
     ) -> Applied:
-        """Apply one entry.
+        """Apply one entry, or raise `RollbackRequired`.
 
         If `forced_result` is given, record it as the entry's result instead of executing the
         command.
@@ -148,6 +148,14 @@ class StateMachine:
             staging.prune(self._cursor, entry.time_ms)
             self.recorder.prune(entry)
         return Applied(entry.index, proposal_id, result, entry.time_ms, recorded)
+
+    def apply_rejected(
+        self, entry: LogEntry, command: Command | None, rejection: RollbackRequired
+    ) -> Applied:
+        """Apply an entry whose first attempt was rolled back, without executing it again."""
+        if rejection.leased_table:
+            key_leases.choose_keys(self._cursor, self.schema, rejection.leased_table, 1)
+        return self.apply(entry, command, rejection.result)
 
     def earlier_result(self, entry: LogEntry, command: Command) -> ApplyResult | None:
         """Return the result of a duplicate or expired proposal, or None if it must be executed."""
@@ -179,6 +187,7 @@ class StateMachine:
         self._executor.next_keys.clear()
         self._outcomes.discard_pending()
         self._table_changes.discard_pending()
+        self.recorder.discard_uncommitted()
 
     def _execute_body(self, entry: LogEntry, body: Body) -> ApplyResult:
         self.schema.set_format_version(self.state.format_version)
@@ -229,17 +238,7 @@ class StateMachine:
                     self._connection, self._table_changes, reads, self.state.format_version
                 )
         self.recorder.begin(entry)
-        if has_statements or self._needs_savepoint(write_set):
-            result = self._execute_in_savepoint(write_set, has_statements=has_statements)
-        else:
-            try:
-                result = self._executor.execute(write_set)
-            except Rejected:
-                # The write itself may have succeeded, with the error occurring only when its result
-                # was read. The row then remains in the table, so the change must still be recorded.
-                self.recorder.finish()
-                self.changed_tables |= self._executor.changed_tables
-                raise
+        result = self._execute_write_set(entry, write_set, has_statements=has_statements)
         self.recorder.finish()
         if self._after_write_set is not None:
             self._after_write_set(write_set)
@@ -258,56 +257,57 @@ class StateMachine:
             return False
         return write_set.schema_version != self.state.schema_version
 
-    def _needs_savepoint(self, write_set: WriteSet) -> bool:
-        """Return whether the write-set must be executed inside a savepoint.
+    def _is_single_write(self, write_set: WriteSet) -> bool:
+        """Return whether the write-set changes rows with one statement, and needs no later checks.
 
-        A write-set that executes as a single SQL statement needs no savepoint, because SQLite rolls
-        back a failed statement automatically.
-
-        This rule affects the replicated state, so changing it requires a new format version:
-        without a savepoint, a rejected insert keeps the key that `key_leases.choose_keys()` leased
-        for it.
+        This rule affects the replicated state, so changing it requires a new format version. If
+        such a write-set is rejected, it keeps the key that `key_leases.choose_keys()` leased for
+        it, and also its row if only reading the result failed. Other rejected write-sets have no
+        effect at all.
         """
         if len(write_set.operations) != 1:
-            return True
+            return False
         operation = write_set.operations[0]
         if isinstance(operation, Statement) or legacy.expects_row_count(operation):
-            return True
+            return False
         if isinstance(operation, (BlindUpdate, BlindDelete)) and len(operation.keys) != 1:
-            return True
+            return False
         sql = self.table_sql.get(operation.table)
-        return sql.has_foreign_keys or sql.has_triggers
+        return not sql.has_foreign_keys and not sql.has_triggers
 
-    def _execute_in_savepoint(self, write_set: WriteSet, *, has_statements: bool) -> ApplyResult:
-        """Execute a write-set atomically. If it is rejected, roll it back and raise `Rejected`."""
-        self._cursor.execute(f"SAVEPOINT {_SAVEPOINT}")
+    def _execute_write_set(
+        self, entry: LogEntry, write_set: WriteSet, *, has_statements: bool
+    ) -> ApplyResult:
+        """Execute a write-set. Raise `Rejected` only if the transaction may still commit."""
+        is_single_write = not has_statements and self._is_single_write(write_set)
         try:
-            if self._foreign_keys_on:
-                with defer_sqlite_checks(self._connection, self.schema):
-                    result = self._executor.execute(write_set)
-            else:
-                result = self._executor.execute(write_set)
-            if has_statements:
-                # The authorizer cannot prevent a table from being renamed to a reserved name,
-                # because SQLite does not pass the new name to the authorizer.
-                if reserved_names := reserved_names_in_use(self._connection):
-                    # This text is stored in apply results. Rewording it would make nodes diverge.
-                    raise operational_error(f"the name {reserved_names[0]} is reserved")
-                key_leases.sync_with_tables(
-                    self._cursor, self.schema, self._executor.changed_tables
-                )
+            return self._execute_operations(write_set, has_statements=has_statements)
         except Rejected as rejected:
-            # The rollback may undo schema changes or the creation of the recorder's triggers.
-            # Clearing the schema cache causes the triggers to be recreated.
-            if has_statements or not self._connection.in_transaction:
-                self.schema.clear()
-            self._executor.next_keys.clear()
-            if not self._connection.in_transaction:
-                raise TransactionLost(rejected.result) from rejected
-            self._cursor.execute(f"ROLLBACK TO {_SAVEPOINT}")
-            self._cursor.execute(f"RELEASE {_SAVEPOINT}")
+            if not is_single_write:
+                raise RollbackRequired(entry.index, rejected.result) from rejected
+            if rejected.is_failed_statement:
+                leased_table = self._executor.leased_table
+                raise RollbackRequired(entry.index, rejected.result, leased_table) from rejected
+            # The write itself may have succeeded, with the error occurring only when its result was
+            # read. The row then remains in the table, so the change must still be recorded.
+            self.recorder.finish()
+            self.changed_tables |= self._executor.changed_tables
             raise
-        self._cursor.execute(f"RELEASE {_SAVEPOINT}")
+
+    def _execute_operations(self, write_set: WriteSet, *, has_statements: bool) -> ApplyResult:
+        """Execute a write-set, or raise `Rejected` and leave its partial changes in place."""
+        if self._foreign_keys_on:
+            with defer_sqlite_checks(self._connection, self.schema):
+                result = self._executor.execute(write_set)
+        else:
+            result = self._executor.execute(write_set)
+        if has_statements:
+            # The authorizer cannot prevent a table from being renamed to a reserved name, because
+            # SQLite does not pass the new name to the authorizer.
+            if reserved_names := reserved_names_in_use(self._connection):
+                # This text is stored in apply results. Rewording it would make nodes diverge.
+                raise operational_error(f"the name {reserved_names[0]} is reserved")
+            key_leases.sync_with_tables(self._cursor, self.schema, self._executor.changed_tables)
         return result
 
     def _record_schema_change(self, entry: LogEntry) -> None:

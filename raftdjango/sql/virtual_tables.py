@@ -1,7 +1,7 @@
 """Finds virtual tables, such as full-text search tables, and the shadow tables that back them.
 
 Each node populates its own virtual tables. The rows are identical on all nodes, but the index
-layout is not. SQLite writes out a full-text index at each savepoint or COMMIT, and different nodes
+layout is not. SQLite writes out a full-text index at each COMMIT at the latest, and different nodes
 may batch the same log entries into different transactions.
 """
 
@@ -36,13 +36,14 @@ def shadow_tables(virtual_names: frozenset[str], *, index_only: bool = False) ->
     return frozenset(f"{name}_{suffix}" for name in virtual_names for suffix in suffixes)
 
 
-def rebuild_indexes(connection: sqlite3.Connection) -> None:
-    """Rebuild the index of every full-text table from its content."""
-    for name in map(quote, sorted(virtual_tables(connection))):
-        try:
-            connection.execute(f"INSERT INTO main.{name} ({name}) VALUES ('rebuild')")
-        except sqlite3.OperationalError as error:
-            # Contentless tables and other types of virtual table don't support the command. Any
-            # other error, such as a full disk, may have rolled back the caller's transaction.
-            if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_ERROR:
-                raise
+def rebuild_index(connection: sqlite3.Connection, table: str) -> bool:
+    """Rebuild a full-text table's index from its content. Return False if that is not possible."""
+    name = quote(table)
+    try:
+        connection.execute(f"INSERT INTO main.{name} ({name}) VALUES ('rebuild')")
+    except sqlite3.OperationalError as error:
+        # Contentless tables and other types of virtual table don't support the command.
+        if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_ERROR:
+            raise
+        return False
+    return True

@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.digests import project_tables, tables_digest
+from raftdjango.applier.errors import RollbackRequired
 from raftdjango.applier.state_machine import StateMachine
 from raftdjango.applier.statements import execute_pinned
 from raftdjango.entries import Statement, decode_command
@@ -54,7 +55,18 @@ class NestedApplier:
         state_machine.discard_uncommitted()
         self._connection.execute(f"SAVEPOINT {_SAVEPOINT}")
         try:
-            result = state_machine.apply(entry, command).result
+            try:
+                result = state_machine.apply(entry, command).result
+            except RollbackRequired as rejection:
+                if not self._connection.in_transaction:
+                    raise EnvironmentFault(
+                        "An entry's SQL rolled back the test's transaction."
+                    ) from rejection
+                # The test's transaction never commits, so a savepoint is safe here.
+                self._connection.execute(f"ROLLBACK TO {_SAVEPOINT}")
+                state_machine.schema.clear()
+                state_machine.discard_uncommitted()
+                result = state_machine.apply_rejected(entry, command, rejection).result
             state_machine.store(entry)
             # The recorder's triggers must not fire for the test's own statements.
             state_machine.recorder.drop_triggers()

@@ -405,7 +405,7 @@ def test_table_moved_by_auto_vacuum_is_not_treated_as_renamed(
 
 
 def test_a_rejected_insert_keeps_its_key_only_if_it_is_the_whole_entry(replica):
-    """Earlier releases apply such an entry without a savepoint, and all nodes must agree."""
+    """Earlier releases keep that key, and all nodes must agree."""
     node = replica("CREATE TABLE u (id integer PRIMARY KEY, v UNIQUE)")
     insert = BlindInsert(Table("u", ("id", "v"), (0,)), (1,), ("a",), without_key=True)
     node.apply(insert)

@@ -15,7 +15,7 @@ import re
 
 from raftdjango import __version__
 
-OLDEST_SUPPORTED = "0.7"
+OLDEST_SUPPORTED = "0.8"
 """The oldest release that can run alongside this release.
 
 This limit does not apply to stored data, which remains readable regardless of the release that

@@ -7,6 +7,7 @@ import pytest
 from raftdjango import __version__
 from raftdjango.manual.pages import page_files
 from tests import ROOT
+from tests.support.harness.releases import SUPPORTED
 
 PAGES = {"README": ROOT / "README.md", **page_files()}
 LINK_TARGET = re.compile(r"\]\([^)]*\)")
@@ -32,7 +33,9 @@ def test_pages_describe_only_the_current_version(name):
     named = re.findall(
         r"(?:(?<!-)[Rr]elease|[Vv]ersion|raftdjango|[Ss]ince|runs?) (0\.\d+)\b(?! m?s)", text
     )
-    assert {version for version in named if not __version__.startswith(version)} == set()
+    earlier = {version for version in named if not __version__.startswith(version)}
+    # The figures name the version that was measured, which may be the last release.
+    assert earlier <= set(SUPPORTED if name == "ref/benchmarks" else ())
 
 
 def test_the_index_lists_every_page():

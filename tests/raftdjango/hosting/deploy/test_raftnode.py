@@ -130,12 +130,12 @@ def test_known_change_is_never_overruled(doubtful, monkeypatch, change):
 
 
 def test_raftnode_never_outlives_a_rollback_to_another_raftdjango(fleet):
-    """Release 0.7 records no digests if it has a doubt, and it cannot check a staff login."""
+    """Without digests, a deploy cannot tell that the two raftnodes run different code."""
     first = fleet.hosts["n1"].site.current_link.resolve().name
     fleet.deploy(2, restart_raftnodes=True)
     for host in fleet.hosts.values():
         build = releases.find_build(host.site, first)
-        build |= {"packages": "raftdjango==0.7.0\n", "fingerprint": UNKNOWN_FINGERPRINT}
+        build |= {"packages": "raftdjango==0.8.0\n", "fingerprint": UNKNOWN_FINGERPRINT}
         (host.site.records / f"{first}.json").write_text(json.dumps(build))
     fleet.deploy(2, release="previous", keep_raftnodes=True)
     assert raftnode_starts(fleet) == [3, 3, 3]

@@ -32,7 +32,7 @@ def test_supported_and_newer_releases_are_accepted(release):
     assert request_from(signer_of(release)).sender.release == release
 
 
-@pytest.mark.parametrize(("release", "named"), [("", "0.4 or older"), ("0.6.2", "0.6.2")])
+@pytest.mark.parametrize(("release", "named"), [("", "0.4 or older"), ("0.7.2", "0.7.2")])
 def test_releases_before_oldest_supported_are_rejected(release, named):
-    with pytest.raises(InvalidSignature, match=f"'n2' runs raftdjango {named}, .* 0.7 or later"):
+    with pytest.raises(InvalidSignature, match=f"'n2' runs raftdjango {named}, .* 0.8 or later"):
         request_from(signer_of(release))

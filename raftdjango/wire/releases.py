@@ -21,6 +21,8 @@ OLDEST_SUPPORTED = "0.8"
 This limit does not apply to stored data, which remains readable regardless of the release that
 wrote it.
 """
+_UPGRADE_STEPS = ("0.5", "0.7", "0.8")
+"""The releases that a rolling upgrade from 0.4 cannot skip. The last is `OLDEST_SUPPORTED`."""
 UNANNOUNCED = "0.4 or older"
 """The name used in messages for the release of a process that does not announce it."""
 
@@ -39,6 +41,11 @@ def is_at_least(release: str, oldest: str) -> bool:
 def is_supported(release: str) -> bool:
     """Return whether this release is compatible with a process that runs `release`."""
     return is_at_least(release, OLDEST_SUPPORTED)
+
+
+def upgrade_path(release: str) -> list[str]:
+    """Return the releases that a cluster must pass through between `release` and this release."""
+    return [step for step in _UPGRADE_STEPS if not is_at_least(release, step)]
 
 
 def describe_mismatch(subject: str, release: str) -> str:

@@ -13,7 +13,7 @@ from raftdjango import __version__
 from raftdjango.hosting.deploy.remote import installed
 from raftdjango.manual import help_command
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.wire.releases import OLDEST_SUPPORTED, describe_mismatch, is_supported
+from raftdjango.wire.releases import describe_mismatch, is_supported, upgrade_path
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
@@ -44,11 +44,12 @@ def check_skipped(statuses: Statuses, skipped: Collection[str]) -> None:
 
 
 def _rejection(subject: str, version: str) -> OperationAborted:
+    first, *later = *upgrade_path(version), __version__
     return OperationAborted(
         f"{describe_mismatch(subject, version)} The site was not changed. Until you have upgraded "
-        f"the site, run this command with raftdjango {OLDEST_SUPPORTED} on your computer. To "
-        f"upgrade, pin raftdjango {OLDEST_SUPPORTED} in your project, deploy to all machines, and "
-        f"then do the same with {__version__}. For details, see "
+        f"the site, run this command with raftdjango {first} on your computer. To upgrade, pin "
+        f"raftdjango {first} in your project, deploy to all machines, and then do the same with "
+        f"{', followed by '.join(later)}. For details, see "
         f"'{help_command('older-sites/skipped-versions')}'."
     )
 

@@ -1,15 +1,21 @@
 """A deploy names the machines and retained releases whose raftdjango is too old."""
 
 import json
+import re
 import subprocess
 import sys
+from itertools import pairwise
 
 import pytest
 
+from raftdjango import __version__
 from raftdjango.hosting.deploy.remote import installed
 from raftdjango.manual.topics import Manual
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.releases import is_at_least, is_supported, upgrade_path
+from tests import ROOT
 from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB
+from tests.support.harness.releases import COMMITS
 
 RECORDED_KEYS = {
     "0.5.0": ["files", "paths"],
@@ -47,8 +53,23 @@ def test_old_machines_are_named(new_fleet, version, options):
     backdate([fleet.hosts["n1"], fleet.hosts["n3"]], release_id, version)
     error = rejection(fleet, **options)
     assert error.startswith(f"n1, n3: This machine runs raftdjango {version}, but")
-    assert "pin raftdjango 0.8" in error
+    first, later = ("0.8", "") if version == "0.7.0" else ("0.7", "0.8, followed by ")
+    assert f"pin raftdjango {first} " in error
+    assert f"do the same with {later}{__version__}." in error
     assert "pin" in Manual().find(error.split()[-1].strip("'.")).markdown
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize("release", ["0.4", "0.5", "0.6", "0.7"])
+def test_each_advised_version_accepts_the_version_before_it(release):
+    path = [release, *upgrade_path(release)]
+    assert is_supported(path[-1])
+    for before, advised in pairwise(path):
+        source = subprocess.check_output(
+            ["git", "show", f"{COMMITS[advised]}:raftdjango/wire/releases.py"], cwd=ROOT, text=True
+        )
+        (oldest,) = re.findall(r'^OLDEST_SUPPORTED = "(.+)"', source, re.MULTILINE)
+        assert is_at_least(before, oldest)
 
 
 @each_old_version

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftdjango import __version__
-from raftdjango.wire.releases import OLDEST_SUPPORTED
+from raftdjango.wire.releases import OLDEST_SUPPORTED, upgrade_path
 from tests.system.hosts.deployment import CUTOVER_PLAN, PROXY, nothing_restarts
 from tests.system.hosts.earlier_sites import LEGACY_RELEASE, LegacySite
 
@@ -37,9 +37,10 @@ def assert_hosting_is_unchanged(site: LegacySite) -> None:
 
 
 def upgrade_to_the_oldest_supported_release(site: LegacySite) -> None:
-    """Deploy with that release, unless the site has already left release 0.5."""
-    if site.installed_versions() == {f"{LEGACY_RELEASE}.0"}:
-        site.use_raftdjango(OLDEST_SUPPORTED)
+    """Deploy with each release that the site cannot skip, unless that has been done."""
+    (version,) = site.installed_versions()
+    for release in upgrade_path(version):
+        site.use_raftdjango(release)
         site.commit_new_version()
         site.deploy()
         site.use_raftdjango(None)
@@ -51,7 +52,7 @@ def test_unsupported_release_is_upgraded_as_the_error_advises(site: LegacySite) 
         result = site.checkout.deploy()
 
     assert result.status == 1, result.output
-    assert f"raftdjango {OLDEST_SUPPORTED}" in result.output
+    assert f"pin raftdjango {upgrade_path(LEGACY_RELEASE)[0]}" in result.output
 
     upgrade_to_the_oldest_supported_release(site)
 

@@ -68,7 +68,9 @@ def prepare(cluster: Cluster, rows: int, uploads: int) -> dict[str, Path]:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument("--uploads", type=int, default=100_000)
-    parser.add_argument("--release", default="0.7", help="the release to compare with")
+    parser.add_argument(
+        "--release", default=releases.SUPPORTED[-1], help="the release to compare with"
+    )
     parser.add_argument("--rounds", type=int, default=3)
 
 

@@ -65,7 +65,7 @@ def add_compare_option(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="CHECKOUT",
-        help="also measure the raftdjango of this directory, or a release such as 0.7",
+        help="also measure the raftdjango of this directory, or a release such as 0.8",
     )
 
 

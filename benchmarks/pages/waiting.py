@@ -76,7 +76,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="CHECKOUT",
-        help="also measure the raftdjango of this directory, or of release 0.6",
+        help="also measure the raftdjango of this directory, or a release such as 0.8",
     )
 
 

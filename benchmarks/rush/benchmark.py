@@ -83,7 +83,7 @@ def system_name(text: str) -> str:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--systems", nargs="+", type=system_name, help="current, postgresql, 0.7 or a checkout")
+    add("--systems", nargs="+", type=system_name, help="current, postgresql, 0.8 or a checkout")
     add("--seconds", type=positive_seconds, default=60, help="the duration of a rush")
     add(
         "--calm-seconds",

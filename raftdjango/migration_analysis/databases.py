@@ -10,7 +10,7 @@ from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.conf import group_of, replicated_aliases
+from raftdjango.conf import READ_ONLY_ENGINE, RESERVED_FOR, group_of, replicated_aliases
 from raftdjango.consistency import linearizable
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards
 
@@ -35,9 +35,7 @@ def migrated_aliases(listed: Iterable[str]) -> list[str]:
 
 
 def _holds_own_models(database: dict[str, Any]) -> bool:
-    # Earlier releases run this code too, and their `conf` does not define these names.
-    is_read_only = database.get("ENGINE") == "raftdjango.backends.readonly_sqlite3"
-    return "RESERVED_FOR" not in database and not is_read_only
+    return RESERVED_FOR not in database and database.get("ENGINE") != READ_ONLY_ENGINE
 
 
 def catch_up(alias: str, served_groups: Collection[str] | None) -> None:

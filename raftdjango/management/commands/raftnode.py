@@ -110,7 +110,7 @@ class Command(OperatorCommand):
         # Imported here because these modules are unavailable on Windows and load the HTTP server.
         from raftdjango.node.foreign_threads import warn_about_foreign_threads
         from raftdjango.node.interpreter import configure_logging, run_node
-        from raftdjango.node.link.http.login_process import find_commands
+        from raftdjango.node.link.http.login_process import find_command
         from raftdjango.node.link.http.staff_logins import StaffLogins
         from raftdjango.node.member import RaftNode
         from raftdjango.node.replica.node import ReplicaNode
@@ -131,7 +131,7 @@ class Command(OperatorCommand):
                 else:
                     join_request = Join(url=settings.url, observer=observer) if join else None
                     node = RaftNode(settings, databases, join=join_request)
-                node.http.staff_logins = StaffLogins(find_commands(options.get("settings")))
+                node.http.staff_logins = StaffLogins(find_command(options.get("settings")))
                 return node
 
             ready_line = f"raftnode {settings.node_id} ready"

@@ -56,16 +56,15 @@ class LoginCommand(NamedTuple):
     environment: dict[str, str]
 
 
-def find_commands(settings_option: str | None) -> list[LoginCommand]:
-    """Return the commands that can check a login for this process, starting with the best."""
-    own = _own_command(settings_option)
+def find_command(settings_option: str | None) -> LoginCommand:
+    """Return the command that checks a login for this process."""
     for directory in Path(sys.executable).parents:
         site = SitePaths(directory.parent.name)
         if directory == site.releases and site.manage_script.exists():
             # Every deploy points this script at the release that it puts into service.
             variables = {name: os.environ[name] for name in BASIC_VARIABLES if name in os.environ}
-            return [LoginCommand([str(site.manage_script), *ARGUMENTS], variables), own]
-    return [own]
+            return LoginCommand([str(site.manage_script), *ARGUMENTS], variables)
+    return _own_command(settings_option)
 
 
 def _own_command(settings_option: str | None) -> LoginCommand:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.node.link.http.login_process import TIMEOUT_S, Outcome
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable
 
     from raftdjango.node.link.http.login_process import Login, LoginCommand
 
@@ -31,7 +31,6 @@ FAILED_S = 30
 """How long any other result is remembered, so that a misconfigured client costs little too."""
 PENDING_MAX = 4
 """How many logins may be running or waiting for their turn."""
-UNKNOWN_OPTION_STATUS = 2
 
 
 class _Result(NamedTuple):
@@ -44,12 +43,12 @@ class LoginsBusy(Exception):
 
 
 class StaffLogins:
-    """A thread-safe checker of passwords. Without commands, it rejects every login."""
+    """A thread-safe checker of passwords. Without a command, it rejects every login."""
 
     def __init__(
-        self, commands: Sequence[LoginCommand] = (), now: Callable[[], float] = time.monotonic
+        self, command: LoginCommand | None = None, now: Callable[[], float] = time.monotonic
     ) -> None:
-        self._commands = commands
+        self._command = command
         self._now = now
         self._key = secrets.token_bytes(32)
         self._results: dict[bytes, _Result] = {}
@@ -61,7 +60,7 @@ class StaffLogins:
 
     def check(self, login: Login) -> Outcome | None:
         """Return the outcome, or None if the child process failed. Raise `LoginsBusy` if busy."""
-        if not self._commands:
+        if self._command is None:
             return Outcome.REJECTED
         identity = json.dumps([login.meta["REMOTE_ADDR"], login.username, login.password])
         digest = hmac.digest(self._key, identity.encode(), "sha256")
@@ -99,13 +98,9 @@ class StaffLogins:
         return result
 
     def _ask(self, login: Login) -> Outcome | None:
+        assert self._command is not None
         try:
-            for command in self._commands:
-                status = self._run(command, login)
-                # An upgrade from 0.7 may switch the raftnode before the release in service.
-                if status != UNKNOWN_OPTION_STATUS:
-                    break
-                logger.info("'%s' cannot check logins.", " ".join(command.arguments))
+            status = self._run(self._command, login)
         except (OSError, subprocess.TimeoutExpired) as error:
             logger.warning("A login could not be checked: %s", error)
             return None
@@ -113,7 +108,7 @@ class StaffLogins:
             return Outcome(status)
         logger.warning(
             "A login could not be checked, because '%s' exited with status %s.",
-            " ".join(command.arguments),
+            " ".join(self._command.arguments),
             status,
         )
         return None

@@ -12,7 +12,7 @@ import pytest
 from raftdjango.hosting.deploy.remote.building import MANAGE_SCRIPT
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.node.link.http import login_process, staff_logins
-from raftdjango.node.link.http.login_process import Login, LoginCommand, Outcome, find_commands
+from raftdjango.node.link.http.login_process import Login, LoginCommand, Outcome, find_command
 from raftdjango.node.link.http.staff_logins import (
     ACCEPTED_S,
     FAILED_S,
@@ -60,7 +60,7 @@ class Checker:
     def __init__(self, directory):
         self.now = 0
         self.command = LoginCommand(["sh", "-c", CHILD, "-", str(directory)], dict(os.environ))
-        self.logins = StaffLogins([self.command], lambda: self.now)
+        self.logins = StaffLogins(self.command, lambda: self.now)
         self.check = self.logins.check
         self._starts = directory / "starts"
         self._starts.touch()
@@ -122,12 +122,6 @@ def test_child_that_hangs_is_killed(checker, monkeypatch, caplog):
     assert "timed out" in caplog.text
 
 
-@pytest.mark.parametrize(("status", "outcome"), [(2, Outcome.STAFF), (1, None)])
-def test_own_code_is_used_only_if_the_release_does_not_know_the_option(checker, status, outcome):
-    release = LoginCommand(["/bin/sh", "-c", f"exit {status}"], {})
-    assert StaffLogins([release, checker.command]).check(login("right")) is outcome
-
-
 def test_node_without_a_project_rejects_all_logins():
     assert StaffLogins().check(login("right")) is Outcome.REJECTED
 
@@ -144,7 +138,7 @@ def test_raftnode_without_a_deploy_uses_its_entry_point(monkeypatch, argv, modul
     main = SimpleNamespace(__file__="/site/manage.py", __spec__=module and ModuleSpec(module, None))
     monkeypatch.setitem(sys.modules, "__main__", main)
     monkeypatch.setattr(sys, "argv", argv)
-    [command] = find_commands("live")
+    command = find_command("live")
     assert command.arguments[1:] == [*entry_point, "raftnode", "--check-login", "--settings=live"]
 
 
@@ -172,7 +166,7 @@ def test_deployed_raftnode_uses_the_release_in_service(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(login_process, "SitePaths", Paths)
         patch.setattr(sys, "executable", str(Path(site.releases, "old/.venv/bin/python")))
-        logins = StaffLogins(find_commands(None))
+        logins = StaffLogins(find_command(None))
     assert logins.check(login("pässword")) is Outcome.STAFF
     assert logins.check(login("pässword", "guest")) is Outcome.NOT_STAFF
     assert logins.check(login("pässword", "former")) is Outcome.REJECTED

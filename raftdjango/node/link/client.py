@@ -630,7 +630,7 @@ class _StreamRequest(NamedTuple):
         if reply is not None and response.status == 101:
             return OpenedStream(reply.sender, request.envelope, writer, response.rest)
         if "close" in response.headers.get("connection", "").lower():
-            writer.transport.abort()  # Releases before 0.8 would ignore a second request.
+            writer.transport.abort()  # The peer or its proxy would ignore a second request.
         return None
 
 

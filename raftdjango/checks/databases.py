@@ -31,6 +31,12 @@ if TYPE_CHECKING:
     from django.db.models import Model
 
 SQLITE_VERSION_MIN = (3, 34)
+MEMORY_JOURNAL_BUG_SINCE = (3, 35, 0)
+MEMORY_JOURNAL_BUG_FIXED = (3, 37, 2)
+"""The versions in between mishandle savepoints with `temp_store = MEMORY`, which the backend sets.
+
+See docs/internals/sqlite.md.
+"""
 """The oldest SQLite version that raftdjango is tested with."""
 RUNTIME_ONLY_HINT = (
     "You can ignore this warning on a machine that runs neither a raftnode nor the application."
@@ -50,14 +56,26 @@ def check_databases(**kwargs: Any) -> list[CheckMessage]:
 
 
 def _check_sqlite_version() -> Iterator[CheckMessage]:
-    if conf.replicated_aliases() and sqlite3.sqlite_version_info < SQLITE_VERSION_MIN:
+    if not conf.replicated_aliases():
+        return
+    hint = (
+        "Upgrade the system's SQLite library, or use a Python build that includes a newer version."
+    )
+    if sqlite3.sqlite_version_info < SQLITE_VERSION_MIN:
         minimum = ".".join(map(str, SQLITE_VERSION_MIN))
         yield error(
             "E035",
             f"Replicated databases require SQLite {minimum} or later (found "
             f"{sqlite3.sqlite_version}).",
-            "Upgrade the system's SQLite library, or use a Python build that includes a newer "
-            "version.",
+            hint,
+        )
+    elif MEMORY_JOURNAL_BUG_SINCE <= sqlite3.sqlite_version_info < MEMORY_JOURNAL_BUG_FIXED:
+        yield warning(
+            "W040",
+            f"SQLite {sqlite3.sqlite_version} has a bug that can make a large transaction write "
+            "incorrect data after a nested atomic() block was rolled back. It is fixed in "
+            f"SQLite {'.'.join(map(str, MEMORY_JOURNAL_BUG_FIXED))}.",
+            hint,
         )
 
 

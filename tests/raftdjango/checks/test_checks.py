@@ -285,9 +285,19 @@ class TestDatabases:
         with override_settings(DATABASES={"default": plain, "shared": replicated()}):
             assert self.messages_about([Shop]) == []
 
-    @pytest.mark.parametrize(("minor", "ids"), [(33, ["raftdjango.E035"]), (34, [])])
-    def test_an_old_sqlite_is_named(self, monkeypatch: Any, minor: int, ids: list[str]) -> None:
-        monkeypatch.setattr("sqlite3.sqlite_version_info", (3, minor, 0))
+    @pytest.mark.parametrize(
+        ("version", "ids"),
+        [
+            ((3, 33, 0), ["raftdjango.E035"]),
+            ((3, 34, 0), []),
+            ((3, 34, 1), []),
+            ((3, 35, 0), ["raftdjango.W040"]),
+            ((3, 37, 1), ["raftdjango.W040"]),
+            ((3, 37, 2), []),
+        ],
+    )
+    def test_an_old_sqlite_is_named(self, monkeypatch: Any, version: Any, ids: list[str]) -> None:
+        monkeypatch.setattr("sqlite3.sqlite_version_info", version)
         with override_settings(DATABASES={"default": replicated()}):
             assert [m.id for m in self.messages_about([])] == ids
 

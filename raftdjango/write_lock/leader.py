@@ -773,9 +773,8 @@ class LockManager:
     def _have_rows_expired(self, token: bytes, requester: _Requester, now: float) -> bool:
         """Return whether a transaction's process has stopped renewing its row locks.
 
-        Processes before 0.8 never renew them. So that such a transaction does not conflict only
-        because other writers were slow, its locks don't expire while it waits for a lock or holds
-        the write lock. Both states have their own time limits.
+        A process that is busy in a long call may be unable to renew them. Its locks don't expire
+        while it waits for a lock or holds the write lock, because both states have other limits.
         """
         if self.rows.is_waiting(token) or token in self._queue or token == self.holder:
             return False

@@ -6,7 +6,7 @@ lock or release it early. A grant includes a log index, and the node passes the 
 application process once this machine has applied the log up to that index.
 
 Row locks also depend on heartbeats from their application process, so that a paused process loses
-them. The node renews them by reporting them again, which leaders of every release understand.
+them. The node renews them by reporting them again.
 """
 
 from __future__ import annotations
@@ -177,7 +177,7 @@ class _Transaction:
         return self.write_lock_report is not None or bool(self.row_lock_reports)
 
     def holds_unexpired_locks(self, now: float) -> bool:
-        """Return whether any lock is still valid. Before 0.8, row locks expire without notice."""
+        """Return whether any lock is still valid, even if the leader's notice has not arrived."""
         if self.write_lock_report is not None or self.request is not None:
             return self.holds_locks
         return self.holds_locks and now - self.rows_renewed_at < ROW_LOCK_TIMEOUT_S

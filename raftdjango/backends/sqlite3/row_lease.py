@@ -21,7 +21,6 @@ from django.db import OperationalError, connections
 
 from raftdjango.backends.sqlite3.transaction_state import Phase
 from raftdjango.manual import see_help
-from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,8 +33,6 @@ logger = logging.getLogger("raftdjango.client")
 
 HEARTBEAT_INTERVAL_S = 0.5
 """Interval between heartbeats. Most transactions finish before their first heartbeat."""
-REQUEST_INTERVAL_S = ROW_LOCK_TIMEOUT_S / 4
-"""Interval between renewals through a raftnode before 0.8, which stores each such request."""
 IDLE_ROUNDS_MAX = 10
 """Number of consecutive intervals without a lease after which the thread exits."""
 
@@ -45,8 +42,6 @@ class RowHolder(Protocol):
 
     state: TransactionState
     new_client: Callable[[], NodeClient]
-
-    def request_no_rows(self, *, timeout_s: float) -> None: ...
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -71,8 +66,6 @@ class RowLease:
     # Only the background thread changes these attributes.
     is_lost: bool = False
     started_at: float = field(default_factory=time.monotonic)
-    requested_at: float = 0.0
-    """The time of the last renewal through a raftnode before 0.8."""
 
 
 # As in `watchdog.py`, no lock protects these collections, because a signal handler or a forked
@@ -151,28 +144,7 @@ def _renew(lease: RowLease, holder: RowHolder) -> bool:
     # Use a separate client, since the transaction's own client may be waiting for a lock.
     with closing(holder.new_client()) as client:
         state = client.keep_alive(lease.token, waits_for_rows=lease.waits_for_rows)
-    if state.HasField("row_grant_count"):
-        return state.row_grant_count >= grant_count
-    _renew_by_request(lease, holder)
-    return True
-
-
-def _renew_by_request(lease: RowLease, holder: RowHolder) -> None:
-    """Renew row locks through a raftnode before 0.8, on which only a grant restarts their limit.
-
-    The request must use the transaction's own client, so it is sent only between statements.
-    """
-    now = time.monotonic()
-    mutex = holder.state.mutex
-    if now - lease.requested_at < REQUEST_INTERVAL_S or not mutex.acquire(blocking=False):
-        return
-    try:
-        if lease in _leases:
-            lease.requested_at = now
-            with suppress(OperationalError):  # The next heartbeat reports a lasting failure.
-                holder.request_no_rows(timeout_s=HEARTBEAT_INTERVAL_S)
-    finally:
-        mutex.release()
+    return state.row_grant_count >= grant_count
 
 
 def _report_loss(lease: RowLease) -> None:

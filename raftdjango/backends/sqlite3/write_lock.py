@@ -493,20 +493,14 @@ class WriteLock:
         row_lease.start_renewing(self._lease)
         return self._lease
 
-    def request_no_rows(self, *, timeout_s: float) -> None:
-        """Request an empty list of rows.
-
-        On leaders of every release, this renews the row locks and ends any wait for rows.
-        """
-        request = LockRequest(
-            proposal_id=self.token, rows=encode_locked_rows([]), skip_apply_wait=True
-        )
-        self._client().lock(request, timeout_s=timeout_s)
-
     def avoid_second_wait_for_rows(self) -> None:
         """End a commit's wait for locked rows if a statement has already waited in vain."""
         if self._has_stopped_waiting_for_rows:
-            self.request_no_rows(timeout_s=get_settings().commit_timeout_s)
+            # A request for an empty list of rows replaces the request that is waiting.
+            request = LockRequest(
+                proposal_id=self.token, rows=encode_locked_rows([]), skip_apply_wait=True
+            )
+            self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
 
     def _request_rows(self, request: LockRequest, timeout_s: float) -> LockState:
         """Send a request for row locks, taking care to avoid deadlocks between databases.

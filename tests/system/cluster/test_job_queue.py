@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness import ROOT, STEADY, Cluster, Worker, WorkerError, releases
+from tests.support.harness import STEADY, Cluster, Worker, WorkerError
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -31,17 +31,15 @@ def worker_log(cluster: Cluster, name: str) -> str:
     return cluster.log_path(name, "worker.log").read_text()
 
 
-def assert_runs_once(cluster: Cluster, home: str, runs: Path) -> None:
-    rival = cluster.worker(cluster.followers()[-1])
-    worker = start_job(cluster, home, runs)
+def test_long_job_runs_once(shared: Cluster, tmp_path: Path) -> None:
+    runs = tmp_path / "long"
+    home = shared.followers()[0]
+    rival = shared.worker(shared.followers()[-1])
+    worker = start_job(shared, home, runs)
     rival.call("work_on_queue", runs.name, str(runs), 0)
     worker.result()
     assert runs.read_text() == "run\n"
-    assert LOST not in worker_log(cluster, home)
-
-
-def test_long_job_runs_once(shared: Cluster, tmp_path: Path) -> None:
-    assert_runs_once(shared, shared.followers()[0], tmp_path / "long")
+    assert LOST not in worker_log(shared, home)
 
 
 def test_long_query_lets_another_machine_write(shared: Cluster, tmp_path: Path) -> None:
@@ -79,21 +77,3 @@ def test_restart_during_a_job_is_logged(shared: Cluster, tmp_path: Path) -> None
     worker.kill()
     shared.start(home)
     shared.await_ready(home)
-
-
-@pytest.mark.needs("git")
-def test_long_job_runs_once_with_raftnodes_of_release_0_7(tmp_path: Path) -> None:
-    (tmp_path / "previous").mkdir()
-    (tmp_path / "cluster").mkdir()
-    previous = releases.unpack("0.7", tmp_path / "previous")
-    with Cluster(tmp_path / "cluster", COMMIT_TIMEOUT_S=30, **SETTINGS) as cluster:
-        cluster.roots = dict.fromkeys(cluster.machines, previous)
-        cluster.start(*cluster.machines)
-        cluster.await_level("n1")
-        cluster.worker("n1").call("migrate")
-        cluster.roots = dict.fromkeys(cluster.machines, ROOT)
-        home = cluster.followers()[0]
-        assert_runs_once(cluster, home, tmp_path / "old raftnode")
-        cluster.restart_with(home, ROOT)
-        cluster.await_ready(home)
-        assert_runs_once(cluster, home, tmp_path / "old leader")

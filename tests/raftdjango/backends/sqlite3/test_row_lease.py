@@ -43,9 +43,8 @@ def _frequent_heartbeats():
 
 
 @pytest.fixture(autouse=True)
-def _one_job(settings, monkeypatch):
+def _one_job(settings):
     settings.RAFTDJANGO = {"KEEP_LOCK": True}
-    monkeypatch.setattr(row_lease, "REQUEST_INTERVAL_S", 0)
     create("ada")
 
 
@@ -73,13 +72,10 @@ def add_one(account):
 
 
 @pytest.mark.parametrize("keep_lock", [True, False])
-@pytest.mark.parametrize("is_old_node", [False, True])
-def test_long_job_is_taken_once(settings, monkeypatch, caplog, keep_lock, is_old_node):
+def test_long_job_is_taken_once(settings, monkeypatch, caplog, keep_lock):
     settings.RAFTDJANGO = {"KEEP_LOCK": keep_lock}
     clock = [connection.replication.client.cluster.leader.now() - 2 * ROW_LOCK_TIMEOUT_S]
     monkeypatch.setattr(InProcessLeader, "now", lambda self: clock[0])
-    if is_old_node:
-        monkeypatch.setattr(InProcessLeader, "keep_alive", lambda *_, **__: LockState(granted=True))
     with transaction.atomic():
         job = take_job()
         (requester,) = keeper()._requester_by_token.values()

@@ -14,6 +14,8 @@ RUN_STAGES = $(PY) -m tests.support.runner $(1) --seed $(SEED) --stages $(STAGES
 # SAMPLE=8 runs every eighth test. A second process would spend most of its time on imports.
 SAMPLE_OPTIONS = $(if $(SAMPLE),--sample=$(SAMPLE) -n 0)
 OLD_SQLITE := .cache/sqlite-3.34
+WITH_OLD_SQLITE := $(PY) -m tests.support.old_sqlite $(OLD_SQLITE)/lib/libsqlite3.so.0
+CRASH_TESTS := tests/system/power_cuts/test_heavy_work.py tests/system/cluster/test_rejected_import.py
 EVERY_KIND_OF_WRITE := \
 	tests/system/cluster/test_everyday.py::test_every_kind_of_write_is_replicated_from_every_node
 USE_SQLITE_FEATURES := backends events testing transaction test_exceptions.py test_locks.py \
@@ -79,11 +81,13 @@ test-lowest: $(DEV) ### Run the Celery tests and a short suite with the oldest s
 test-newest: $(DEV) ### Run the version-dependent tests with Python 3.14 and the newest packages (SAMPLE=8)
 	$(TOX) -e newest$(if $(SAMPLE),-sample) -- $(SAMPLE_OPTIONS) $(ARGS)
 test-old-sqlite: $(DEV) $(OLD_SQLITE) ### Run the backend tests on the oldest supported SQLite version (SAMPLE=8)
-	$(PY) -m tests.support.old_sqlite $(OLD_SQLITE)/lib/libsqlite3.so.0 -n 2 --dist loadfile \
+	$(WITH_OLD_SQLITE) -n 2 --dist loadfile \
 		-m 'not (needs or slow)' $(addprefix tests/raftdjango/,$(USE_SQLITE_FEATURES)) \
 		--ignore-glob='*/test_consistent_reads*' --ignore-glob='*/test_client.py' \
 		--ignore-glob='*/test_users_tests.py' --ignore-glob='*/test_scratch.py' \
 		$(EVERY_KIND_OF_WRITE) $(SAMPLE_OPTIONS) $(ARGS)
+test-old-crashes: $(DEV) $(OLD_SQLITE) ### Kill nodes and cut their power after heavy work, on the oldest SQLite (requires root)
+	$(WITH_OLD_SQLITE) $(CRASH_TESTS) $(ARGS)
 test-apple-sqlite: $(DEV) ### Run the backend tests with the defaults of Apple's SQLite (SAMPLE=8; requires gcc)
 	$(PY) -m tests.support.apple_sqlite -n 2 --dist loadfile -m 'not (needs or slow)' \
 		$(addprefix tests/raftdjango/,$(USE_SQLITE_FEATURES) $(HANDLE_SQLITE_FILES)) \
@@ -115,8 +119,10 @@ soak-replicas: $(DEV) ### Simulate a thousand replicas (ARGS="--seconds 120")
 workloads: $(DEV) ### Check client histories for consistency on a real cluster with injected faults (ARGS="--seconds 600")
 	$(PY) -m tests.system.workloads $(ARGS)
 	$(if $(ARGS),,$(PY) -m tests.system.workloads api)
-power-cuts: $(DEV) ### Run three nodes under writes through power cuts that lose unsynced data (ARGS="--cuts 100"; requires root)
+power-cuts: $(DEV) ### Run nodes under small and heavy writes through power cuts and kills (ARGS="--cuts 100"; requires root)
 	$(PY) -m tests.system.power_cuts $(ARGS)
+power-cuts-old: $(DEV) $(OLD_SQLITE) ### Do the same on the oldest supported SQLite version
+	$(WITH_OLD_SQLITE) --module tests.system.power_cuts $(ARGS)
 archive: $(DEV) ### Compare 100 restore points from an S3 archive with the database, with injected faults (requires weed)
 	$(PY) -m tests.system.archive.proof $(ARGS)
 oracle: $(DEV) ### Compare a real cluster with plain SQLite on random programs (ARGS="--seconds 600")

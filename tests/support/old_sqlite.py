@@ -1,6 +1,7 @@
-"""Run pytest and its subprocesses on the oldest SQLite that raftdjango supports.
+"""Run pytest or another module, and its subprocesses, on the oldest SQLite that raftdjango supports.
 
     python -m tests.support.old_sqlite LIBRARY [pytest's arguments]
+    python -m tests.support.old_sqlite LIBRARY --module MODULE [the module's arguments]
 
 This file is also the pytest plugin that deselects the tests that cannot pass on that version.
 """
@@ -90,8 +91,11 @@ def main(library: str, *arguments: str) -> None:
     own = re.search(r"/\S*libsqlite3\.so\S*", Path("/proc/self/maps").read_text())
     assert own, "SQLite is built into this Python, so another version cannot take its place"
     environment = os.environ | {"LD_PRELOAD": f"{Path(library).resolve(strict=True)} {own[0]}"}
-    command = [sys.executable, "-m", "pytest", "-p", "tests.support.old_sqlite", *arguments]
-    os.execve(sys.executable, command, environment)
+    if arguments[:1] == ("--module",):
+        command = arguments[1:]
+    else:
+        command = ("pytest", "-p", "tests.support.old_sqlite", *arguments)
+    os.execve(sys.executable, [sys.executable, "-m", *command], environment)
 
 
 if __name__ == "__main__":

@@ -74,6 +74,7 @@ def further(seed: int) -> list[Lane]:
         {"third-party": f"{PYTHON} -m tests.system.third_party brief"},
         {"django-live": f"{PYTHON} -m tests.system.django_suite --live brief"},
         *({name: command} for name, command in _other_versions(seed, f"SAMPLE={SAMPLE}").items()),
+        {"old-crashes": f"make test-old-crashes ARGS='{_seeds(seed)} -k all_kinds_of_work'"},
         {"celery": f"{PYTHON} -m tests.system.celery_suite brief"},
         {"two-hours": f"{PYTHON} -m tests.system.celery.two_hours --minutes 25 --between-s 4"},
         {"docs": "make docs"},
@@ -84,12 +85,16 @@ def further(seed: int) -> list[Lane]:
 def release(seed: int) -> list[Lane]:
     """Return the stages that a release needs besides those of CI. Each uses the whole machine."""
     unverified = "backends basic bulk_create get_or_create transactions update"
+    power_cuts = f"--cuts 50 --seed {seed} --replica --second-database"
     return [
         {
             "dist": "make dist",
             **_other_versions(seed),
             "django-unverified": f"{PYTHON} -m tests.system.django_suite --unverified {unverified}",
             "slow": f"make test-slow {shlex.quote(f'ARGS={_seeds(seed)} ' + _report('slow'))}",
+            "old-crashes": f"make test-old-crashes ARGS='{_seeds(seed)}'",
+            "power-cuts": f"make power-cuts ARGS='{power_cuts}'",
+            "power-cuts-old": f"make power-cuts-old ARGS='{power_cuts}'",
             "containers": "make test-containers",
             "hosts": "make test-hosts",
         }

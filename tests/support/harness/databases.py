@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
+import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -103,6 +105,16 @@ def dump(path: Path) -> dict[str, Rows]:
     with closing(_open(path)) as connection, _snapshot(connection):
         tables = {name: sorted(_rows(connection, name), key=repr) for name in _tables(connection)}
         return tables | {"sqlite_master": connection.execute(SCHEMA).fetchall()}
+
+
+@contextmanager
+def recovered(path: Path) -> Iterator[sqlite3.Connection]:
+    """Open a copy of a crashed node's database, to see what SQLite's recovery leaves of it."""
+    with tempfile.TemporaryDirectory() as directory:
+        for file in path.parent.glob(f"{path.name}*"):
+            shutil.copy(file, directory)
+        with closing(_open(Path(directory, path.name))) as connection:
+            yield connection
 
 
 def _open(path: Path | str) -> sqlite3.Connection:

@@ -53,8 +53,12 @@ class Boot:
                     linux.call("tgkill", pid, thread_id, signal.SIGSTOP)
             stopped |= running
 
+    def kill(self) -> None:
+        """Kill all processes, but keep the machine running with the same boot id."""
+        _kill_all(self.init_pid)
+
     def close(self) -> None:
-        """Kill all processes."""
+        """Kill all processes, and end this boot."""
         if self._init.returncode is None:
             self._init.communicate()
         assert self._init.returncode == 0
@@ -88,6 +92,13 @@ def _threads(init_pid: int) -> set[tuple[int, int]]:
     return threads
 
 
+def _kill_all(init_pid: int) -> None:
+    while pids := _processes(init_pid):
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+
 def _run_init() -> None:
     linux.unshare_mounts()
     with tempfile.NamedTemporaryFile("w", buffering=1) as file:
@@ -97,10 +108,7 @@ def _run_init() -> None:
     sys.stdout.write(BOOT_ID.read_text())
     sys.stdout.flush()
     sys.stdin.read()
-    while pids := _processes(os.getpid()):
-        for pid in pids:
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+    _kill_all(os.getpid())
 
 
 if __name__ == "__main__":

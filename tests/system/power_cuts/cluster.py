@@ -52,12 +52,26 @@ class PowerCluster(Cluster):
         for name in machines:
             self._kill_processes(name)
         for name in machines:
+            self.boots[name].close()
             self.disks[name].remount()
             self.boots[name] = Boot()
+
+    def kill_all_processes(self, *names: str) -> None:
+        """Kill every process of these machines, or of all members and replicas, at the same moment.
+
+        The machines keep their unsynced data and their boot ids. SQLite must still recover each
+        write-ahead log, which it skips if any process, including the test, has the database open.
+        """
+        machines = names or self.machines
+        for name in machines:
+            self.boots[name].freeze()
+        for name in machines:
+            self._kill_processes(name)
 
     def replace_machine(self, name: str) -> None:
         """Destroy a machine, and boot a new machine with an empty disk at the same address."""
         self._kill_processes(name)
+        self.boots[name].close()
         self.disks[name].close()
         self._create_machine(name)
 
@@ -88,7 +102,7 @@ class PowerCluster(Cluster):
         return process
 
     def _kill_processes(self, name: str) -> None:
-        self.boots[name].close()
+        self.boots[name].kill()
         processes = self._started[name]
         for process in processes:
             process.wait()

@@ -48,11 +48,11 @@ def new_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[...,
     """A function that creates a `Site` with empty machines, and closes the previous site."""
     with ExitStack() as stack:
 
-        def create(size: int = 3, **options: object) -> Site:
+        def create(size: int = 3, site_class: type[Site] = Site, **options: object) -> Site:
             stack.close()
             directory = tmp_path_factory.mktemp("site")
             print(f"The logs are in {directory / 'logs'}.")
-            return stack.enter_context(Site(directory, size, **options))
+            return stack.enter_context(site_class(directory, size, **options))
 
         yield create
 

@@ -12,6 +12,8 @@ from typing import Any
 
 from raftdjango.archive import open_archive
 from tests.support.harness import Process, Worker, applied_index
+from tests.support.harness.cluster import REPORT_POLL_S
+from tests.support.harness.databases import recovered
 from tests.support.waiting import wait_until
 from tests.system.power_cuts.boot import enter
 from tests.system.power_cuts.cluster import PowerCluster
@@ -32,6 +34,8 @@ class LostWrites(AssertionError):
 class Site(PowerCluster):
     """A `PowerCluster` whose syncs are intercepted, and which records its acknowledged writes."""
 
+    DJANGO_SETTINGS = "tests.system.power_cuts.settings"
+
     def __init__(
         self, directory: Path, size: int = 3, *, extra_databases: Sequence[str] = (), **options: Any
     ) -> None:
@@ -41,7 +45,7 @@ class Site(PowerCluster):
         super().__init__(
             directory,
             size,
-            django_settings="tests.system.power_cuts.settings",
+            django_settings=self.DJANGO_SETTINGS,
             COMMIT_TIMEOUT_S=60,
             **options,
         )
@@ -98,8 +102,43 @@ class Site(PowerCluster):
         del self.nodes[name]
         return exit_status
 
+    def kill_all_processes(self, *names: str) -> None:
+        """Kill the processes, and assert that SQLite's recovery keeps every commit.
+
+        The Raft log would hide such a loss, unless it happened to have been compacted.
+        """
+        indexes = self.applied_indexes(*names)
+        super().kill_all_processes(*names)
+        for path, index in indexes.items():
+            if (surviving := surviving_index(path)) < index:
+                raise LostWrites(f"A kill has set {path} back from entry {index} to {surviving}.")
+
+    def applied_indexes(self, *names: str) -> dict[Path, int]:
+        """Return the applied index of each database file on these machines, or on all."""
+        paths = [
+            self.directory / name / file for name in names or self.machines for file in self.files
+        ]
+        return {path: applied_index(path) for path in paths}
+
+    def await_compaction(self) -> None:
+        """Wait until the members have discarded every entry that they have applied so far.
+
+        The databases then have the only copies of those writes. The site must be writing.
+        """
+        for name in self.names:
+            for alias, file in self.databases.items():
+                index = applied_index(self.directory / name / file)
+                wait_until(
+                    partial(self._has_discarded, name, alias, index),
+                    f"a compaction on {name}",
+                    pause_s_min=REPORT_POLL_S,
+                )
+
+    def _has_discarded(self, name: str, alias: str, index: int) -> bool:
+        return self.status(name, alias).get("log_first_index", 0) > index
+
     def restart(self) -> None:
-        """Start the raftnodes of the machines that have lost power, as systemd would."""
+        """Start the raftnodes that were killed or have lost power, as systemd would."""
         for name in self.machines:
             if name not in self.nodes:
                 self.start(name)
@@ -241,6 +280,15 @@ def check_database(path: Path, acknowledged: set[str]) -> None:
     if lost := acknowledged - items.keys():
         raise LostWrites(f"{path} has lost {len(lost)} of {len(acknowledged)} acknowledged writes.")
     assert balance == sum(items.values()), f"{path} has a partial or repeated transaction."
+
+
+def surviving_index(path: Path) -> int:
+    """Return the applied index that a database will have after SQLite's recovery."""
+    with recovered(path) as database:
+        try:
+            return database.execute("SELECT applied_index FROM raftdjango_state").fetchall()[0][0]
+        except sqlite3.OperationalError:
+            return 0  # A new database can lose all of its tables.
 
 
 def _enter_and_intercept(init_pid: int, monitor_address: str) -> None:

@@ -9,7 +9,6 @@ import pytest
 
 from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
 from tests.support.waiting import wait_until
-from tests.system.power_cuts.__main__ import Run
 from tests.system.power_cuts.site import ARCHIVE, LostWrites
 from tests.system.power_cuts.steps import LOG_APPEND
 
@@ -93,11 +92,3 @@ def test_control_without_syncs_loses_acknowledged_writes(new_site):
     site = wait_until(cut_without_syncs, "a power cut that comes before the kernel's writeback")
     with pytest.raises(LostWrites):
         site.assert_recovers()
-
-
-@pytest.mark.slow
-def test_a_random_cut_is_checked_and_reported(site, capsys):
-    run = Run(site, seed=1)
-    run.cut_and_check(1)
-    run.report()
-    assert "of which none was lost" in capsys.readouterr().out

@@ -252,9 +252,13 @@ def raftctl(subcommand: str, database: str | Path) -> str:
 
     `database` is either a group name or the path of a database file.
     """
+    return f"{advice.MANAGE} raftctl {subcommand}{database_option(database)}"
+
+
+def database_option(database: str | Path) -> str:
+    """Return the option that selects a database, with a leading space, or "" for the default."""
     alias = _find_alias(database)
-    option = "" if alias == "default" else f" --database {shlex.quote(alias)}"
-    return f"{advice.MANAGE} raftctl {subcommand}{option}"
+    return "" if alias == "default" else f" --database {shlex.quote(alias)}"
 
 
 def _find_alias(database: str | Path) -> str:

@@ -60,6 +60,9 @@ RESTORING = "_restoring"
 # Stores a job's last due time that a container has handled, and its schedule. The placeholder is
 # the job's name.
 JOB_STAMP = "_job-{}.due"
+# Lists the archived writes that a database is missing. The placeholder is the group name. A
+# recovery must not replace this file. See node/archiving/missing_writes.py.
+MISSING_WRITES = "_missing-writes-{}.json"
 
 # In the next three names, the first placeholder is the group name.
 

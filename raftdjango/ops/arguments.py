@@ -102,6 +102,12 @@ UNDO = Argument(
     metavar="POINT",
     help="Undo an earlier restore. Copy these arguments from its output.",
 )
+DISMISS = Argument(
+    "--dismiss",
+    metavar="TIMELINE",
+    help="Restore nothing, and stop reporting that the site is missing this timeline's writes. "
+    "Copy the name from the status.",
+)
 ALLOW_NO_UNDO = Argument(
     "--allow-no-undo",
     action="store_true",

@@ -79,6 +79,11 @@ def site_command(arguments: str) -> str:
     return " ".join(filter(None, ["raftdjango", name, site_option(), rest]))
 
 
+def site_or_raftctl_command(name: str) -> str:
+    """Return a command of the console script, or of `raftctl` on a site that was set up by hand."""
+    return f"{MANAGE} raftctl {name}" if MANAGE == PLAIN_MANAGE else site_command(name)
+
+
 def is_deployed_machine() -> bool:
     """Return whether a deploy has set up this machine, and so manages the cluster's members."""
     return MANAGE not in {PLAIN_MANAGE, CONTAINER_MANAGE}

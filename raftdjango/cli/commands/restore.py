@@ -43,6 +43,7 @@ _REQUIREMENTS = {
 _INCOMPATIBLE = {
     "missing_rows": ("undo", "hold_tasks", "run_tasks", "env_file", "copied"),
     "undo": ("exclude",),
+    "dismiss": ("missing_rows", "env_file", "copied"),
     "deleted_by": ("run",),
     "dry_run": ("env_file", "copied"),
 }
@@ -64,6 +65,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument("--if-empty", action="store_true", help=SUPPRESS)  # For `raftdjango run`.
     arguments.UNDO.add_to(parser)
+    arguments.DISMISS.add_to(parser)
     arguments.MISSING_ROWS.add_to(parser)
     arguments.DELETED_BY.add_to(parser)
     parser.add_argument("--dry-run", action="store_true", help="Only show the preview.")
@@ -90,10 +92,10 @@ def check(options: Namespace) -> None:
             f'"{" ".join(options.as_of)}". Specify only one.'
         )
     options.point = " ".join(options.as_of or options.point).strip()
-    if sum(map(bool, [options.point, options.run, options.undo])) != 1:
+    if sum(map(bool, [options.point, options.run, options.undo, options.dismiss])) != 1:
         raise UsageError(
-            'Specify exactly one of the following: a restore point such as "10 minutes ago", --run '
-            "or --undo. The restore point must come before --missing-rows."
+            'Specify exactly one of the following: a restore point such as "10 minutes ago", '
+            "--run, --undo or --dismiss. The restore point must come before --missing-rows."
         )
     _check_combinations(vars(options))
     if options.database and not (
@@ -125,6 +127,7 @@ def run(context: Context, options: Namespace) -> None:
         point=options.point,
         missing_rows=options.missing_rows,
         dry_run=options.dry_run,
+        is_dismissal=bool(options.dismiss),
         raftctl_options=_raftctl_options(options),
         site_options=_format(options, *_SITE_OPTIONS),
         deploy=restore_options.deploy_request(context, options),
@@ -152,7 +155,7 @@ def _check_is_no_backup(directory: Path, point: str) -> None:
 
 
 def _raftctl_options(options: Namespace) -> list[str]:
-    words = _format(options, "run", "database", "archive", "timeline", "newest_files")
+    words = _format(options, "run", "database", "archive", "timeline", "newest_files", "dismiss")
     words += _format(options, "hold_tasks", "deleted_by", "skip_conflicts", "trust_migrations")
     return words + [f"--exclude={alias}" for alias in options.exclude]
 

@@ -2,7 +2,8 @@
 
 | situation                  | machines that are locked | effect on the site's processes        |
 |----------------------------|--------------------------|---------------------------------------|
-| `--missing-rows`, dry run  | any one, or none         | none                                  |
+| `--missing-rows`           | any one                  | none                                  |
+| `--dismiss`, dry run       | none                     | none                                  |
 | the site has started       | all but the skipped      | they pause, and requests are held     |
 | the site has never started | all but the skipped      | they start after the restore's deploy |
 """
@@ -39,6 +40,7 @@ class SiteRestoreRequest:
     point: str | None
     missing_rows: Sequence[str]
     dry_run: bool
+    is_dismissal: bool = False
     raftctl_options: Sequence[str]
     """The other options that `raftctl restore` accepts too."""
     site_options: Sequence[str]
@@ -60,7 +62,7 @@ def restore_site(session: Session, request: SiteRestoreRequest, dialog: Dialog) 
     """Preview a restore, ask for confirmation, and carry it out."""
     if request.point:
         request = replace(request, point=_make_absolute(request.point, dialog))
-    if request.missing_rows or request.dry_run:
+    if request.missing_rows or request.dry_run or request.is_dismissal:
         _run_on_one_machine(session, request, dialog)
     else:
         _restore_everything(session, request, dialog)
@@ -87,7 +89,7 @@ def _run_on_one_machine(session: Session, request: SiteRestoreRequest, dialog: D
             f"{error}\nIf these are new machines for a lost site, don't deploy. Run this command "
             "without --dry-run and --missing-rows. It shows a preview before it starts the site."
         ) from None
-    if not request.dry_run:
+    if not (request.dry_run or request.is_dismissal):
         # A deploy needs the lock of every machine before it migrates.
         with errors_of(machine.node):
             machine.call(server.lock, secrets.token_hex(8))

@@ -35,6 +35,7 @@ from raftdjango.node.archiving import claim, heartbeats, maintenance
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.archiving.base_backups import BaseBackupStaging
 from raftdjango.node.archiving.base_schedule import DAY_MS
+from raftdjango.node.archiving.missing_writes import MissingWrites
 from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.archiving.site_mark import mark_site
@@ -80,6 +81,8 @@ MAINTENANCE_INTERVAL_S = 300.0
 """Maximum interval between maintenance runs."""
 IDLE_POLL_INTERVAL_S = 30.0
 """Interval between checks for files that other clusters have written to the archive."""
+RESOLUTION_POLL_INTERVAL_S = 5.0
+"""Interval between checks whether the operator has restored or dismissed the missing writes."""
 INITIAL_RETRY_DELAY_S = 2.0
 """Initial delay before retrying maintenance after an error or while a base backup is missing.
 
@@ -95,6 +98,7 @@ _SEGMENTS_JOB = "segments"
 _MAINTENANCE_JOB = "maintenance"
 _OTHER_TIMELINES_JOB = "other timelines"
 _MARKER_JOB = "marker"
+_MISSING_WRITES_JOB = "missing writes"
 
 
 class _Failure(NamedTuple):
@@ -135,6 +139,13 @@ class Archiver(Component):
         raft.compaction.cap_at_archived_index = feed.unneeded_index
         state.problems.watch(ProblemKind.ARCHIVE, lambda: self._archive_status()["problem"])
         state.problems.watch(ProblemKind.ARCHIVE_HAS_THE_SITE, self._empty_cluster_problem)
+        self._missing_writes = MissingWrites(
+            feed, group=state.name, data_dir=state.settings.data_dir
+        )
+        state.problems.watch(ProblemKind.MISSING_WRITES, lambda: self._missing_writes.problem)
+        self._checked_timelines: tuple[str, bool, set[str]] | None = None
+        """What was known about the timelines at the last check for missing writes."""
+        self._missing_writes_due_at = 0.0
         self.failed_base_index: Callable[[str], int] = lambda _timeline: 0
         """Returns the index of the timeline's base backup that has failed a rehearsal, or 0."""
         self._was_restored = False
@@ -358,6 +369,7 @@ class Archiver(Component):
             if self._state.now() >= self._marker_due_at:
                 self._run_job(_MARKER_JOB, self._renew_claim)
             self._run_job(_SEGMENTS_JOB, self._archive_new_entries)
+            self._run_job(_MISSING_WRITES_JOB, self._check_missing_writes)
         self._run_job(_SEGMENTS_JOB, self._archive_new_entries)
 
     def _renew_claim(self) -> None:
@@ -370,6 +382,23 @@ class Archiver(Component):
         is_in_charge = state.role is Role.LEADER or state.leader is None
         claim.renew(location, state.cluster_id, refreshes_marker=is_in_charge)
         self._marker_due_at = state.now() + markers.REFRESH_INTERVAL_S
+
+    def _check_missing_writes(self) -> None:
+        """Look for missing writes. This takes no request unless the cluster has had a fork."""
+        writer = self._writer
+        if self._archive is None or writer is None or writer.is_timeline_uncertain:
+            return
+        names = set(writer.timeline_names)
+        if self._other_timelines:
+            names.update(self._other_timelines.names)
+        timelines = (writer.timeline.name, bool(writer.verified_index), names)
+        if timelines == self._checked_timelines and self._state.now() < self._missing_writes_due_at:
+            return
+        missing_writes = self._missing_writes
+        missing_writes.check(self._archive, writer, names, is_trusted=not self._is_blocked())
+        self._checked_timelines = timelines
+        interval_s = RESOLUTION_POLL_INTERVAL_S if missing_writes.problem else IDLE_POLL_INTERVAL_S
+        self._missing_writes_due_at = self._state.now() + interval_s
 
     def _segment_interval_s(self) -> float:
         if self._failure_by_job or (self._writer is not None and self._writer.end):
@@ -499,12 +528,14 @@ class Archiver(Component):
         if writer.index <= self._feed.last_index:
             self._archive_ahead_since = 0.0
             return
+        is_leader_behind = state.role is Role.LEADER and state.core.commit_index < writer.index
         ahead_since = self._archive_ahead_since or state.now()
         if state.now() - ahead_since < TAKEOVER_DELAY_S:
             self._archive_ahead_since = ahead_since
+            if is_leader_behind:  # A leader rarely lags, and the site looks healthy meanwhile.
+                writer.fork_if_diverged(has_all_entries=False)
             return
         self._archive_ahead_since = 0.0
-        is_leader_behind = state.role is Role.LEADER and state.core.commit_index < writer.index
         writer.fork_if_diverged(has_all_entries=is_leader_behind and state.has_caught_up)
         if is_leader_behind and writer.index > self._feed.last_index:
             # Append an entry. If the archive has a different entry at the same index, every node

@@ -13,12 +13,14 @@ import asyncio
 import logging
 import sqlite3
 import threading
+from bisect import bisect_right
 from collections import deque
 from contextlib import suppress
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import StorageError
-from raftcore.types import EntryKind
+from raftcore.types import EntryKind, Role
 from raftdjango.applier import Applied
 from raftdjango.data_dir import layout
 from raftdjango.entries import encode_apply_result, entry_pb2
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.raft.state import GroupState
     from raftdjango.system_tables.schema import AppliedState
+    from raftdjango.wire.peer_pb2 import History
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -96,6 +99,12 @@ class Feed(Component):
     def first_index(self) -> int:
         """Index of the first readable entry, or of the next entry if the feed is empty."""
         return max(self._first_metadata_index, self._log.first_index)
+
+    @property
+    def last_index_as_leader(self) -> int | None:
+        """Index of the log's last entry if this node has every committed entry, otherwise None."""
+        state = self._state
+        return state.core.last_index if state.role is Role.LEADER and state.has_caught_up else None
 
     @property
     def is_clock_ready(self) -> bool:
@@ -184,6 +193,12 @@ class Feed(Component):
                 _, cluster_ms = term_and_time(self._log, index)
                 return cluster_ms
         return None
+
+    def term_start(self, index: int) -> History.Term | None:
+        """Return the start of an applied entry's term, even if the entry has been compacted."""
+        terms = list(self._state.history.terms)  # The event loop modifies the history.
+        position = bisect_right(terms, index, key=attrgetter("index"))
+        return terms[position - 1] if position else None
 
     def catch_up(self) -> None:
         """Save the metadata of all queued batches, which makes their entries readable."""

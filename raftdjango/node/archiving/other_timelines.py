@@ -39,6 +39,8 @@ class OtherTimelines:
         self._has_data = False
         self._last_index_without_data: dict[str, int] = {}
         """For each other timeline in which no data was found, the last log index that was read."""
+        self.names: list[str] = []
+        """Names of all timelines in the archive."""
         self.active_names: list[str] = []
         """Names of the timelines that other clusters are writing to."""
         self.empty_cluster_problem = ""
@@ -63,9 +65,8 @@ class OtherTimelines:
     def refresh(self, own_name: str, now_ms: int) -> None:
         """Inspect the archive. This takes only one request if there are no other timelines."""
         archive = self._archive
-        others = [
-            archive.timeline(name) for name in sorted(archive.timeline_names()) if name != own_name
-        ]
+        self.names = sorted(archive.timeline_names())
+        others = [archive.timeline(name) for name in self.names if name != own_name]
         own = archive.timeline(own_name)
         self.active_names = [other.name for other in others if _is_active(other, own, now_ms)]
         self.empty_cluster_problem = self._describe_empty_cluster(own, others) if others else ""

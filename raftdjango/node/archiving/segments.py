@@ -10,17 +10,21 @@ A cluster that runs on cloned disks, or on disks that were reverted to an earlie
 same cluster id as the original but a different history. A node detects such a divergence by
 comparing the cluster times of archived entries with those in its own log. If a timeline contains an
 entry from a different history (a *foreign* entry), the node forks: it abandons that timeline and
-starts a new one.
+starts a new one. `missing_writes.py` then reports any writes among the foreign entries.
 """
 
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import PointInTimeUnreachable, files
+from raftdjango.archive.errors import ArchiveFileCorrupt, ArchiveFileMissing
+from raftdjango.archive.missing_writes import mark_as_watched
 from raftdjango.archive.writing import split_into_segments, write_segment
+from raftdjango.node.archiving.foreign_entries import ForeignEntries
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -65,6 +69,9 @@ class SegmentWriter:
         self._compared_segments: set[ArchiveFile] = set()
         self._abandoned_numbers: set[int] = set()
         """Numbers of the timelines that this node has abandoned."""
+        self._is_marked = False
+        self.timeline_names: list[str] = []
+        """Names of all timelines in the archive, as of this object's last listing."""
         self._timeline_numbers = self._list_timeline_numbers()
         self.timeline: Timeline = self._get_timeline(max(self._timeline_numbers, default=1))
         self.verified_index = 0
@@ -118,10 +125,14 @@ class SegmentWriter:
             foreign_segment = self._compare_with_log(segments)
             if foreign_segment is None:
                 break
-            self._fork(foreign_segment.last - 1)
+            self._leave_foreign_timeline(foreign_segment.last)
         # Break ties by machine name, so that all nodes agree on which node is the writer.
         self.end = max(segments, key=lambda segment: (segment.last, segment.machine), default=None)
         self.verified_index = min(self.verified_index, self.end.last if self.end else 0)
+        if self.verified_index:
+            self._mark_timeline()
+        else:
+            self._is_marked = False  # The archive may have been emptied.
 
     def fork_if_diverged(self, *, has_all_entries: bool) -> None:
         """Determine why the archive is ahead of this node, and fork if the histories differ.
@@ -142,9 +153,10 @@ class SegmentWriter:
             if not has_all_entries:
                 return
             matches = False
-        self._checked_index = index
-        if not matches:
-            self._fork(index - 1)
+        if matches:
+            self._checked_index = index
+        else:
+            self._leave_foreign_timeline(index)
             self.poll()
 
     def write(self, before_segment: Callable[[], None]) -> None:
@@ -176,9 +188,17 @@ class SegmentWriter:
             if self.is_timeline_uncertain and self.would_leave_gap:
                 # Readers cannot detect a change of history across a gap, so use a new timeline.
                 self._fork(common_index_max=0)
+            elif self._is_compacted_and_foreign(self.end):
+                self._leave_foreign_timeline(self.end.last)
             elif self.timeline.is_intact(self.end):  # The writer may have crashed mid-upload.
                 return
             self.poll()
+
+    def _is_compacted_and_foreign(self, segment: ArchiveFile) -> bool:
+        """Compare a segment that `poll()` could not compare, because the log begins after it."""
+        if segment.last <= self.verified_index or segment.last >= self._feed.first_index:
+            return False
+        return ForeignEntries(self.timeline, self._feed).is_foreign_at(segment.last)
 
     def fill_gaps(self, before_segment: Callable[[], None]) -> None:
         """Archive the entries that other writers skipped, if they are available on this node."""
@@ -199,6 +219,7 @@ class SegmentWriter:
             entries = self._feed.read(after, READ_BYTES_MAX)[: last - after]
             for batch in split_into_segments(_clamp_timestamps(previous_time_ms, entries)):
                 before_segment()
+                self._mark_timeline()
                 segment = write_segment(
                     self.timeline, batch, after_ms=after_ms, machine=self._machine
                 )
@@ -235,7 +256,8 @@ class SegmentWriter:
         return self._archive.timeline(f"{self._cluster_hex}-{number}")
 
     def _list_timeline_numbers(self) -> set[int]:
-        parts = [name.partition("-") for name in self._archive.timeline_names()]
+        self.timeline_names = self._archive.timeline_names()
+        parts = [name.partition("-") for name in self.timeline_names]
         return {int(number) for cluster_hex, _, number in parts if cluster_hex == self._cluster_hex}
 
     def _select_timeline(self) -> None:
@@ -259,7 +281,13 @@ class SegmentWriter:
         self._last_written = None
         self.verified_index = 0
         self._checked_index = 0
+        self._is_marked = False
         self._gaps.clear()
+
+    def _mark_timeline(self) -> None:
+        if not self._is_marked:
+            mark_as_watched(self.timeline)
+            self._is_marked = True
 
     def _list_latest_segments(self) -> list[ArchiveFile]:
         """Return the recent segments, or the merged segments if there are no recent segments."""
@@ -285,6 +313,20 @@ class SegmentWriter:
 
     def _is_stored(self, segment: ArchiveFile) -> bool:
         return segment not in self.timeline.unusable and self.timeline.location.exists(segment.name)
+
+    def _leave_foreign_timeline(self, foreign_index: int) -> None:
+        """Fork, because the timeline's entry at `foreign_index` is not this node's."""
+        # The mark comes first, so that no crash can leave the timeline's writes unreported.
+        self._mark_timeline()
+        # Start where the histories diverged. The entries since then may include writes, which
+        # could otherwise be lost unnoticed in another rollback.
+        foreign = ForeignEntries(self.timeline, self._feed)
+        for segment in foreign.segments()[:1]:
+            with suppress(ArchiveFileCorrupt, ArchiveFileMissing):
+                foreign_index = min(
+                    [foreign_index, *(item.index for item in foreign.read(segment))]
+                )
+        self._fork(foreign_index - 1)
 
     def _fork(self, common_index_max: int) -> None:
         """Start a new timeline because this node's history differs from the archived history.

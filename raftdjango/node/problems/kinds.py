@@ -212,6 +212,7 @@ class ProblemKind(Enum):
     # -- Problems of a node that stays ready. The node reports all that apply. ------------------
 
     KEPT_WRITES = Row(Severity.DATA_AT_RISK, text=_DETAIL_ONLY)
+    MISSING_WRITES = Row(Severity.WARNING, text=_DETAIL_ONLY, is_cluster_wide=True)
     STUCK_ENTRY = Row(
         Severity.WARNING,
         text=_DETAIL_ONLY,

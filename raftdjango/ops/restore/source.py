@@ -40,6 +40,8 @@ class Origin(NamedTuple):
     """The timeline from which the file was replayed, or "" for a backup."""
     directory: str | None = None
     """The directory of backups from which the file was chosen."""
+    log_index: int = 0
+    """The log index up to which `timeline` was replayed."""
 
 
 class SourceFile(NamedTuple):
@@ -61,7 +63,9 @@ def replayed_file(source: Source, point: restore_points.RestorePoint, path: Path
     """Describe a file that has been replayed from the archive up to a restore point."""
     timeline = point.position.timeline.name
     time_ms = point.requested_ms or point.position.time_ms
-    origin = Origin(source, time_ms, timeline[:CLUSTER_ID_DIGITS], timeline)
+    origin = Origin(
+        source, time_ms, timeline[:CLUSTER_ID_DIGITS], timeline, log_index=point.position.index
+    )
     return SourceFile(path, f"log index {point.position.index}", origin)
 
 

@@ -10,6 +10,7 @@ from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_fi
 from raftdjango.ops.arguments import (
     ARCHIVE,
     DELETED_BY,
+    DISMISS,
     EXCLUDE,
     HOLD_TASKS,
     MISSING_ROWS,
@@ -21,8 +22,9 @@ from raftdjango.ops.arguments import (
     Argument,
 )
 from raftdjango.ops.errors import UsageError
+from raftdjango.ops.restore import missing_writes
 from raftdjango.ops.restore.execution import execute
-from raftdjango.ops.restore.plan import plan_restore
+from raftdjango.ops.restore.plan import ReplacementPlan, plan_restore
 from raftdjango.ops.restore.request import RestoreRequest
 from raftdjango.ops.site_databases import omits_uploads
 from raftdjango.ops.subcommands.backup_runs import RUN
@@ -32,6 +34,8 @@ from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
 from raftdjango.ops.subcommands.rows_text import restore_rows
 from raftdjango.wire.advice import MANAGE
+
+_SOURCE_OPTIONS = ("file", "as_of", "run", "missing_rows", "timeline", "archive", "storage", "undo")
 
 
 class Restore(FileOperation):
@@ -61,6 +65,7 @@ class Restore(FileOperation):
         AS_OF,
         ARCHIVE,
         TIMELINE,
+        DISMISS,
         STORAGE,
         Argument("--dry-run", action="store_true", help="Show the preview, and change nothing."),
         YES,
@@ -84,6 +89,22 @@ class Restore(FileOperation):
             command += " --dry-run"
         return command + self.source_options_for_all()
 
+    def run_in_terminal(self) -> None:
+        if self.options.dismiss is None:
+            super().run_in_terminal()
+        else:
+            self._dismiss()
+
+    def _dismiss(self) -> None:
+        options = vars(self.options)
+        if any(options.get(name) for name in _SOURCE_OPTIONS):
+            raise UsageError("--dismiss restores nothing, so it accepts no data to restore.")
+        name = self.options.dismiss
+        findings = missing_writes.dismiss(name, self.dialog, dry_run=self.options.dry_run)
+        if self.options.dry_run:
+            self.dialog.say("This was a dry run, so nothing was changed.")
+        self.dialog.report({"dismissed": [finding._asdict() for finding in findings]})
+
     def run(self, *, is_adoption: bool = False) -> None:
         request = self._parse_request(is_adoption=is_adoption)
         printer = self._create_printer(request)
@@ -105,6 +126,13 @@ class Restore(FileOperation):
                 return
             printer.confirm_plan(plan)
             execute(plan, printer)
+        if isinstance(plan, ReplacementPlan):
+            # Don't keep a paused site waiting for its status.
+            wait = not printer.pauses_site
+            for database in plan.databases:
+                missing_writes.resolve_restored(
+                    database.alias, database.origin, self.dialog, wait=wait
+                )
         printer.print_next_steps(plan)
 
     def _create_printer(self, request: RestoreRequest) -> RestorePrinter:

@@ -181,6 +181,19 @@ def test_another_cluster_is_never_pruned_however_long_it_is_quiet(
         assert source.archive.timelines()[0].spans()[0][:2] == (2, 20)
 
 
+def test_timeline_that_the_cluster_has_left_is_never_pruned(source, monkeypatch):
+    monkeypatch.setattr(maintenance, "unix_ms", lambda: at(10**6))
+    abandoned = source.timeline
+    abandoned.refresh()
+    before = [*abandoned.bases, *abandoned.segments]
+    source.become(f"{abandoned.cluster_id.hex()}-2")
+    maintainer, _ = make_maintenance(source, kept_s=10)
+    for days in (1, 2, 3):
+        run(maintainer, source, days * 86_400_000)
+    abandoned.refresh()
+    assert [*abandoned.bases, *abandoned.segments] == before
+
+
 def test_corrupt_recent_segment_triggers_a_new_base_backup(source, directory, monkeypatch):
     monkeypatch.setattr(maintenance, "MERGE_COUNT", 5)
     flip_a_bit(directory / add(source, 1).name)

@@ -55,6 +55,7 @@ failing = stuck.failing
 CASES = {}
 ELSEWHERE = (
     "tests.system.archive.test_accidents",
+    "tests.system.archive.test_missing_writes",
     "tests.system.archive.test_nodes",
     "tests.system.archive.test_rehearsal",
     "tests.raftdjango.node.database.test_stale_indexes",

@@ -203,6 +203,13 @@ def test_the_machine_interprets_a_time_from_its_journal(hosts):
     assert "--as-of=Dec  6 14:02:59" in raftdjango("restore", "Dec  6 14:02:59", "--dry-run").stdout
 
 
+def test_dismissing_missing_writes_pauses_nothing(hosts):
+    hosts[0].on_manage('echo "$@"')
+    result = raftdjango("restore", "--dismiss", "aa-1", "--yes")
+    assert re.search("restore-site .*--dismiss=aa-1 --yes", result.stdout)
+    assert [host.actions() for host in hosts] == [[], []]
+
+
 def test_a_variable_does_not_garble_the_undo_command(hosts):
     hosts[0].write("etc/shop.env", "QUEUE=default\n")
     hosts[0].on_manage("echo --undo default:7")
@@ -240,6 +247,9 @@ def test_empty_machines_need_the_secrets(hosts):
         "latest --skip-conflicts",
         "latest --dry-run --env KEY",
         "--undo default:1 --exclude files",
+        "latest --dismiss aa-1",
+        "--dismiss aa-1 --missing-rows shop.Order",
+        "--dismiss=",
     ],
 )
 def test_contradictory_options_are_rejected(line):

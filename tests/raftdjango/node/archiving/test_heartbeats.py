@@ -117,7 +117,7 @@ class Site:
             format_version=FORMAT_VERSION,
             directory=self.directory,
             database=None,
-            settings=SimpleNamespace(archive=self.directory),
+            settings=SimpleNamespace(archive=self.directory, data_dir=self.directory),
             problems=Problems(name, "default"),
             roster=roster,
             opened=SimpleNamespace(store=self.log, roster=roster, applier=mock.Mock()),

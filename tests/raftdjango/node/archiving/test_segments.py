@@ -22,6 +22,11 @@ class FakeFeed:
         self._forks_at = forks_at
         self._ahead_ms = ahead_ms
 
+    last_index_as_leader = None
+
+    def term_start(self, index):
+        return None
+
     def cluster_ms(self, index):
         if self.first_index <= index <= self.last_index:
             return 10 * index + (index >= self._forks_at)

@@ -1,0 +1,111 @@
+"""Resolve the problem `missing_writes`, after a restore or because the operator dismisses it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from raftdjango.archive import ArchiveError, open_archive
+from raftdjango.archive.missing_writes import Records
+from raftdjango.conf import backed_up_aliases, get_settings, group_of
+from raftdjango.node.problems import ProblemKind
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.audit_trail import record_event
+from raftdjango.ops.health.status import Unreachable, get_status, polling
+from raftdjango.ops.timelines.local_cluster import archive_status
+from raftdjango.wire.advice import site_or_raftctl_command
+
+if TYPE_CHECKING:
+    from raftdjango.archive import Timeline
+    from raftdjango.archive.missing_writes import Finding
+    from raftdjango.ops.dialog import Dialog
+    from raftdjango.ops.restore.source import Origin
+
+WITHDRAWAL_TIMEOUT_S = 20.0
+"""How long to wait until every member has noticed that a finding is resolved."""
+
+
+def dismiss(name: str, dialog: Dialog, *, dry_run: bool) -> list[Finding]:
+    """Stop reporting the writes of the named timeline, and return the dismissed findings."""
+    alias, timeline = _find_timeline(name)
+    records = Records(timeline)
+    if not records.findings:
+        raise OperationAborted(
+            f"Nothing was changed, because the archive records no missing writes for timeline "
+            f"{name}. If the status has only just reported them, try again in a minute."
+        )
+    findings = _open_findings(alias, records)
+    if not findings:
+        dialog.say(f"The writes of timeline {name} have already been restored or dismissed.")
+        return []
+    widest = max(findings, key=lambda finding: finding.write_count)
+    dialog.say(widest.describe())
+    if dry_run:
+        return findings
+    dialog.confirm("Stop reporting these writes? They remain in the archive.")
+    # A clone may have extended the timeline since the finding was recorded.
+    timeline.refresh()
+    last = max([widest.last, *(segment.last for segment in timeline.segments)])
+    records.resolve(min(finding.first for finding in findings), last)
+    record_event(alias, "restore", f"The missing writes of timeline {name} were dismissed.")
+    _await_withdrawal(alias, name)
+    dialog.say(f"The writes of timeline {name} have been dismissed.")
+    return findings
+
+
+def resolve_restored(alias: str, origin: Origin | None, dialog: Dialog, *, wait: bool) -> None:
+    """Resolve the findings whose writes a full restore from `origin` has brought back."""
+    if origin is None or not origin.timeline or not get_settings().archive:
+        return
+    try:
+        has_resolved = _resolve_up_to(alias, origin.timeline, origin.log_index)
+    except ArchiveError as error:
+        command = site_or_raftctl_command("restore")
+        dialog.warn(
+            f"The restore has succeeded, but it could not be recorded in the archive. {error} If "
+            f"the status reports missing writes in timeline {origin.timeline}, don't restore them "
+            f"again. Run this command instead: {command} --dismiss {origin.timeline}"
+        )
+        return
+    if has_resolved and wait:
+        _await_withdrawal(alias, origin.timeline)
+
+
+def _resolve_up_to(alias: str, name: str, index: int) -> bool:
+    """Resolve a timeline's findings that end by `index`, and return whether there were any."""
+    records = Records(open_archive(group_of(alias)).timeline(name))
+    findings = _open_findings(alias, records) if records.findings else []
+    starts = [finding.first for finding in findings if finding.last <= index]
+    if starts:
+        records.resolve(min(starts), index)
+    return bool(starts)
+
+
+def _find_timeline(name: str) -> tuple[str, Timeline]:
+    for alias in backed_up_aliases():
+        archive = open_archive(group_of(alias))
+        if name in archive.timeline_names():
+            return alias, archive.timeline(name)
+    raise OperationAborted(
+        f"Nothing was changed, because the archive has no timeline {name!r}. Copy the command "
+        "from the site's status."
+    )
+
+
+def _open_findings(alias: str, records: Records) -> list[Finding]:
+    """Return this cluster's open findings, as opposed to those of a clone."""
+    status = archive_status(alias)
+    return records.open_findings(status["timeline"] if status else None)
+
+
+def _await_withdrawal(alias: str, name: str) -> None:
+    """Wait briefly, so that the next status does not advise what the operator has just done."""
+    with suppress(Unreachable):
+        for _ in polling(WITHDRAWAL_TIMEOUT_S):
+            members = get_status(alias, timeout_s=WITHDRAWAL_TIMEOUT_S)["members"]
+            if not any(
+                problem["code"] == ProblemKind.MISSING_WRITES.code and f"{name} " in problem["text"]
+                for member in members
+                for problem in member["problems"]
+            ):
+                return

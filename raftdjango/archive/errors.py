@@ -16,3 +16,7 @@ ArchiveFileMissing = FileMissing
 
 class ArchiveFileCorrupt(ArchiveError):
     """An archive file cannot be decoded, or does not match the checksum or range in its name."""
+
+
+class FileLeftBehind(ArchiveError):
+    """An operation has stored a file, and then failed to delete one. A retry would add another."""

@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote
 
 from django.conf import settings
 
+from raftdjango.archive.errors import ArchiveError, FileLeftBehind
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
 
 if TYPE_CHECKING:
@@ -66,7 +67,13 @@ def _was_recovered_from(cluster_id: bytes, other: str) -> bool:
 
 
 def replace_markers(location: Location, markers: Sequence[Marker], cluster_id: bytes) -> None:
-    """Replace the markers that were listed earlier, so that the newer of two refreshes remains."""
+    """Replace the markers that were listed earlier, so that the newer of two refreshes remains.
+
+    Raise `FileLeftBehind` if the new marker was added, but an earlier marker remains.
+    """
     add_marker(location, cluster_id)
-    for marker in markers:
-        location.delete(marker.path)
+    try:
+        for marker in markers:
+            location.delete(marker.path)
+    except ArchiveError as error:
+        raise FileLeftBehind(str(error)) from error

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import gzip
 import io
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, NoReturn
 
 from raftdjango.archive import files
-from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt
+from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt, FileLeftBehind
 from raftdjango.archive.files import ArchiveFile
 from raftdjango.entries import Restore, decode_command
 from raftdjango.fileio.locations import CHUNK_BYTES
@@ -117,10 +117,9 @@ def write_base(
     base = _save(timeline, files.BASES, base, scratch)
     try:
         timeline.check(base)
-    except ArchiveFileCorrupt:
+    except ArchiveFileCorrupt as error:
         # Delete the file so that other nodes don't mistake it for a valid base backup.
-        timeline.location.delete(base.name)
-        raise
+        _discard(timeline, base.name, error)
     return base
 
 
@@ -130,10 +129,19 @@ def _save(timeline: Timeline, directory: str, file: ArchiveFile, content: IO[byt
     saved_name = timeline.location.save(prefix + file.file_name, content)
     saved = files.parse_name(saved_name)
     if saved is None or not saved_name.startswith(prefix) or saved._replace(name="") != file:
-        timeline.location.delete(saved_name)
-        raise ArchiveError(
+        error = ArchiveError(
             f"Cannot write to {timeline.location.label} because the storage renamed "
             f"{file.file_name} to {saved_name}. The archive requires a storage backend that "
             "preserves file names."
         )
+        _discard(timeline, saved_name, error)
     return saved
+
+
+def _discard(timeline: Timeline, name: str, reason: ArchiveError) -> NoReturn:
+    """Delete the file of a failed write, and raise the reason for the failure."""
+    try:
+        timeline.location.delete(name)
+    except ArchiveError as error:
+        raise FileLeftBehind(f"{reason} {error}") from error
+    raise reason

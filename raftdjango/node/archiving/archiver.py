@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftcore.types import Role
 from raftdjango.archive import Archive, ArchiveError, files, markers
+from raftdjango.archive.errors import FileLeftBehind
 from raftdjango.conf import group_of, main_alias
 from raftdjango.entries import RESTORE_FORMAT_VERSION, Barrier, member_name
 from raftdjango.fileio.locations import DirectoryLocation
@@ -89,6 +90,12 @@ INITIAL_RETRY_DELAY_S = 2.0
 The delay doubles after each attempt, up to `RETRY_DELAY_S_MAX`.
 """
 RETRY_DELAY_S_MAX = 30.0
+INITIAL_PAUSE_S = 60.0
+"""How long a job pauses after it has left a file behind in the archive, as each retry would.
+
+The pause doubles after each attempt, up to `PAUSE_S_MAX`.
+"""
+PAUSE_S_MAX = 3600.0
 SHUTDOWN_TIMEOUT_S = 3.0
 """How long a graceful shutdown waits for the remaining entries to be archived."""
 PROBLEM_THRESHOLD_S = 60.0
@@ -106,6 +113,9 @@ class _Failure(NamedTuple):
 
     since: float
     message: str
+    pause_s: float = 0.0
+    """The length of the job's most recent pause."""
+    paused_until: float = -math.inf
 
 
 class _PendingEntries(NamedTuple):
@@ -642,6 +652,9 @@ class Archiver(Component):
 
     def _run_job(self, job: str, function: Callable[[], None]) -> None:
         """Call `function` and record whether the job succeeded. Exceptions are not propagated."""
+        failure = self._failure_by_job.get(job)
+        if failure and self._state.now() < failure.paused_until:
+            return
         try:
             self._check_stop()
             function()
@@ -664,7 +677,13 @@ class Archiver(Component):
         else:
             message = sentence(f"{statement}: {error}")
         previous = self._failure_by_job.get(job, _Failure(self._state.now(), ""))
-        self._failure_by_job[job] = _Failure(previous.since, message)
+        failure = _Failure(previous.since, message)._replace(pause_s=previous.pause_s)
+        if isinstance(error, FileLeftBehind):
+            pause_s = min(max(2 * previous.pause_s, INITIAL_PAUSE_S), PAUSE_S_MAX)
+            if job == _MARKER_JOB:  # Without new markers, the site would be taken for lost.
+                pause_s = markers.REFRESH_INTERVAL_S
+            failure = failure._replace(pause_s=pause_s, paused_until=self._state.now() + pause_s)
+        self._failure_by_job[job] = failure
         if not previous.message:
             is_expected = isinstance(error, ArchiveError | FeedGap | OSError)
             logger.warning(

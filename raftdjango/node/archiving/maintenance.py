@@ -15,7 +15,7 @@ from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import ArchiveError, files, retention
-from raftdjango.archive.errors import ArchiveFileCorrupt
+from raftdjango.archive.errors import ArchiveFileCorrupt, FileLeftBehind
 from raftdjango.archive.writing import write_base
 from raftdjango.client.local_database import local_state
 from raftdjango.entries.feed import FeedEntry
@@ -114,7 +114,7 @@ class TimelineMaintenance:
         self._run_tasks(tasks)
 
     def _run_tasks(self, tasks: list[Callable[[], None]]) -> None:
-        """Run all tasks even if some fail, and then raise the first `ArchiveError`.
+        """Run all tasks even if some fail, and then raise one of their errors.
 
         For example, base backups must still be uploaded if the storage backend denies deletions.
         """
@@ -126,7 +126,8 @@ class TimelineMaintenance:
                 errors.append(error)
             self._update_status()
         if errors:
-            raise errors[0]
+            # The caller must learn of a file that was left behind, in order to delay its retry.
+            raise next((error for error in errors if isinstance(error, FileLeftBehind)), errors[0])
 
     def _forget_deleted_files(self) -> None:
         """Stop tracking unusable files that no longer exist."""
@@ -293,5 +294,5 @@ class TimelineMaintenance:
         if isinstance(location, DirectoryLocation):
             location.remove_abandoned(self.timeline.path)
         # Other timelines are never pruned, because there is no way to tell whether their site has
-        # been shut down or is merely idle.
+        # been shut down or is merely idle. They may also have the last copy of missing writes.
         retention.prune(self.timeline, is_expired, is_intact, self._check_stop)

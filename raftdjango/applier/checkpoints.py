@@ -1,4 +1,13 @@
-"""Controls when SQLite copies its write-ahead log into the database file."""
+"""Controls when SQLite copies its write-ahead log into the database file.
+
+Before 3.51.3, a checkpoint corrupts the database if another connection restarts the log just as the
+checkpoint begins: https://sqlite.org/wal.html#walresetbug. An application process never commits,
+but it restarts a fully copied log when a migration spills pages. Two rules prevent the race:
+
+* The checkpoint at COMMIT runs only while no other checkpoint does. The log then has pages that
+  have not been copied, so it cannot be restarted.
+* Any other checkpoint runs while a second connection holds a snapshot. See `checkpoint()`.
+"""
 
 from __future__ import annotations
 
@@ -58,9 +67,6 @@ class Checkpoints:
         The checkpoint runs concurrently with the following entries. If `file_to_remove` is given,
         the thread also deletes the database file at that path.
         """
-        # No other checkpoint may finish between the COMMIT and the background checkpoint.
-        # Otherwise, the next COMMIT could restart the write-ahead log just as the thread starts,
-        # which makes SQLite before 3.51.3 lose pages: https://sqlite.org/wal.html#walresetbug
         self.wait()
         self.allow_at_commit(allowed=False)
         yield
@@ -78,23 +84,44 @@ class Checkpoints:
         if self._thread is not None:
             self.wait()
             self._thread = None
-            self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+            with suppress(sqlite3.Error):
+                checkpoint(self._connection, "PASSIVE")
 
     def truncate(self) -> None:
         """Truncate the write-ahead log, unless another thread or process is still using it."""
         if self._is_running:
             return
         # Use the applier's own connection, because a truncation from any other connection would
-        # look like a write by another program. Copy the pages with PASSIVE first, because TRUNCATE
-        # would hold SQLite's write lock while copying and block the application processes.
+        # look like a write by another program. Copy the pages with PASSIVE first, because the other
+        # modes would hold SQLite's write lock while copying and block the application processes.
         with suppress(sqlite3.Error):
-            self._connection.execute("PRAGMA main.wal_checkpoint(PASSIVE)").fetchall()
-            self._connection.execute("PRAGMA main.wal_checkpoint(TRUNCATE)").fetchall()
+            checkpoint(self._connection, "PASSIVE")
+            empty_wal(self._connection)
 
     def wait(self) -> None:
         """Wait for the background checkpoint to finish, if one is running."""
         if self._thread is not None:
             self._thread.join()
+
+
+def checkpoint(connection: sqlite3.Connection, mode: str) -> bool:
+    """Run a checkpoint of a database that other processes may use. Return False if it was busy.
+
+    A snapshot that includes pages from the log prevents a restart of the log. If all pages have
+    already been copied, the snapshot prevents any write to the database file instead.
+    """
+    uri = f"file:{quote(database_path(connection))}?mode=ro"
+    with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as reader:
+        reader.execute("BEGIN")
+        reader.execute("PRAGMA schema_version").fetchall()
+        [(is_busy, _, _)] = connection.execute(f"PRAGMA main.wal_checkpoint({mode})").fetchall()
+    return not is_busy
+
+
+def empty_wal(connection: sqlite3.Connection) -> bool:
+    """Copy and truncate the write-ahead log. Return False if another connection prevents that."""
+    # A snapshot allows the truncation only if all pages were copied before the snapshot began.
+    return checkpoint(connection, "FULL") and checkpoint(connection, "TRUNCATE")
 
 
 def start_checkpoint(
@@ -109,7 +136,7 @@ def start_checkpoint(
         with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as thread_connection:
             # Any mode stronger than PASSIVE would restart the write-ahead log, which the applier
             # would mistake for a write by another program.
-            thread_connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
+            checkpoint(thread_connection, "PASSIVE")
 
     thread = threading.Thread(target=run, name="raft-checkpoint", daemon=True)
     thread.start()

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 import django
 from django.conf import settings as django_settings
 
+from raftdjango.applier.checkpoints import empty_wal
 from raftdjango.client.starter import CONFIG_VARIABLE
 from raftdjango.conf import Settings
 from raftdjango.data_dir import layout
@@ -160,7 +161,7 @@ def _empty_wal(database: Path) -> None:
     uri = f"{database.absolute().as_uri()}?mode=rw"
     try:
         with closing(sqlite3.connect(uri, uri=True, timeout=CHECKPOINT_TIMEOUT_S)) as connection:
-            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+            empty_wal(connection)
     except sqlite3.Error as error:
         logger.warning("Could not checkpoint %s: %s", database, error)
 

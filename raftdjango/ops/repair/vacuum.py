@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
+from raftdjango.applier.checkpoints import empty_wal
 from raftdjango.conf import database_path, get_settings
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.lock import DataDirLock
@@ -98,9 +99,9 @@ def _rebuild(connection: sqlite3.Connection, directories: list[Path]) -> VacuumR
         )
     connection.execute("PRAGMA synchronous = FULL")
     connection.execute("VACUUM")
-    is_blocked = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]
+    has_shrunk = empty_wal(connection)
     size_after = _size_in_bytes(connection, "page_count")
-    return VacuumResult(before=size_before, after=size_after, has_shrunk=not is_blocked)
+    return VacuumResult(before=size_before, after=size_after, has_shrunk=has_shrunk)
 
 
 def _size_in_bytes(connection: sqlite3.Connection, pragma: str) -> int:

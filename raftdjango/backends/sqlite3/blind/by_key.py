@@ -11,6 +11,7 @@ can differ in the last bit of the result. All other affinity conversions are lef
 from __future__ import annotations
 
 from functools import lru_cache
+from itertools import cycle
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.backends.sqlite3.cursor import BlindResult
@@ -24,6 +25,18 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.entries import ApplyResult, Row
+
+
+def _may_convert_float_to_text(spec: TableSpec, positions: tuple[int, ...], values: Row) -> bool:
+    """Return whether a float is meant for a non-numeric column. `values` may hold several rows.
+
+    SQLite 3.53 writes up to 17 digits of a float and earlier versions write 15, so such a statement
+    must be executed by the application process rather than by each node.
+    """
+    return float in map(type, values) and any(
+        type(value) is float and position not in spec.numeric
+        for position, value in zip(cycle(positions), values)
+    )
 
 
 # INSERT ------------------------------------------------------------------------------------------
@@ -135,6 +148,8 @@ def build_inserts(
     width = len(insert.columns)
     if layout is None or len(values) != insert.row_count * width:
         return None
+    if _may_convert_float_to_text(spec, layout.columns, values):
+        return None
     operations = []
     for start in range(0, len(values), width):
         columns = layout.columns
@@ -214,6 +229,8 @@ def change_by_key(spec: TableSpec, sql: str, parameters: Row) -> BlindUpdate | B
     values = tuple(
         [None if is_null else next(remaining_parameters) for is_null in change.null_flags]
     )
+    if _may_convert_float_to_text(spec, change.positions, values):
+        return None
     numeric = [index for index, position in enumerate(change.positions) if position in spec.numeric]
     changes = tuple(zip(change.positions, with_numbers(values, numeric), strict=True))
     return BlindUpdate(spec.table, keys, changes) if changes else BlindDelete(spec.table, keys)
@@ -255,6 +272,8 @@ def _distinct_keys(spec: TableSpec, values: Row) -> tuple[Row, ...] | None:
     """Return the distinct keys, or None if the applier's row count could differ from SQLite's."""
     if spec.table.key[0] in spec.numeric:
         values = tuple(map(to_number, values))
+    elif _may_convert_float_to_text(spec, spec.table.key, values):
+        return None
     elif len(set(map(type, values))) > 1:
         return None  # In a text column, 1 and "1" identify the same row.
     keys = dict.fromkeys(values)

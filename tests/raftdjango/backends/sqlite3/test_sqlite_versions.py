@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +13,7 @@ import apsw
 import pytest
 
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
-from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, build_inserts
+from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, build_inserts, change_by_key
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.sql.values import bound_row, to_number
 from tests.support.sweeps import sweep_seeds
@@ -142,6 +143,26 @@ def test_inserted_numbers_are_the_same_on_both_versions() -> None:
             connection.execute("INSERT INTO t (id, r, d) VALUES (?, ?, ?)", row.values)
     assert shown(old.execute(ALL)) == shown(new.execute(ALL))
     old.close()
+
+
+@pytest.mark.parametrize("column", COLUMNS)
+def test_no_blind_write_leaves_it_to_the_nodes_to_convert_a_float_to_text(column: str) -> None:
+    """SQLite 3.53 converts 0.1 + 0.2 to "0.30000000000000004", and earlier versions to "0.3"."""
+    value = 0.1 + 0.2
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.execute(DDL)
+        connection.execute(
+            f'CREATE TABLE "k" ("id" {"text" if column == "c" else "real"} PRIMARY KEY)'
+        )
+        spec = read_spec(connection, "t")
+        keyed_spec = read_spec(connection, "k")
+    writes = [
+        build_inserts(spec, PlainInsert("t", ("id", column), 2, ()), (1, None, 2, value)),
+        change_by_key(spec, f'UPDATE "t" SET "{column}" = %s WHERE "t"."id" = %s', (value, 1)),
+        change_by_key(keyed_spec, 'DELETE FROM "k" WHERE "k"."id" = %s', (value,)),
+        change_where(spec, f'UPDATE "t" SET "{column}" = %s', (value,)),
+    ]
+    assert [write is not None for write in writes] == [column in NUMBERS] * len(writes)
 
 
 def test_threads_that_convert_numbers_at_once_each_get_their_own():

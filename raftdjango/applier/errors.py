@@ -50,6 +50,7 @@ _STORAGE_CODES = frozenset(
 _BUILD_SPECIFIC_MESSAGE = re.compile(
     "no such (function|collation sequence|tokenizer)|unknown (function|tokenizer|table option)"
     "|too many (SQL variables|columns|arguments|terms)|variable number must be"
+    "|cannot (add|drop|rename to|rename from) rowid alias"
     '|parser stack overflow|Expression tree is too large|Recursion limit|near ".*": syntax error',
     re.DOTALL,
 )

@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+import sqlite3
+
 import pytest
 
-from raftdjango.entries import ApplyResult, ApplyResultKind, BlindInsert, Insert, Pins, Table
+from raftdjango.applier.errors import is_deterministic
+from raftdjango.entries import (
+    REJECT_FORMAT_VERSION,
+    ApplyResult,
+    ApplyResultKind,
+    BlindInsert,
+    Insert,
+    Pins,
+    Table,
+)
 from tests.raftdjango.applier.replica import PINS, sql
 
 T = Table("t", ("id", "v"), (0,))
@@ -212,3 +223,11 @@ def test_functions_in_the_schema_still_work_for_rows(replica):
     assert node.apply(Insert(dates, (2, "no date"))).message == (
         "CHECK constraint failed: date(at) IS NOT NULL"
     )
+
+
+@pytest.mark.parametrize("action", ["add", "drop", "rename to", "rename from"])
+def test_an_error_that_only_newer_sqlite_raises_is_no_apply_result(action):
+    """SQLite 3.54 rejects these changes to a column named `oid`, and earlier versions make them."""
+    error = sqlite3.OperationalError(f"cannot {action} rowid alias: oid")
+    error.sqlite_errorcode = sqlite3.SQLITE_ERROR
+    assert not is_deterministic(error, REJECT_FORMAT_VERSION)

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 WAL_SIZE_LIMIT_BYTES = 64 * 1024 * 1024
 """Size to which SQLite truncates the write-ahead log when the log is restarted."""
+_HEADER_BYTES = 32
+_SALTS = slice(16, 24)
 
 
 def limit_wal_size(connection: sqlite3.Connection) -> None:
@@ -36,6 +38,16 @@ def size_with_wal(database: Path) -> int:
     except FileNotFoundError:
         wal_bytes = 0
     return database.stat().st_size + min(wal_bytes, WAL_SIZE_LIMIT_BYTES)
+
+
+def read_wal_salts(wal: Path) -> bytes | None:
+    """Return the bytes that change whenever SQLite restarts a log, or None if the log is empty.
+
+    See https://sqlite.org/fileformat2.html#walformat. Closing the file releases none of this
+    process's locks, because SQLite holds no locks on it.
+    """
+    with wal.open("rb", buffering=0) as file:
+        return file.read(_HEADER_BYTES)[_SALTS] or None
 
 
 def leave_wal_mode(connection: sqlite3.Connection, path: Path) -> None:

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.fileio.sqlite_wal import WAL_SIZE_LIMIT_BYTES
 from raftdjango.node.context import Component
 from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.database.long_entry import LongEntryMonitor
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_lock_holder
 from raftdjango.node.database.stale_indexes import IndexRebuilder
 from raftdjango.node.database.syncing import DatabaseSyncer
+from raftdjango.node.database.wal_truncation import WalTruncator
 from raftdjango.node.problems import ProblemKind
-from raftdjango.node.tasks import next_tick, offload, run_periodically
+from raftdjango.node.tasks import offload, run_periodically
 from raftdjango.system_tables.members import read_members
 
 if TYPE_CHECKING:
@@ -35,13 +33,6 @@ STOP_TIMEOUT_S = 5.0
 """Time allowed for the applier to finish its current batch when the database is being closed."""
 INTERRUPT_INTERVAL_S = 0.5
 """Interval between attempts to interrupt the applier once `STOP_TIMEOUT_S` has passed."""
-WAL_CHECK_INTERVAL_S = 5.0
-"""Interval between checks of the size of SQLite's write-ahead log."""
-WAL_LIFETIME_S = 3600.0
-"""Interval at which the write-ahead log is emptied, whatever its size.
-
-Until then, a deleted row can remain both in the log and in the database file.
-"""
 
 
 class LocalWriteLock(Protocol):
@@ -76,8 +67,7 @@ class LocalDatabase(Component):
         self.stale_indexes = IndexRebuilder(context, connection, applier, self.runner, loop)
         self.long_entry = LongEntryMonitor(context.name)
         self.syncer = DatabaseSyncer(context, connection, applier, self.runner)
-        self._wal = Path(f"{context.database.resolve()}-wal")
-        self._wal_emptied_at = context.now()
+        self.wal = WalTruncator(context, applier, self.runner)
         self.write_lock: LocalWriteLock | None = None
         self.is_in_use = True
         """Whether a thread may still be using the connection. Closing the connection while it is in
@@ -86,7 +76,7 @@ class LocalDatabase(Component):
 
     async def run(self) -> None:
         self.runner.start()
-        self._context.tasks.start(self._limit_wal())
+        self._context.tasks.start(self.wal.run())
         self._context.tasks.start(self.syncer.run_syncs())
         self._context.tasks.start(self.syncer.run_repairs())
         await run_periodically(1.0, self._tick)
@@ -135,26 +125,6 @@ class LocalDatabase(Component):
         if not holder:
             return ""
         return f"The database's write lock is held by {holder}."
-
-    async def _limit_wal(self) -> None:
-        """Truncate the write-ahead log whenever it is old or oversized, as after a restore.
-
-        SQLite itself would not reclaim the space until a later commit.
-        """
-        loop = asyncio.get_running_loop()
-        while True:
-            await asyncio.sleep(next_tick(loop, WAL_CHECK_INTERVAL_S) - loop.time())
-            is_old = self._context.now() - self._wal_emptied_at >= WAL_LIFETIME_S
-            with suppress(OSError):
-                if self._wal.stat().st_size > (0 if is_old else WAL_SIZE_LIMIT_BYTES):
-                    self.runner.schedule_job_if_idle(self._truncate_wal)
-
-    def _truncate_wal(self) -> None:
-        """Try to truncate the write-ahead log. This runs in the applier thread."""
-        self.applier.truncate_wal()
-        with suppress(OSError):
-            if not self._wal.stat().st_size:
-                self._wal_emptied_at = self._context.now()
 
     def _tick(self) -> None:
         current_entry = None if self.runner.is_stopped else self.applier.current

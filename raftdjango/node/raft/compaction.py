@@ -3,9 +3,10 @@
 Compaction does not create a snapshot file, because the database itself contains the effects of the
 discarded entries. An applied entry is retained as long as any of the following needs it:
 
-* This node's database, until it has been synced past the entry. SQLite's commits are not synced,
-  because they can be recovered from the log after a power failure. After a failed sync, the
-  database must first be rewritten and checked (see `node/database/syncing.py`).
+* This node's database, until the entry's changes are in the database file itself and that file has
+  been synced. SQLite's write-ahead log is not trusted with the only copy of a write (see
+  `node/database/wal_truncation.py`). After a failed sync, the database must first be rewritten and
+  checked (see `node/database/syncing.py`).
 * A member that does not have the entry in its own log. The leader tracks this and informs the other
   nodes (see `leader_info.py`). Only a limited amount of log is retained for a member that is down.
   If the member falls further behind, it downloads a snapshot (see `node/members/plans.py`).
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
 
     from raftcore import Status
     from raftcore.effects import Compact
-    from raftdjango.node.database.syncing import DatabaseSyncer
+    from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.raft.state import GroupState
     from raftdjango.wire.peer_pb2 import MemberInfo
@@ -66,14 +67,15 @@ class LogCompactor(Component):
         self,
         state: GroupState,
         raft_loop: RaftLoop,
-        syncer: DatabaseSyncer,
+        database: LocalDatabase,
         *,
         on_failure: Callable[[BaseException], None],
     ) -> None:
         store = state.opened.store
         self._state = state
         self._raft_loop = raft_loop
-        self._syncer = syncer
+        self._syncer = database.syncer
+        self._wal = database.wal
         self._on_failure = on_failure
         self._core = state.core
         self._store = store
@@ -169,15 +171,26 @@ class LogCompactor(Component):
         )
 
     def _compact_if_due(self) -> None:
-        index = self._core.applied_index
-        if self._task is not None or not self._may_compact or index <= self._synced_index:
+        applied_index = self._core.applied_index
+        if self._task is not None or not self._may_compact or not self._due_through(applied_index):
             return
+        index = min(applied_index, self._wal.checkpointed_index())
+        if through_max := self._due_through(index):
+            self._start_task(self._sync(index, through_max=through_max))
+        else:
+            self._wal.require(applied_index)
+
+    def _due_through(self, index: int) -> int:
+        """Return the last entry to discard if the database is durable up to `index`, or 0."""
+        if index <= self._synced_index:
+            return 0
         discardable_index = self._discardable_index(index)
         if self._bytes_through(discardable_index) >= LOG_COMPACT_BYTES:
-            self._start_task(self._sync(index, through_max=index))
-        elif self._store.first_index <= self.expired_index <= min(discardable_index, index - 1):
+            return index
+        if self._store.first_index <= self.expired_index <= min(discardable_index, index - 1):
             # Keep the later entries, from which a replica that was offline can still catch up.
-            self._start_task(self._sync(index, through_max=self.expired_index))
+            return self.expired_index
+        return 0
 
     def _discardable_index(self, index: int) -> int:
         # Retain one extra entry. A leader needs the term of the preceding entry to send an entry,

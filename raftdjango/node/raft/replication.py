@@ -129,7 +129,7 @@ class RaftReplication(Component):
             state, BarrierReads(state, self.proposals), self.loop, database
         )
         self.compaction: LogCompactor = LogCompactor(
-            state, self.loop, database.syncer, on_failure=self._on_log_failure
+            state, self.loop, database, on_failure=self._on_log_failure
         )
         self.leadership = LeadershipTransfer(state, self.loop, self.locks)
         database.write_lock = self.locks

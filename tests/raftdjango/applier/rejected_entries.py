@@ -32,8 +32,8 @@ SCHEMA = (
 PARENT, CHILD, SINGLE = (
     Table(name, ("id", "name", "number"), (0,)) for name in ("parent", "child", "single")
 )
-CACHE_PAGES = 10
-LARGE_ROWS = 150
+CACHE_PAGES = 30
+LARGE_ROWS = 300
 """This many rows and their index entries fill the page cache several times."""
 MISSING_PARENT = 10**9
 
@@ -44,7 +44,7 @@ class Workload:
     def __init__(self, node: Replica, seed: int) -> None:
         self._node = node
         self._random = Random(seed)
-        self._next_key = 1000
+        self._next_key = 5000
 
     def setup(self) -> list[bytes]:
         """Return the commands that create the tables. The last row of `single` is special."""
@@ -91,7 +91,7 @@ class Workload:
 
     def failing_statement(self) -> list[bytes]:
         """Update every row of `single` in one statement, which fails on the special row."""
-        change = "SET name = iif(name > '~', name, upper(name)), number = number + 1"
+        change = "SET name = iif(name > '~', name || 'x', substr(name, 3)), number = number + 1"
         return [self._node.command(ChangeWhere(SINGLE, (1, 2), change, ()))]
 
     def failing_migration(self) -> list[bytes]:

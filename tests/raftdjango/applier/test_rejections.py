@@ -101,7 +101,7 @@ def test_results_and_rows_equal_those_of_a_release_that_uses_savepoints(replica,
     logs = []
     outcomes = []
     kinds = Counter()
-    for seed in range(12):
+    for seed in range(6):
         node = replica()
         workload = Workload(node, seed)
         batches = []

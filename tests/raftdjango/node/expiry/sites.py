@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 from raftdjango.entries import ApplyResultKind, BlindDelete, BlindInsert, Table, WriteSet
 from raftdjango.node.archiving import base_backups
-from raftdjango.node.database import local
+from raftdjango.node.database import wal_truncation
 from raftdjango.node.expiry import log, unused_uploads
 from raftdjango.storage.tables import SCHEMA, UNUSED_RETENTION_S
 from tests.support.node.nodes import NODE_TIMEOUT_S, NOTES, command, insert, run_sql
@@ -27,7 +27,7 @@ def shorten_intervals(monkeypatch) -> None:
     """Simulating minutes is expensive, so let the nodes check every few seconds instead."""
     monkeypatch.setattr(log, "CHECK_INTERVAL_S", CHECK_S)
     monkeypatch.setattr(unused_uploads, "CHECK_INTERVAL_S", CHECK_S)
-    monkeypatch.setattr(local, "WAL_LIFETIME_S", CHECK_S)
+    monkeypatch.setattr(wal_truncation, "WAL_LIFETIME_S", CHECK_S)
 
 
 def keep_deleted_content_by_default(monkeypatch) -> None:

@@ -212,7 +212,7 @@ def test_entries_are_kept_for_a_member_unless_long_absent_and_far_behind(
     state.peers = Peers()
     state.now = lambda: 1000
     state.peers["n3"].known_since = 1000 - known_s
-    found = compaction.LogCompactor(state, None, None, on_failure=None)
+    found = compaction.LogCompactor(state, None, mock.Mock(), on_failure=None)
     members = (
         MemberStatus("n1", True, 100, 0),
         MemberStatus("n2", True, 95, 10),
@@ -238,7 +238,7 @@ def test_the_log_is_kept_for_a_machine_that_is_not_yet_a_learner(role, admitted_
     state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=0))
     row = SimpleNamespace(node_id="n2", role=role)
     state.roster = SimpleNamespace(rows={"n2": row}, rows_index=admitted_at)
-    compactor = compaction.LogCompactor(state, None, None, on_failure=None)
+    compactor = compaction.LogCompactor(state, None, mock.Mock(), on_failure=None)
     compactor.record_unneeded_index(50)
     status = SimpleNamespace(
         commit_index=90,

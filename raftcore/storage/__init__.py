@@ -8,6 +8,7 @@ wal                the log on disk: append, read, compact and reset
   contents         a summary of each full segment, which speeds up startup
   log_base         the small file that records where a compacted log begins
   recovery         reads the log at startup, and detects corruption
+  compacted        reads compacted entries that are still in a segment file
 memory             the log in memory
 entry_runs         argument checks that both logs share
 snapshots          the interface of a snapshot store, a store in memory, and `starting_point`

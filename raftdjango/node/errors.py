@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING
 from raftdjango.conf import raftctl
 from raftdjango.data_dir.errors import LogLost, SnapshotNeeded, StartupError
 from raftdjango.sql.integrity import corruption_clause
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 __all__ = [
+    "DatabaseBehindLog",
     "DatabaseCorrupt",
     "DatabaseIncomplete",
     "LogLost",
@@ -28,10 +30,28 @@ __all__ = [
 class DatabaseIncomplete(SnapshotNeeded):
     """Entries are missing between the database's applied index and the first entry of the log."""
 
-    def __init__(self, text: str, index_min: int) -> None:
-        super().__init__(
-            "The database is missing or predates the first entry in the log.", index_min, text
+
+class DatabaseBehindLog(DatabaseIncomplete):
+    """The database exists, so `raftctl recover` can apply the log to it across the gap."""
+
+    REMEDY = (
+        "Don't wipe this machine or set its files aside, because its log may have the only copy of "
+        f"later writes. Stop the raftnodes and run '{MANAGE} raftctl recover --dry-run', which "
+        "looks for the missing entries and tells you how to continue."
+    )
+
+    def __init__(self, database: Path, applied_index: int, first_index: int) -> None:
+        reason = (
+            f"The database {database} ends at entry {applied_index}, but the log begins at entry "
+            f"{first_index}, so the entries in between are missing."
         )
+        text = (
+            f"{reason} Either SQLite has discarded the last commits after a crash, or the file was "
+            "replaced with an older copy. If you have a newer copy, put it in place. If the "
+            "cluster has other members, add them to RAFTDJANGO['NODES'], and this node will "
+            f"download a snapshot from them. Otherwise, proceed as follows. {self.REMEDY}"
+        )
+        super().__init__(reason, first_index - 1, text)
 
 
 class MustJoin(SnapshotNeeded):

@@ -25,6 +25,7 @@ from raftdjango.node.database.healing_history import HealingHistory
 from raftdjango.node.database.installing import partial_snapshots, received_snapshot_path
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.node.errors import (
+    DatabaseBehindLog,
     DatabaseCorrupt,
     DatabaseIncomplete,
     LogLost,
@@ -273,7 +274,7 @@ class Member(LifeCycle[FetchedSnapshot]):
                 snapshot_needed, members, corruption=self._describe_corruption(snapshot_needed)
             )
             self._visible_index = watermarks.read_watermarks(context.directory).applied_index
-            remedy = _RESYNC_NOTICE
+            remedy = _resync_remedy(snapshot_needed)
         self._mark_closed(snapshot_needed.reason, remedy)
         if isinstance(snapshot_needed, DatabaseCorrupt):
             self.closed_finding = snapshot_needed.finding
@@ -387,6 +388,17 @@ class Member(LifeCycle[FetchedSnapshot]):
         if not self.app_socket.is_stopped:
             self.app_socket.stop()
             self.app_socket.start()
+
+
+def _resync_remedy(snapshot_needed: SnapshotNeeded) -> str:
+    if isinstance(snapshot_needed, DatabaseBehindLog):
+        # A bug that discards commits is likely to do so on every member.
+        return join_sentences(
+            _RESYNC_NOTICE,
+            "If every member reports this problem, proceed as follows.",
+            snapshot_needed.REMEDY,
+        )
+    return _RESYNC_NOTICE
 
 
 def _initial_join_request(node: RaftNode, context: Context) -> Join | None:

@@ -21,7 +21,7 @@ from raftdjango.data_dir.replica_marker import check_not_replica
 from raftdjango.fileio import durable
 from raftdjango.fileio.permissions import current_user_name, first_inaccessible, inaccessible_reason
 from raftdjango.node.database.quarantine import is_lost
-from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartupError
+from raftdjango.node.errors import DatabaseBehindLog, DatabaseIncomplete, LogLost, StartupError
 from raftdjango.node.link.http.address import check_address
 from raftdjango.node.link.http.tls import ServerCertificate
 from raftdjango.sql.integrity import may_be_corruption
@@ -127,20 +127,24 @@ def _check_log_position(
     stop_index = _read_stop_index(group_dir)
     if 0 < index < stop_index:
         raise StartupError(
-            f"Database file {path} has been replaced with an older copy: it is at log index "
-            f"{index}, but it was at index {stop_index} when this node stopped. To restore the "
-            f"whole cluster to that copy, run '{set_aside} --only database', start the raftnodes, "
-            f"and run '{raftctl('restore', identity.group)} FILE' with the copy's new path. If "
-            "only this machine's database was lost, omit the restore, and the node will rebuild "
-            "the database from the log or download it from another node. To apply the log to the "
-            f"copy instead, remove {group_dir / layout.STOP_INDEX}."
+            f"Database file {path} is at log index {index}, but it was at index {stop_index} when "
+            "this node stopped. Either SQLite has discarded its last commits, or the file has been "
+            "replaced with an older copy. To keep the later writes, remove "
+            f"{group_dir / layout.STOP_INDEX} and start the raftnode again, which applies the log "
+            "to the file or downloads the database from another node. To restore the whole cluster "
+            f"to an older copy instead, run '{set_aside} --only database', start the raftnodes, "
+            f"and run '{raftctl('restore', identity.group)} FILE' with the copy's new path."
         )
     index_min = log.first_index - 1
     if index < index_min:
         # The file must be replaced anyway, so the next start must not reject the replacement for
         # being older than the stop index.
         remove_stop_index(group_dir)
+        if state.cluster_id:
+            raise DatabaseBehindLog(path, index, log.first_index)
         raise DatabaseIncomplete(
+            "The database is missing or predates the first entry in the log.",
+            index_min,
             f"Database file {path} is at log index {index}, but the log begins at index "
             f"{log.first_index}, so the entries in between are missing. Replace the file with a "
             f"copy made at index {index_min} or later and restart the raftnode, which will apply "
@@ -149,7 +153,6 @@ def _check_log_position(
             f"'{raftctl('adopt', identity.group)} FILE'. If the cluster has other members, add "
             "them to RAFTDJANGO['NODES'] instead, and this node will download a snapshot from "
             "them.",
-            index_min,
         )
     if index > log.last_index and not identity.cluster_id:
         raise StartupError(

@@ -30,7 +30,7 @@ def test_older_database_file_is_rejected_and_advised_fixes_work(notes):
     shutil.copy(cluster.directory / "backup", cluster.database("n1"))
     with pytest.raises(StartupError, match=r"older copy.*raftctl restore FILE") as rejected:
         cluster.start()
-    marker = str(rejected.value).rpartition("remove ")[2].removesuffix(".")
+    marker = str(rejected.value).partition("remove ")[2].partition(" ")[0]
     # If the file is missing, it is rebuilt from the log regardless of the watermark.
     cluster.database("n1").unlink()
     cluster.start()

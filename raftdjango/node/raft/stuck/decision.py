@@ -9,6 +9,8 @@ from raftdjango.entries import MalformedCommand, Reject, decode_command
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from raftcore.storage.protocol import LogStore
     from raftcore.types import Entry
     from raftdjango.node.raft.stuck.record import Promise
@@ -46,11 +48,18 @@ def rejections_in(log: LogStore, after: int) -> dict[int, str]:
     reason_by_index: dict[int, str] = {}
     while after < log.last_index:
         entries = log.entries(after + 1, log.last_index, APPLY_BATCH_BYTES_MAX)
-        for entry in entries:
-            reject = _valid_reject(entry)
-            if reject is not None:
-                reason_by_index.setdefault(reject.index, reject.reason)
+        reason_by_index = rejections_among(entries) | reason_by_index
         after = entries[-1].index
+    return reason_by_index
+
+
+def rejections_among(entries: Iterable[Entry]) -> dict[int, str]:
+    """Return the reason for each index that these entries reject. The first reason counts."""
+    reason_by_index: dict[int, str] = {}
+    for entry in entries:
+        reject = _valid_reject(entry)
+        if reject is not None:
+            reason_by_index.setdefault(reject.index, reject.reason)
     return reason_by_index
 
 

@@ -6,21 +6,18 @@ import os
 import shutil
 from contextlib import closing
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.data_dir import layout
 from raftdjango.node.errors import StartupError
-from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover as recovering
-from raftdjango.ops.subcommands.repairs import Recover
-from tests.raftdjango.ops.repair.recovery import recover
+from tests.raftdjango.ops.repair.recovery import recover, run_subcommand
 from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP
-from tests.support.node.notes import ENOUGH, Notes, await_compaction, log_directory
+from tests.support.node.notes import Notes, log_directory
 from tests.support.simulated_nodes.commands import run_command
 
 pytestmark = pytest.mark.extended
@@ -115,30 +112,6 @@ def test_recover_keeps_entries_that_are_only_in_the_log(cluster, notes):
     assert set(found.other_members) == {"n2", "n3"}
     assert (recover(cluster, "n1") / "log").is_dir()
     assert_cluster_resumes(notes)
-
-
-@pytest.mark.usefixtures("small_logs")
-def test_recover_rejects_a_database_that_ends_before_the_log_begins(cluster):
-    cluster.stop("n2")
-    disk_faults.checkpoint(cluster.database("n2"))
-    outdated = cluster.database("n2").read_bytes()
-    cluster.start("n2")
-    Notes(cluster, "n1").write(ENOUGH)
-    await_compaction(cluster, "n1")
-    cluster.kill()
-    cluster.lose_database("n1")
-    cluster.database("n1").write_bytes(outdated)
-    with pytest.raises(OperationAborted, match="the entries in between are missing"):
-        recover(cluster, "n1")
-    assert cluster.database("n1").read_bytes() == outdated
-
-
-def run_subcommand(cluster, **options):
-    """Run `raftctl recover` on n1, and return its dialog."""
-    dialog = mock.MagicMock(Dialog)
-    with mock.patch.object(recovering, "_is_raftnode_running", return_value=False):
-        run_command(cluster["n1"], Recover(GROUP, dialog, **options).run)
-    return dialog
 
 
 def test_dry_run_predicts_the_recovery_and_changes_no_file(cluster, notes):

@@ -158,12 +158,7 @@ class SkipReport:
             self.tables_by_failed_index[entry.index] = table_names(command)
             return
         self.applied_count += 1
-        if has_operation(write_set, BlindInsert):
-            self.tables_with_new_keys.update(
-                operation.table.name
-                for operation in write_set.operations
-                if isinstance(operation, BlindInsert) and operation.without_key
-            )
+        self.tables_with_new_keys |= _tables_with_new_keys(write_set)
 
     def describe(self, database: Path) -> str:
         lines = [
@@ -184,6 +179,16 @@ class SkipReport:
             )
             lines.append(format_list(tables, limit=len(tables)))
         return "\n".join(lines)
+
+
+def _tables_with_new_keys(write_set: WriteSet) -> set[str]:
+    if not has_operation(write_set, BlindInsert):  # This avoids decoding a large entry.
+        return set()
+    return {
+        operation.table.name
+        for operation in write_set.operations
+        if isinstance(operation, BlindInsert) and operation.without_key
+    }
 
 
 def apply_across_gap(

@@ -36,7 +36,6 @@ from raftdjango.node.database.long_entry import table_names
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, APPLY_BATCH_ENTRIES_MAX
 from raftdjango.node.problems import with_reason
 from raftdjango.node.raft.stuck.decision import rejections_among
-from raftdjango.ops.backups.replay import batches
 from raftdjango.ops.text.lists import format_list
 from raftdjango.system_tables.schema import STATE
 
@@ -213,13 +212,10 @@ def apply_across_gap(
 
 
 def _apply_archived(timeline: Timeline, indexes: range, applier: Applier) -> None:
-    for batch in batches(timeline.entries(indexes[0], indexes[-1]), APPLY_BATCH_ENTRIES_MAX):
-        for entry in batch:
-            if entry.rejection:
-                applier.gate.reject(entry.index, entry.rejection)
-        applier.apply_batch(
-            [LogEntry(entry.index, entry.term, entry.cluster_ms, entry.command) for entry in batch]
-        )
+    for entry in timeline.entries(indexes[0], indexes[-1]):
+        if entry.rejection:
+            applier.gate.reject(entry.index, entry.rejection)
+        applier.apply_batch([LogEntry(entry.index, entry.term, entry.cluster_ms, entry.command)])
 
 
 def _skip(connection: sqlite3.Connection, applier: Applier, last_index: int) -> None:

@@ -45,6 +45,11 @@ class TransactionConflict(ReplicationError):
     Nothing was written, so the transaction can be retried, unless its code has other side effects.
     """
 
+    _was_slow = False
+    """Whether the statements took so long that another attempt must keep the write lock."""
+    _exceeded_hold_limit = False
+    """Whether a statement needed the write lock for longer than the mode allows."""
+
     def __init__(
         self,
         message: str,

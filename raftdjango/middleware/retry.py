@@ -24,7 +24,7 @@ from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.decorators import retry_override
 from raftdjango.middleware.saved_request import SavedRequest
-from raftdjango.transaction.retry import immediate_mode, wait_before_retry
+from raftdjango.transaction.retry import RetryPolicy
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,27 +60,21 @@ class RetryMiddleware(Middleware):
         """Run the view, and run it again whenever `process_exception()` requests a retry."""
         if self._async:
             return self._call_async(request)
-        state = RetryState(request)
+        state = RetryState(request, RetryPolicy(self.attempts, self.exclusive_after))
         while True:
             self._prepare_attempt(state)
-            with (
-                immediate_mode(None, when=state.attempt > self.exclusive_after),
-                recording() as state.writes,
-            ):
+            with state.policy.transaction_mode(None), recording() as state.writes:
                 response = self.get_response(request)
             if state.conflict is None:
                 return response
 
     async def _call_async(self, request: HttpRequest) -> HttpResponseBase:
-        state = RetryState(request)
+        state = RetryState(request, RetryPolicy(self.attempts, self.exclusive_after))
         while True:
             # `sync_to_async()` uses the thread that runs synchronous views and the queries of async
             # views, so this call shares the view's database connection.
             await sync_to_async(self._prepare_attempt)(state)
-            with (
-                immediate_mode(None, when=state.attempt > self.exclusive_after),
-                recording() as state.writes,
-            ):
+            with state.policy.transaction_mode(None), recording() as state.writes:
                 response: HttpResponseBase = await self.get_response(request)
             if state.conflict is None:
                 return response
@@ -108,7 +102,7 @@ class RetryMiddleware(Middleware):
             error.add_note(PARTLY_COMMITTED_NOTE)
         if (
             not state.may_retry
-            or state.attempt >= self.attempts
+            or not state.policy.allows_retry(error)
             or state.writes.may_have_written
             or not _can_reread_body(state)
         ):
@@ -127,7 +121,7 @@ class RetryMiddleware(Middleware):
             logger.info(
                 "Retrying the view for %s after a conflict: %s", state.request.path, state.conflict
             )
-            wait_before_retry(connection, state.conflict, state.attempt)
+            state.policy.prepare_retry(connection, state.conflict)
             state.saved_request.restore()
         state.next_attempt()
 
@@ -135,9 +129,9 @@ class RetryMiddleware(Middleware):
 class RetryState:
     """The retry state of a request. The constructor attaches the instance to the request."""
 
-    def __init__(self, request: HttpRequest) -> None:
+    def __init__(self, request: HttpRequest, policy: RetryPolicy) -> None:
         self.request = request
-        self.attempt = 0
+        self.policy = policy
         self.may_retry = False
         self.conflict: TransactionConflict | None = None
         self.writes = WriteTracker()
@@ -145,7 +139,6 @@ class RetryState:
         self.saved_request = SavedRequest(request)
 
     def next_attempt(self) -> None:
-        self.attempt += 1
         self.conflict = None
         self.may_retry = False
 

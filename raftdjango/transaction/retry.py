@@ -67,8 +67,9 @@ def atomic_retry(
     `attempts` is the maximum number of attempts, including the first. If the last attempt also
     conflicts, the exception is re-raised. After `exclusive_after` conflicts, the transaction runs
     in IMMEDIATE mode so that other transactions must wait for it. Pass 0 to use that mode from the
-    first attempt, or None to never switch to it. `durable` has the same meaning as in `atomic()`.
-    If `serializable` is true, `serializable()` is used instead of `atomic()`.
+    first attempt, or None to never switch to it. A transaction with slow statements switches after
+    its first conflict. `durable` has the same meaning as in `atomic()`. If `serializable` is true,
+    `serializable()` is used instead of `atomic()`.
 
     The function must not be called inside another `atomic()` block on the same database, because
     only a complete transaction can be retried.
@@ -98,7 +99,7 @@ class Retry:
             raise ValueError(f"atomic_retry requires at least one attempt, but got {attempts}.")
         self.using = using or DEFAULT_DB_ALIAS
         self.attempts = attempts
-        self.exclusive_after = attempts if exclusive_after is None else exclusive_after
+        self.exclusive_after = exclusive_after
         self.durable = durable
         self.serializable = serializable
 
@@ -126,12 +127,10 @@ class Retry:
         connection = connections[self.using]
         _check_outermost(function, connection)
         committed: list[bool] = []
-        for attempt in range(1, self.attempts + 1):
+        policy = RetryPolicy(self.attempts, self.exclusive_after)
+        while True:
             try:
-                with (
-                    immediate_mode(self.using, when=attempt > self.exclusive_after),
-                    self._atomic(),
-                ):
+                with policy.transaction_mode(self.using), self._atomic():
                     _track_commit(connection, committed)
                     result = function(*args, **kwargs)
                     if inspect.isawaitable(result):
@@ -141,25 +140,54 @@ class Retry:
                     # The conflict came from an `on_commit()` hook. The transaction itself has
                     # committed and must not be repeated.
                     raise
-                if attempt == self.attempts:
-                    conflict.add_note(f"atomic_retry gave up after {attempt} attempts.")
+                if not policy.allows_retry(conflict):
+                    conflict.add_note(f"atomic_retry gave up after {policy.attempt} attempts.")
                     raise
-                wait_before_retry(connection, conflict, attempt)
+                policy.prepare_retry(connection, conflict)
             else:
                 return result
-        raise AssertionError("unreachable")  # pragma: no cover
 
     def _atomic(self) -> AbstractContextManager[object]:
         atomic = serializable if self.serializable else transaction.atomic
         return atomic(using=self.using, durable=self.durable)
 
 
-def immediate_mode(alias: str | None, *, when: bool) -> AbstractContextManager[None]:
-    """Return a context manager that runs transactions in IMMEDIATE mode if `when` is true."""
-    if not when:
-        return nullcontext()
-    current_mode = modes.current_override(alias) or modes.Mode()
-    return modes.override(current_mode._replace(name=modes.IMMEDIATE), alias)
+class RetryPolicy:
+    """Decides whether a call is retried after a conflict, and in which transaction mode.
+
+    The first retries keep their mode, because most conflicts are chance collisions. A transaction
+    with slow statements would instead yield and conflict again, and each of its replays would block
+    all other writers. Its next attempt therefore runs in IMMEDIATE mode.
+    """
+
+    def __init__(self, attempts: int, exclusive_after: int | None) -> None:
+        self._attempts = attempts
+        self._exclusive_after = exclusive_after
+        self._was_slow = False
+        self.attempt = 1
+        """The number of the current attempt."""
+
+    def transaction_mode(self, alias: str | None) -> AbstractContextManager[None]:
+        """Return a context manager that sets the mode of the current attempt's transactions."""
+        if self._exclusive_after is None:
+            return nullcontext()
+        if self.attempt <= self._exclusive_after and not self._was_slow:
+            return nullcontext()
+        current_mode = modes.current_override(alias) or modes.Mode()
+        return modes.override(current_mode._replace(name=modes.IMMEDIATE), alias)
+
+    def allows_retry(self, conflict: TransactionConflict) -> bool:
+        """Return whether another attempt is allowed and has a chance of success."""
+        is_hopeless = self._was_slow and conflict._exceeded_hold_limit
+        return self.attempt < self._attempts and not is_hopeless
+
+    def prepare_retry(
+        self, connection: BaseDatabaseWrapper | None, conflict: TransactionConflict
+    ) -> None:
+        """Wait until the next attempt may begin. See `wait_before_retry`."""
+        wait_before_retry(connection, conflict, self.attempt)
+        self._was_slow |= conflict._was_slow
+        self.attempt += 1
 
 
 def _track_commit(connection: BaseDatabaseWrapper, committed: list[bool]) -> None:

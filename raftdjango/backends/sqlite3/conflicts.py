@@ -44,10 +44,16 @@ KEEP_LOCK_ADVICE = (
     "unless this transaction is idle for longer than OPTIONS['timeout']."
 )
 KEPT_LOCK_ADVICE = (
-    "This transaction ran without the write lock despite KEEP_LOCK, because it was idle or ran a "
-    "query for longer than OPTIONS['timeout'], was busy for longer than 30 s, or had to wait for "
-    "row locks or for another database. Read contended rows with select_for_update() before any "
-    "other query reads them."
+    "This transaction ran without the write lock despite KEEP_LOCK, because it was idle for longer "
+    "than OPTIONS['timeout'], was busy for longer than 30 s, or had to wait for row locks or for "
+    "another database. Read contended rows with select_for_update() before any other query reads "
+    "them."
+)
+LONG_QUERY_ADVICE = (
+    "This transaction released the write lock because a query ran for longer than "
+    "OPTIONS['timeout']. To make other transactions wait instead, begin it inside "
+    'raftdjango.transaction.transaction_mode("IMMEDIATE"). If the result may be slightly out of '
+    "date, run the query before the transaction."
 )
 MISSED_ROW_LOCK_ADVICE = (
     "yield_lock() found that another transaction had locked this transaction's rows. If many "
@@ -58,7 +64,8 @@ ADVICE_BY_YIELD = {
         "This transaction called yield_lock(). To keep other transactions from changing the rows "
         "that it reads, read them with select_for_update() before that call. A plain write waits "
         "for a locked row only for COMMIT_TIMEOUT_S, so use select_for_update() in the other "
-        "transactions too. Row locks are lost if the process is paused or the local raftnode stops."
+        "transactions too. Row locks are lost if the process is paused or the local raftnode is "
+        "unavailable for eight seconds."
     ),
     VoluntaryYield.WAITING: (
         "This transaction released the write lock while it waited for another process, for example "
@@ -79,21 +86,30 @@ def add_advice(conflict: TransactionConflict, state: TransactionState, log_index
     conflict.args = (f"{conflict} {RETRY_ADVICE} {_advice(state)}",)
     conflict.log_index = log_index
     conflict.stale_read = True
+    # The mode has no influence on a yield that the transaction itself has caused.
+    conflict._was_slow = state.is_slow and state.voluntary_yield is None
 
 
 def _advice(state: TransactionState) -> str:
-    mode = state.mode
     if state.had_outage:
         return OUTAGE_ADVICE
     if state.voluntary_yield is not None:
         return ADVICE_BY_YIELD[state.voluntary_yield]
     if state.missed_row_lock:
         return MISSED_ROW_LOCK_ADVICE
+    if state.has_yielded_in_query:
+        return LONG_QUERY_ADVICE
+    return _advice_for_mode(state)
+
+
+def _advice_for_mode(state: TransactionState) -> str:
+    mode = state.mode
     if mode.name == IMMEDIATE:
         return YIELDED_ADVICE
     if mode.keeps_lock:
         return KEPT_LOCK_ADVICE
-    if mode.name is None and keep_lock_applies():
+    # A long query would yield despite KEEP_LOCK.
+    if mode.name is None and keep_lock_applies() and not state.is_slow:
         return KEEP_LOCK_ADVICE
     return USE_IMMEDIATE_ADVICE
 
@@ -170,11 +186,14 @@ def key_already_used(table: str) -> TransactionConflict:
 
 def held_too_long(limit_s: float) -> TransactionConflict:
     """Return the conflict for a statement that cannot finish within the lock's time limit."""
-    return TransactionConflict(
+    conflict = TransactionConflict(
         f"This transaction needs to hold the write lock for more than {limit_s:g} s while other "
         "transactions are waiting. Nothing was written. Split the work into smaller "
         'transactions, or use raftdjango.transaction.transaction_mode("IMMEDIATE").'
     )
+    conflict._was_slow = True
+    conflict._exceeded_hold_limit = True
+    return conflict
 
 
 def local_file_locked(waited_s: float) -> TransactionConflict:

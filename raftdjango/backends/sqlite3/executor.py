@@ -131,6 +131,7 @@ class Executor:
 
     def _try_execute_locally(self, statement: UserStatement) -> bool:
         """Run a statement. Return False if it was interrupted to yield the write lock."""
+        started_at = time.monotonic()
         try:
             self._execute_and_time(statement)
         except Interrupted:
@@ -140,6 +141,8 @@ class Executor:
             if not isinstance(error, ReplicationError):
                 self.record(statement, error)
             raise
+        finally:
+            self.state.record_statement_time(time.monotonic() - started_at)
         return True
 
     def _execute_and_time(self, statement: UserStatement) -> None:
@@ -154,6 +157,7 @@ class Executor:
         finally:
             hold.finish_query()
         if hold.has_yielded_in_query:
+            self.state.record_yield_in_query()
             self.yield_lock()
 
     def _may_yield_during(self, statement: UserStatement) -> bool:

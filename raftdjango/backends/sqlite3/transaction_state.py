@@ -40,7 +40,7 @@ from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE, SIDE_EFFECT_A
 from raftdjango.backends.sqlite3.history import StatementHistory
 from raftdjango.backends.sqlite3.keys import KeyTracker
 from raftdjango.backends.sqlite3.local_transaction import LocalState
-from raftdjango.backends.sqlite3.modes import DEFERRED, Mode
+from raftdjango.backends.sqlite3.modes import DEFERRED, READER_HOLD_LIMIT_S, Mode
 from raftdjango.client import own_writes
 from raftdjango.sql.classify import StatementKind
 
@@ -124,6 +124,10 @@ class TransactionState:
         """Whether `yield_lock()` has found one of the transaction's rows locked by another."""
         self.may_have_side_effects = False
         """Whether the transaction has yielded or paused, as it does for a payment."""
+        self.statements_s = 0.0
+        """Total time that SQLite has spent on the statements, excluding replays."""
+        self.has_yielded_in_query = False
+        """Whether the transaction has released the write lock because of a long query."""
         self.was_sent_in_chunks = False
         self.sqlite_lock_wait_s = 0.0
         """Total time spent waiting for another connection to release SQLite's own write lock."""
@@ -266,6 +270,19 @@ class TransactionState:
     def record_voluntary_yield(self, reason: VoluntaryYield) -> None:
         """Record that the transaction has released the write lock of its own accord."""
         self.voluntary_yield = reason
+
+    def record_statement_time(self, seconds: float) -> None:
+        """Record how long the first execution of a statement took."""
+        self.statements_s += seconds
+
+    def record_yield_in_query(self) -> None:
+        """Record that a long query has cost the write lock, so that a conflict can say so."""
+        self.has_yielded_in_query = True
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the statements take too long to keep the write lock in a default mode."""
+        return self.has_yielded_in_query or self.statements_s >= READER_HOLD_LIMIT_S
 
     def record_missed_row_lock(self) -> None:
         """Record that a row lock was not held, so that a conflict can name the cause."""

@@ -9,11 +9,14 @@ from unittest import mock
 import pytest
 from django.db import connection, transaction
 from django.db.models import Func, IntegerField
+from django.http import HttpResponse
+from django.test import RequestFactory
 
-from raftdjango.backends.sqlite3 import history
+from raftdjango.backends.sqlite3 import conflicts, history, transaction_state
 from raftdjango.exceptions import TransactionConflict
-from raftdjango.transaction import transaction_mode
-from tests.support.backend.block_support import create, has_lock, keeper, names
+from raftdjango.middleware import RetryMiddleware
+from raftdjango.transaction import atomic_retry, transaction_mode
+from tests.support.backend.block_support import create, has_lock, keeper, meanwhile, names
 from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Account, Tag
 from tests.support.waiting import wait_until
@@ -91,10 +94,75 @@ def test_later_write_replays_the_query_which_then_keeps_the_lock(query):
 
 
 def test_later_write_conflicts_if_a_result_has_changed(query):
-    with pytest.raises(TransactionConflict, match="ran a query for longer"), transaction.atomic():
-        Tag.objects.count()
-        query.run()
-        create("bob")
+    with pytest.raises(TransactionConflict, match=r'query ran for longer.*mode\("IMMEDIATE"\)'):
+        transaction.atomic(count_and_save)(query)
+    with transaction_mode("IMMEDIATE"):
+        transaction.atomic(count_and_save)(query)
+    assert names() == ["ada", "counted 1"]
+
+
+def count_and_save(query: SlowQuery) -> None:
+    count = Tag.objects.count()
+    query.run()
+    create(f"counted {count}")
+
+
+def retry_as_view(function) -> None:
+    def get_response(request):
+        middleware.process_view(request, function, (), {})
+        try:
+            transaction.atomic(function)()
+        except TransactionConflict as conflict:
+            if (response := middleware.process_exception(request, conflict)) is None:
+                raise
+            return response
+        return HttpResponse()
+
+    middleware = RetryMiddleware(get_response)
+    middleware(RequestFactory().put("/"))
+
+
+RETRIES = {
+    "atomic_retry": lambda function: atomic_retry(function)(),
+    "few attempts": lambda function: atomic_retry(attempts=2)(function)(),
+    "serializable": lambda function: atomic_retry(serializable=True)(function)(),
+    "middleware": retry_as_view,
+}
+
+
+@pytest.mark.parametrize("name", RETRIES)
+def test_second_attempt_keeps_the_lock_during_a_long_query(query, name):
+    RETRIES[name](lambda: count_and_save(query))
+    assert (query.let_writer_pass, names()) == ([True, False], ["ada", "counted 1"])
+
+
+def test_retries_keep_their_mode_if_that_is_requested(query):
+    with pytest.raises(TransactionConflict):
+        atomic_retry(attempts=3, exclusive_after=None)(count_and_save)(query)
+    assert query.let_writer_pass == [True] * 3
+
+
+@pytest.mark.parametrize(("limit_s", "attempt_count"), [(0, 2), (600, 6)], ids=["slow", "quick"])
+def test_slow_statements_need_two_attempts_without_keep_lock(monkeypatch, limit_s, attempt_count):
+    monkeypatch.setattr(transaction_state, "READER_HOLD_LIMIT_S", limit_s)
+    attempts = []
+
+    @atomic_retry
+    def count_and_save():
+        attempts.append(Tag.objects.count())
+        if not connection.replication.transaction.state.mode.is_firm:
+            meanwhile(lambda: Tag.objects.create(slug=str(len(attempts))))
+        create("counted")
+
+    count_and_save()
+    assert len(attempts) == attempt_count
+
+
+def test_statement_that_exceeds_the_hold_limit_is_tried_only_twice():
+    function = mock.Mock(side_effect=conflicts.held_too_long(30), __name__="function")
+    with pytest.raises(TransactionConflict, match="IMMEDIATE"):
+        atomic_retry(function)()
+    assert function.call_count == 2
 
 
 def test_query_within_the_timeout_keeps_the_lock(query):

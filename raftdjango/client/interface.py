@@ -126,6 +126,13 @@ class NodeClient(Protocol):
         `waits_for_rows` tells waiters that the holder is waiting for rows in another database.
         """
 
+    def restore_rows(self, token: bytes, rows: bytes, *, previous_token: bytes = b"") -> LockState:
+        """Tell the raftnode of row locks that it does not know the transaction to hold.
+
+        `previous_token` is the token under which the rows were locked, if its proposal has
+        conflicted. The response has `denied` set if the locks have already ended.
+        """
+
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         """Release a transaction's locks, unless its proposal has already released them."""
 

@@ -3,6 +3,9 @@
 Each client has one blocking connection. If the connection is lost, the client reconnects and
 resends its request with the same proposal id until the deadline. After the deadline, it raises
 `CommitUncertain` if a raftnode may have accepted the proposal, and `ClusterUnavailable` otherwise.
+
+A raftnode takes the end of a connection for the end of its transactions. While a transaction holds
+row locks, the client therefore keeps a failed connection open, although it no longer uses it.
 """
 
 from __future__ import annotations
@@ -71,7 +74,7 @@ RESPONSE_GRACE_S = 1.0
 UNLOCK_TIMEOUT_S = 0.001
 """Timeout for releasing locks.
 
-There is no need to wait for a stopped raftnode, because it has already lost its locks.
+There is no need to wait for a stopped raftnode, because its locks expire.
 """
 STARTS_MAX = 3
 """Maximum number of times that one request may start a raftnode.
@@ -149,6 +152,10 @@ class SocketClient:
         self._pool_key = (self._directory, self._group, str(self._database)) if pooled else None
         self._locking_tokens: set[bytes] = set()
         """The transactions that may hold locks. `close` releases their locks by disconnecting."""
+        self._row_tokens: set[bytes] = set()
+        """The subset of `_locking_tokens` that has been granted row locks."""
+        self._failed_streams: list[Stream] = []
+        """The unusable connections that stay open until `_row_tokens` is empty."""
         self._queued_lock_events: deque[application_pb2.LockEvent] = deque(maxlen=QUEUED_EVENTS_MAX)
         self._lock = threading.RLock()
         self._is_busy = False
@@ -200,13 +207,15 @@ class SocketClient:
         propose.command = command
         propose.fail_if_locked = fail_if_locked
         propose.wait_while_applying = wait_while_applying
+        propose.holds_rows = proposal_id in self._row_tokens
         try:
             response = self._request(request, timeout_s)
         except UnknownOutcome as error:
             raise self._uncertain_error(proposal_id, command, error) from error
-        self._locking_tokens.discard(proposal_id)
         outcome = response.outcome
         result = decode_apply_result(outcome.apply_result)
+        if result.kind is ApplyResultKind.APPLIED or not propose.holds_rows:
+            self._forget_locks(proposal_id)
         if result.kind is ApplyResultKind.EXPIRED:
             if response.cluster_time_ms > decode_command(command).expires_at_ms + OUTCOME_GRACE_MS:
                 # An earlier attempt may have been applied, and its outcome may have been pruned.
@@ -262,8 +271,13 @@ class SocketClient:
         self, request: application_pb2.LockRequest, *, timeout_s: float
     ) -> application_pb2.LockState:
         """See `NodeClient.lock`."""
-        self._locking_tokens.add(request.proposal_id)
-        return self._read_only_request(application_pb2.Request(lock=request), timeout_s).lock_state
+        token = request.proposal_id
+        self._locking_tokens.add(token)
+        request.holds_rows = token in self._row_tokens
+        state = self._read_only_request(application_pb2.Request(lock=request), timeout_s).lock_state
+        if state.granted and request.rows:
+            self._row_tokens.add(token)
+        return state
 
     def keep_alive(
         self, token: bytes, *, waits_for_rows: bool = False
@@ -274,17 +288,42 @@ class SocketClient:
         request.keep_lock.waits_for_rows = waits_for_rows
         return self._read_only_request(request, RESPONSE_GRACE_S).lock_state
 
+    def restore_rows(
+        self, token: bytes, rows: bytes, *, previous_token: bytes = b""
+    ) -> application_pb2.LockState:
+        """See `NodeClient.restore_rows`."""
+        keep_lock = application_pb2.KeepLock(
+            proposal_id=token, rows=rows, previous_proposal_id=previous_token
+        )
+        request = application_pb2.Request(keep_lock=keep_lock)
+        state = self._read_only_request(request, RESPONSE_GRACE_S).lock_state
+        if state.row_grant_count and previous_token in self._row_tokens:
+            self._locking_tokens.add(token)
+            self._row_tokens.add(token)
+            self._forget_locks(previous_token)
+        return state
+
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         """See `NodeClient.unlock`."""
         request = application_pb2.Request()
         request.unlock.proposal_id = token
         request.unlock.keep_rows = keep_rows
-        # If the connection is closed, the node has already released the locks.
-        if self._stream is not None:
+        # If the connection is closed, the node has already released the write lock.
+        if self._stream is not None or token in self._row_tokens:
             with suppress(OperationalError):
                 self._read_only_request(request, UNLOCK_TIMEOUT_S)
         if not keep_rows:
-            self._locking_tokens.discard(token)
+            self._forget_locks(token)
+
+    def _forget_locks(self, token: bytes) -> None:
+        self._locking_tokens.discard(token)
+        self._row_tokens.discard(token)
+        if not self._row_tokens:
+            self._close_failed_streams()
+
+    def _close_failed_streams(self) -> None:
+        while self._failed_streams:
+            self._failed_streams.pop().close()
 
     def queue_lock_event(self, event: application_pb2.LockEvent) -> None:
         """See `NodeClient.queue_lock_event`."""
@@ -322,6 +361,8 @@ class SocketClient:
             stream = self._stream
             if stream is None or self._pool_key is None or self._locking_tokens or self._is_busy:
                 self._locking_tokens.clear()
+                self._row_tokens.clear()
+                self._close_failed_streams()
                 self._disconnect()
                 return
             self._stream = None
@@ -620,9 +661,14 @@ class SocketClient:
         )
 
     def _disconnect(self) -> None:
-        if self._stream is not None:
-            self._stream.close()
-            self._stream = None
+        stream = self._stream
+        if stream is None:
+            return
+        if self._row_tokens and stream.belongs_to_this_process:
+            self._failed_streams.append(stream)
+        else:
+            stream.close()
+        self._stream = None
 
     def _uncertain_error(
         self, proposal_id: bytes, command: bytes, cause: UnknownOutcome

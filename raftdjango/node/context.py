@@ -44,6 +44,9 @@ OUTAGE_ELECTION_TIMEOUTS = 4
 class Process:
     """The state that all groups of a raftnode share."""
 
+    is_on_demand = False
+    """Whether an application process has started this raftnode because none was running."""
+
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.id = os.urandom(16).hex()

@@ -62,6 +62,7 @@ logger = logging.getLogger("raftdjango.node")
 class OnDemandNode(RaftNode):
     """The raftnode of a single-member cluster, which runs only while it is in use."""
 
+    is_on_demand = True
     stops_on_demand_node = False
 
     def __init__(

@@ -50,6 +50,7 @@ from raftdjango.testing.testcase import (
     RouterUnderTest,
     in_test_case,
 )
+from raftdjango.wire.application_pb2 import KeepLock
 from raftdjango.wire.status import MemberState, healthy_status, unreported_row
 
 if TYPE_CHECKING:
@@ -404,6 +405,10 @@ class InProcessClient:
 
     def keep_alive(self, token: bytes, *, waits_for_rows: bool = False) -> LockState:
         return self.cluster.leader.keep_alive(token, waits_for_rows=waits_for_rows)
+
+    def restore_rows(self, token: bytes, rows: bytes, *, previous_token: bytes = b"") -> LockState:
+        params = KeepLock(proposal_id=token, rows=rows, previous_proposal_id=previous_token)
+        return self.cluster.leader.restore_rows(params)
 
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         leader = self.cluster.leader

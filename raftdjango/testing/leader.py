@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.client import Outcome
-    from raftdjango.wire.application_pb2 import LockRequest, LockState
+    from raftdjango.wire.application_pb2 import KeepLock, LockRequest, LockState
     from raftdjango.wire.peer_pb2 import LockMessage
 
 SWEEP_INTERVAL_S = 0.02
@@ -40,6 +40,7 @@ class InProcessLeader:
     """Orders the proposals of all threads and grants their locks. Implements `LocksHost`."""
 
     node_id = "test"
+    voters = ()
     has_caught_up = True
 
     def __init__(self, apply: Callable[[bytes], Outcome]) -> None:
@@ -102,6 +103,11 @@ class InProcessLeader:
         """Report whether the transaction still holds the write lock and whether others need it."""
         with self._state_changed:
             return self.locks.keep_alive(token, waits_for_rows=waits_for_rows)
+
+    def restore_rows(self, params: KeepLock) -> LockState:
+        """Record row locks again, unless they have ended."""
+        with self._state_changed:
+            return self.locks.restore_rows(params)
 
     def unlock(self, token: bytes, *, keep_rows: bool) -> None:
         """Release a transaction's write lock and, unless `keep_rows` is true, its row locks."""

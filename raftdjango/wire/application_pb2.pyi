@@ -94,16 +94,18 @@ class Hello(_message.Message):
     def __init__(self, version: _Optional[int] = ..., group: _Optional[str] = ..., database: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., release: _Optional[str] = ...) -> None: ...
 
 class Propose(_message.Message):
-    __slots__ = ("proposal_id", "command", "fail_if_locked", "wait_while_applying")
+    __slots__ = ("proposal_id", "command", "fail_if_locked", "wait_while_applying", "holds_rows")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
     FAIL_IF_LOCKED_FIELD_NUMBER: _ClassVar[int]
     WAIT_WHILE_APPLYING_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_ROWS_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     command: bytes
     fail_if_locked: bool
     wait_while_applying: bool
-    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ..., fail_if_locked: bool = ..., wait_while_applying: bool = ...) -> None: ...
+    holds_rows: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ..., fail_if_locked: bool = ..., wait_while_applying: bool = ..., holds_rows: bool = ...) -> None: ...
 
 class Refresh(_message.Message):
     __slots__ = ("by_entry",)
@@ -122,7 +124,7 @@ class GetStatus(_message.Message):
     def __init__(self, activity: bool = ..., of_member: bool = ..., readiness: bool = ...) -> None: ...
 
 class LockRequest(_message.Message):
-    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock", "yields_promptly", "holds_yielded_rows", "queued_ms", "sleeper_count", "holds_other_locks", "holds_later_rows")
+    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock", "yields_promptly", "holds_yielded_rows", "queued_ms", "sleeper_count", "holds_other_locks", "holds_later_rows", "holds_rows")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -140,6 +142,7 @@ class LockRequest(_message.Message):
     SLEEPER_COUNT_FIELD_NUMBER: _ClassVar[int]
     HOLDS_OTHER_LOCKS_FIELD_NUMBER: _ClassVar[int]
     HOLDS_LATER_ROWS_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_ROWS_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     hold_limit_ms: int
     rows: bytes
@@ -157,7 +160,8 @@ class LockRequest(_message.Message):
     sleeper_count: int
     holds_other_locks: bool
     holds_later_rows: bool
-    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., holds_yielded_rows: bool = ..., queued_ms: _Optional[int] = ..., sleeper_count: _Optional[int] = ..., holds_other_locks: bool = ..., holds_later_rows: bool = ...) -> None: ...
+    holds_rows: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., holds_yielded_rows: bool = ..., queued_ms: _Optional[int] = ..., sleeper_count: _Optional[int] = ..., holds_other_locks: bool = ..., holds_later_rows: bool = ..., holds_rows: bool = ...) -> None: ...
 
 class Unlock(_message.Message):
     __slots__ = ("proposal_id", "keep_rows")
@@ -168,14 +172,18 @@ class Unlock(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ..., keep_rows: bool = ...) -> None: ...
 
 class KeepLock(_message.Message):
-    __slots__ = ("proposal_id", "release_after", "waits_for_rows")
+    __slots__ = ("proposal_id", "release_after", "waits_for_rows", "rows", "previous_proposal_id")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     RELEASE_AFTER_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_ROWS_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     release_after: _containers.RepeatedScalarFieldContainer[bytes]
     waits_for_rows: bool
-    def __init__(self, proposal_id: _Optional[bytes] = ..., release_after: _Optional[_Iterable[bytes]] = ..., waits_for_rows: bool = ...) -> None: ...
+    rows: bytes
+    previous_proposal_id: bytes
+    def __init__(self, proposal_id: _Optional[bytes] = ..., release_after: _Optional[_Iterable[bytes]] = ..., waits_for_rows: bool = ..., rows: _Optional[bytes] = ..., previous_proposal_id: _Optional[bytes] = ...) -> None: ...
 
 class WaitForChanges(_message.Message):
     __slots__ = ("tables",)

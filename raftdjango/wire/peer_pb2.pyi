@@ -244,7 +244,7 @@ class ForwardResponse(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ..., result: _Optional[_Union[ForwardResponse.Result, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class LockMessage(_message.Message):
-    __slots__ = ("token", "kind", "index", "hold_limit_ms", "rows", "request_number", "wait_policy", "unavailable_positions", "released_up_to", "holder", "held_ms", "may_lock_rows_locally", "locked_tables", "holds_other_write_lock", "yields_promptly", "release_after", "holds_yielded_rows", "holder_waits_for_rows", "is_renewal", "keeps_rows", "holds_later_rows")
+    __slots__ = ("token", "kind", "index", "hold_limit_ms", "rows", "request_number", "wait_policy", "unavailable_positions", "released_up_to", "holder", "held_ms", "may_lock_rows_locally", "locked_tables", "holds_other_write_lock", "yields_promptly", "release_after", "holds_yielded_rows", "holder_waits_for_rows", "is_renewal", "keeps_rows", "holds_later_rows", "previous_token")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNSPECIFIED: _ClassVar[LockMessage.Kind]
@@ -308,6 +308,7 @@ class LockMessage(_message.Message):
     IS_RENEWAL_FIELD_NUMBER: _ClassVar[int]
     KEEPS_ROWS_FIELD_NUMBER: _ClassVar[int]
     HOLDS_LATER_ROWS_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_TOKEN_FIELD_NUMBER: _ClassVar[int]
     token: bytes
     kind: LockMessage.Kind
     index: int
@@ -329,7 +330,8 @@ class LockMessage(_message.Message):
     is_renewal: bool
     keeps_rows: bool
     holds_later_rows: bool
-    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request_number: _Optional[int] = ..., wait_policy: _Optional[_Union[LockMessage.WaitPolicy, str]] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., released_up_to: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., may_lock_rows_locally: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., release_after: _Optional[_Iterable[bytes]] = ..., holds_yielded_rows: bool = ..., holder_waits_for_rows: bool = ..., is_renewal: bool = ..., keeps_rows: bool = ..., holds_later_rows: bool = ...) -> None: ...
+    previous_token: bytes
+    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request_number: _Optional[int] = ..., wait_policy: _Optional[_Union[LockMessage.WaitPolicy, str]] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., released_up_to: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., may_lock_rows_locally: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., release_after: _Optional[_Iterable[bytes]] = ..., holds_yielded_rows: bool = ..., holder_waits_for_rows: bool = ..., is_renewal: bool = ..., keeps_rows: bool = ..., holds_later_rows: bool = ..., previous_token: _Optional[bytes] = ...) -> None: ...
 
 class CallEnvelope(_message.Message):
     __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "error", "until_ms", "compared", "resync", "reject", "history", "finding")

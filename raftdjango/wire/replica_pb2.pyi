@@ -83,12 +83,14 @@ class Entries(_message.Message):
     def __init__(self, after: _Optional[_Union[Position, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entries.Entry, _Mapping]]] = ...) -> None: ...
 
 class Relayed(_message.Message):
-    __slots__ = ("session", "message")
+    __slots__ = ("session", "message", "keeps_rows")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_ROWS_FIELD_NUMBER: _ClassVar[int]
     session: int
     message: bytes
-    def __init__(self, session: _Optional[int] = ..., message: _Optional[bytes] = ...) -> None: ...
+    keeps_rows: bool
+    def __init__(self, session: _Optional[int] = ..., message: _Optional[bytes] = ..., keeps_rows: bool = ...) -> None: ...
 
 class SourceInfo(_message.Message):
     __slots__ = ("error", "reason", "name", "cluster_id", "format_version", "cluster_time_ms", "commit_index", "leader", "is_read_only")

@@ -2,6 +2,7 @@
 
 * `leader.py` grants the locks.
 * `rows.py` is the leader's table of row locks.
+* `witness.py` remembers row locks on the other voters, for use after an election.
 * `node.py` requests locks from the leader on behalf of one machine's application processes.
 * `drain.py` lets the holders of locks finish before their raftnode stops.
 * `fairness.py` limits how long and how often a slow machine may delay the other machines.

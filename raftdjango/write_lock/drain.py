@@ -1,8 +1,9 @@
 """Lets the transactions that hold locks finish before their raftnode stops or is removed.
 
-A transaction loses its locks with its raftnode. If it is in the middle of a payment, another buyer
-could then change its rows, and it would fail after the charge. A draining raftnode therefore serves
-these transactions as usual, but tells any other transaction that requests a lock to try again.
+A transaction loses the write lock with its raftnode, and its row locks eight seconds later. If it
+is in the middle of a payment, another buyer could then change its rows, and it would fail after the
+charge. A draining raftnode therefore serves these transactions as usual, but tells any other
+transaction that requests a lock to try again.
 
 All databases drain together, because a transaction may need another database, such as the cache, in
 order to finish.

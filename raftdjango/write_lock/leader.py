@@ -1,7 +1,8 @@
 """The leader's side of locking: grants the write lock and row locks.
 
 A transaction is identified by its *token*, which is the id of the proposal that will commit it.
-When the leader appends that proposal, it releases all of the transaction's locks.
+When the leader appends that proposal, it releases all of the transaction's locks. If the proposal
+may conflict, the row locks remain for the transaction's next attempt.
 
 The write lock is granted in order of request, with one exception: every second grant may go to a
 transaction that holds row locks. Otherwise, each buyer of a popular product would keep the product
@@ -14,18 +15,20 @@ A write whose sender does not hold the lock is held back until the current holde
 If the write is still waiting after `HOLD_BACK_TIMEOUT_S`, the leader rejects it, and the
 application process queues for the lock instead.
 
-Row locks last for as long as their transaction's process renews them, so they expire only if that
-process is paused. A write without `select_for_update()` must not fail because of a long job, so its
-wait for a locked row is limited, and it then proceeds.
+Row locks end only with their transaction or its process, or `ROW_LOCK_TIMEOUT_S` after their last
+renewal. A failure of a node or a connection never ends them, because the process may still be
+running a job that another worker would repeat. A write without `select_for_update()` must not fail
+because of a long job, so its wait for a locked row is limited, and it then proceeds.
 
-Locks exist only in the leader's memory. The leader releases the locks of a node that stops
-confirming them. After an election, each node reports the locks that its application processes
-hold, and the new leader defers lock requests until it has those reports.
+Locks exist only in memory. The leader revokes the write lock of a node that stops confirming it.
+After an election, each node reports the locks that its application processes hold, and the new
+leader defers lock requests until it has those reports. `witness.py` stands in for missing reports.
 """
 
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Protocol
@@ -42,6 +45,7 @@ from raftdjango.wire.lock_limits import (
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.placement import NotAppended
 from raftdjango.write_lock.rows import RowLocks, RowsResult
+from raftdjango.write_lock.witness import Witness
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -59,6 +63,11 @@ REPORTS_TIMEOUT_S = 0.25
 """Maximum time that a new leader waits for the nodes to report their locks."""
 HANDOVER_REPORTS_TIMEOUT_S = 1.0
 """The same limit after a leadership transfer, when the leader waits only for running nodes."""
+RESTORE_TIMEOUT_S = 1.0
+"""Time for which a restarted node grants no rows, so that running jobs can restore their locks.
+
+The node may be the only one that knew of them. Their processes try to reach it twice a second.
+"""
 HOLD_BACK_TIMEOUT_S = 0.5
 """Maximum time for which the leader holds back a write whose sender does not hold the lock.
 
@@ -125,7 +134,7 @@ class _Requester:
     """Whether the proposal has already conflicted once with another transaction's row locks."""
     proposal_waits_until: float = math.inf
     """The time at which a proposal that is waiting for locked rows stops waiting."""
-    rows_renewed_at: float = 0.0
+    rows_renewed_at: float = -math.inf
     """The time at which the transaction last acquired or renewed row locks."""
     rows_held_since: float = math.inf
     row_holder_name: str = "a process"
@@ -133,7 +142,7 @@ class _Requester:
 
     def renew_rows(self, now: float, *, held_s: float = 0.0) -> None:
         """Restart the time limit of the row locks. `held_s` includes any earlier leaders' terms."""
-        self.rows_renewed_at = now
+        self.rows_renewed_at = max(self.rows_renewed_at, now)
         self.rows_held_since = min(self.rows_held_since, now - held_s)
 
 
@@ -158,6 +167,8 @@ class LockManager:
         """The number of locks revoked because of a time limit or an unresponsive node."""
         self._is_advancing = False
         self._has_changed = False
+        self.witness = Witness()
+        self._rows_restored_at = -math.inf
         self.begin_term(())
 
     def begin_term(self, node_ids: Iterable[str], *, is_handover: bool = False) -> None:
@@ -178,6 +189,7 @@ class LockManager:
         self._last_write_index = self._host.last_index
         self._unreported_nodes = set(node_ids)
         """The nodes that have not yet reported their locks to this leader."""
+        self._must_ask_witness = bool(self._unreported_nodes)
         timeout_s = HANDOVER_REPORTS_TIMEOUT_S if is_handover else REPORTS_TIMEOUT_S
         self._reports_due_at = self._host.now() + timeout_s
         self._deferred_by_token: dict[bytes, tuple[str, LockMessage]] = {}
@@ -187,6 +199,10 @@ class LockManager:
         self._paused_until = 0.0
         self._non_holder_requested_rows_at = float("-inf")
         """The last time that a transaction without the write lock requested row locks."""
+
+    def await_restored_rows(self) -> None:
+        """Defer requests for rows for `RESTORE_TIMEOUT_S`, because this node has restarted."""
+        self._rows_restored_at = self._host.now() + RESTORE_TIMEOUT_S
 
     def __len__(self) -> int:
         return (
@@ -238,8 +254,8 @@ class LockManager:
     def on_message(self, sender: str, message: LockMessage) -> None:
         """Handle a node's message about one of its transactions."""
         requester = self._requester_by_token.get(message.token)
-        if requester is not None:
-            requester.confirmed_at = self._host.now()
+        if requester is not None and not self._follow(requester, sender, message):
+            return
         try:
             if message.kind == LockMessage.ACQUIRE:
                 self._on_acquire(sender, message, requester)
@@ -248,15 +264,39 @@ class LockManager:
             elif message.kind == LockMessage.READY:
                 self._on_ready(sender, message)
             elif message.kind == LockMessage.END:
-                self._end(message.token)
-            elif requester is not None:
-                if not self._on_confirmation(message, requester):
-                    return
-            elif not self._unreported_nodes:
-                self._send(sender, LockMessage(token=message.token, kind=LockMessage.LOST))
+                self._on_end(message)
+            elif requester is None:
+                self._on_unknown_token(sender, message.token)
+            elif not self._on_confirmation(message, requester):
+                return
         except MalformedCommand:
             self._reject(sender, message)
         self._advance()
+
+    def _follow(self, requester: _Requester, sender: str, message: LockMessage) -> bool:
+        """Record which node serves a transaction. Return False if the message is outdated.
+
+        A transaction moves to another node if its replica changes its source.
+        """
+        if message.kind in (LockMessage.ACQUIRE, LockMessage.RECLAIM):
+            requester.node_id = sender
+        elif sender != requester.node_id:
+            return message.kind == LockMessage.END and not message.keeps_rows
+        requester.confirmed_at = self._host.now()
+        return True
+
+    def _on_end(self, message: LockMessage) -> None:
+        token = message.token
+        if message.keeps_rows and self.rows.holds_rows(token):
+            self._unlock(token)
+            self.rows.withdraw_request(token)
+            self._deferred_by_token.pop(token, None)
+        else:
+            self._end(token)
+
+    def _on_unknown_token(self, sender: str, token: bytes) -> None:
+        if not self._unreported_nodes:
+            self._send(sender, LockMessage(token=token, kind=LockMessage.LOST))
 
     def _reject(self, sender: str, message: LockMessage) -> None:
         self._send(
@@ -398,14 +438,22 @@ class LockManager:
 
     def _must_defer(self, message: LockMessage) -> bool:
         """Return whether a request might conflict with locks that have not been reported yet."""
-        must_await_holder = self._holder_may_have_unreported_rows and self.holder not in (
-            None,
-            message.token,
-        )
-        return bool(self._unreported_nodes or (must_await_holder and message.rows))
+        if self._unreported_nodes:
+            return True
+        if not message.rows:
+            return False
+        has_other_holder = self.holder not in (None, message.token)
+        must_await_holder = self._holder_may_have_unreported_rows and has_other_holder
+        return must_await_holder or self._may_lack_row_locks()
+
+    def _may_lack_row_locks(self) -> bool:
+        """Return whether a newer leader, or this node before a restart, may have locked rows."""
+        return self._host.now() < self._rows_restored_at or self._host.may_be_deposed()
 
     def _on_reclaim(self, sender: str, message: LockMessage) -> None:
         """Register the locks that a node reports, unless another transaction now holds them."""
+        if message.previous_token in self._requester_by_token:
+            self._replace_token(sender, message.previous_token, message.token)
         if message.is_renewal and message.token not in self._requester_by_token:
             return  # The transaction has committed, or its next HOLD will be answered with LOST.
         now = self._host.now()
@@ -417,16 +465,40 @@ class LockManager:
         else:
             self._reclaim_write_lock(message, requester, now)
 
-    def _reclaim_rows(self, sender: str, message: LockMessage) -> None:
-        token = message.token
-        unavailable_positions = set(message.unavailable_positions)
+    def _replace_token(self, sender: str, previous_token: bytes, token: bytes) -> None:
+        """Pass the row locks of a proposal that has conflicted on to the next attempt."""
+        previous = self._requester_by_token[previous_token]
+        self._find_or_add(token, sender).rows_held_since = previous.rows_held_since
+        rows = self.rows.held_by(previous_token)
+        self._end(previous_token)
+        self.rows.reclaim(token, rows)
+
+    def _adopt_witnessed_rows(self) -> None:
+        """Lock the announced rows that no node has reported, for the rest of their time limit."""
+        self._must_ask_witness = False
+        for token, witnessed in self.witness.unexpired(self._host.now()):
+            requester = self._find_or_add(token, witnessed.node_id)
+            for report in witnessed.reports.values():
+                requester.row_holder_name = report.holder or requester.row_holder_name
+                requester.renew_rows(witnessed.renewed_at, held_s=report.held_ms / 1000)
+                with suppress(MalformedCommand):
+                    self._lock_reported_rows(report)
+
+    def _lock_reported_rows(self, report: LockMessage) -> list[PackedRowId]:
+        """Lock the free rows in a RECLAIM message, and return all rows that it claims."""
+        unavailable_positions = set(report.unavailable_positions)
         rows = [
             row
-            for position, row in enumerate(decode_locked_rows(message.rows))
+            for position, row in enumerate(decode_locked_rows(report.rows))
             if position not in unavailable_positions
         ]
         if self._can_lock(len(rows)):
-            self.rows.reclaim(token, rows)
+            self.rows.reclaim(report.token, rows)
+        return rows
+
+    def _reclaim_rows(self, sender: str, message: LockMessage) -> None:
+        token = message.token
+        rows = self._lock_reported_rows(message)
         # The first report to a new leader can collide with that of a transaction that has just
         # committed. Only a renewal therefore proves that the rows are lost.
         if message.is_renewal and self.rows.others_hold_any(token, rows):
@@ -565,9 +637,13 @@ class LockManager:
     def appended(self, proposal_id: bytes, index: int, command: bytes) -> None:
         """Record that a proposal was appended to the log, and release its transaction's locks."""
         self._held_back_at_by_id.pop(proposal_id, None)
+        may_conflict = proposal_id != self.holder or self._last_write_index > self._granted_index
         if is_write(command):
             self._last_write_index = index
-        if proposal_id in self._requester_by_token:
+        if may_conflict and self.rows.holds_rows(proposal_id):
+            self._unlock(proposal_id)  # The node ends the row locks when it knows the outcome.
+            self._advance()
+        elif proposal_id in self._requester_by_token:
             self._end(proposal_id)
             self._advance()
         elif self.holder is not None and self.is_from_holder(proposal_id):
@@ -618,6 +694,8 @@ class LockManager:
 
     def _advance_once(self) -> None:
         """Retry deferred requests, append held-back writes, and then grant the free locks."""
+        if self._must_ask_witness:
+            self._adopt_witnessed_rows()
         if self._deferred_by_token:
             self._retry_deferred()
         if self.holder is None:
@@ -648,6 +726,8 @@ class LockManager:
                 self.on_message(sender, message)
 
     def _grant_unblocked_rows(self) -> None:
+        if self.rows.requested_row_count and self._may_lack_row_locks():
+            return
         for token in self.rows.grant_next():
             if token in self._queue or token == self.holder:
                 # `admit` requested these rows, so no application process expects a response.
@@ -677,6 +757,7 @@ class LockManager:
         may_lock_rows_locally = (
             not self.rows.others_hold_rows(token)
             and now - self._non_holder_requested_rows_at > ROW_LOCK_TIMEOUT_S
+            and now >= self._rows_restored_at
         )
         self._holder_may_have_unreported_rows = may_lock_rows_locally
         self._respond(
@@ -692,7 +773,7 @@ class LockManager:
         self._paused_until = self._host.now() + seconds
 
     def forget_node(self, node_id: str) -> None:
-        """Release the locks of a node whose process has exited."""
+        """Release the locks of a node that has exited or is unreachable, except for row locks."""
         self._unreported_nodes.discard(node_id)
         self._deferred_by_token = {
             token: (sender, message)
@@ -700,8 +781,12 @@ class LockManager:
             if sender != node_id
         }
         for token, requester in list(self._requester_by_token.items()):
-            if requester.node_id == node_id:
+            if requester.node_id != node_id:
+                continue
+            if not self.rows.holds_rows(token):
                 self._end(token)
+            elif token == self.holder or token in self._queue:
+                self._revoke_write_lock(token)
         self._advance()
 
     # -- Time limits -----------------------------------------------------------------------------

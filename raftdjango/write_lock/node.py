@@ -2,15 +2,18 @@
 
 The node repeats each request until the leader responds, and periodically confirms the locks that
 are held. As a result, a lost message, a crashed process or a change of leader can only delay a
-lock or release it early. A grant includes a log index, and the node passes the grant on to the
-application process once this machine has applied the log up to that index.
+lock or release the write lock early. A grant includes a log index, and the node passes the grant on
+to the application process once this machine has applied the log up to that index.
 
 Row locks also depend on heartbeats from their application process, so that a paused process loses
-them. The node renews them by reporting them again.
+them. The node renews them by reporting them again. It may also forget a transaction that is still
+running, for example in a restart. The leader then keeps the row locks, and the process restores
+the node's record with its next heartbeat.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
@@ -25,12 +28,12 @@ from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S, LockManager, LockMan
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftdjango.wire.application_pb2 import LockRequest
+    from raftdjango.wire.application_pb2 import KeepLock, LockRequest
 
 RESEND_INTERVAL_S = 0.25
 """Interval for resending messages to the leader, and for responding to a waiting client."""
-RENEWAL_INTERVAL_S = 1.0
-"""Minimum time between two renewals of a transaction's row locks at the leader."""
+RENEWAL_INTERVAL_S = 0.4
+"""Minimum time between two renewals of row locks. Each regular heartbeat causes a renewal."""
 LAG_MAX = 256
 """A node does not request the write lock while it has more than this many unapplied entries.
 
@@ -69,6 +72,10 @@ class LocksHost(LockManagerHost, Protocol):
     @property
     def leader(self) -> str | None:
         """The leader's member id, or None if the leader is unknown."""
+
+    @property
+    def voters(self) -> Iterable[str]:
+        """The ids of the members that can become the leader."""
 
     @property
     def applied_index(self) -> int:
@@ -146,6 +153,12 @@ class _Transaction:
     """The RECLAIM message to send to a new leader, or None if the write lock is not held."""
     row_lock_reports: list[LockMessage] = field(default_factory=list)
     """The RECLAIM messages that report the row locks to a new leader."""
+    unannounced_reports: list[LockMessage] = field(default_factory=list)
+    """The subset of `row_lock_reports` that has not been sent to the other voters."""
+    is_announced: bool = False
+    """Whether other voters may know of the row locks, and must therefore learn of their end."""
+    claims_rows: bool = False
+    """Whether the process relies on row locks, even if this node has no record of them."""
     rows_held_since: float = 0.0
     rows_renewed_at: float = 0.0
     """The time at which the leader's time limit for the row locks was last restarted."""
@@ -187,6 +200,8 @@ class _Transaction:
         if not self.row_lock_reports:
             self.rows_held_since = now
         self.row_lock_reports.append(report)
+        self.unannounced_reports.append(report)
+        self.claims_rows = True
         self.rows_renewed_at = now
         self.has_lost_rows = False
 
@@ -215,7 +230,11 @@ class Locks:
         """The tokens of the requests that may advance when more entries are applied."""
         self._granted_at_by_token: dict[bytes, float] = {}
         """The time at which each transaction that may hold the write lock received it."""
-        self._last_request_number = 0
+        self._rows_ended_at: OrderedDict[bytes, float] = OrderedDict()
+        """The recent times at which row locks were released or lost. They cannot be restored."""
+        # The leader may remember a transaction's last request from before a restart of this node,
+        # and must not mistake a new request for it.
+        self._last_request_number = int(1000 * host.now()) % (REQUEST_NUMBER_MAX // 2)
         self._has_leader = False
         self._last_leader: str | None = None
         self._leader_since = host.now()
@@ -257,12 +276,14 @@ class Locks:
         """
         token = params.proposal_id
         now = self._host.now()
-        if reason := self._describe_exceeded_limit(params):
+        if reason := self._describe_exceeded_limit(token, params.rows):
             reply(LockState(reason=reason))
             return
         if self._last_request_number >= REQUEST_NUMBER_MAX and not self._transaction_by_token:
             self._last_request_number = 0
         transaction = self._transaction_by_token.setdefault(token, _Transaction())
+        transaction.claims_rows |= params.holds_rows
+        transaction.is_announced |= params.holds_rows and not transaction.row_lock_reports
         if params.rows and transaction.can_lock_rows_locally:
             report = LockMessage(
                 token=token, kind=LockMessage.RECLAIM, rows=params.rows, holder=params.holder
@@ -284,13 +305,13 @@ class Locks:
             self._replace_request(transaction, request)
         self._advance(token, transaction, request)
 
-    def _describe_exceeded_limit(self, params: LockRequest) -> str | None:
-        if len(params.rows) > LOCK_BYTES_MAX:
+    def _describe_exceeded_limit(self, token: bytes, rows: bytes) -> str | None:
+        if len(rows) > LOCK_BYTES_MAX:
             return (
-                f"The keys of the rows to lock need {len(params.rows):,} bytes, but the limit is "
+                f"The keys of the rows to lock need {len(rows):,} bytes, but the limit is "
                 f"{LOCK_BYTES_MAX:,}. Lock fewer rows in one query."
             )
-        is_new = params.proposal_id not in self._transaction_by_token
+        is_new = token not in self._transaction_by_token
         if is_new and len(self._transaction_by_token) >= LOCKING_TRANSACTIONS_MAX:
             return "Too many transactions are waiting for locks."
         return None
@@ -319,7 +340,7 @@ class Locks:
         if transaction is None:
             return LockState(row_grant_count=0)
         if transaction.row_lock_reports:
-            self._renew_rows(transaction)
+            self._renew_rows(token, transaction)
         if transaction.holds_locks and waits_for_rows != transaction.waits_for_rows:
             transaction.waits_for_rows = waits_for_rows
             self._send_hold(token, transaction, waiting_request_number=0)
@@ -337,11 +358,11 @@ class Locks:
             row_grant_count=row_grant_count,
         )
 
-    def _renew_rows(self, transaction: _Transaction) -> None:
+    def _renew_rows(self, token: bytes, transaction: _Transaction) -> None:
         """Restart the leader's time limit for a transaction's row locks, if that is due."""
         now = self._host.now()
         if not transaction.holds_unexpired_locks(now):
-            transaction.row_lock_reports = []
+            self._drop_rows(token, transaction)
             return
         if self._host.leader is None and now - self._leader_since >= ROW_LOCK_TIMEOUT_S:
             transaction.has_lost_rows = True  # The other nodes may be working without this one.
@@ -351,11 +372,63 @@ class Locks:
         # One report renews all rows. Taking the reports in turn also repairs any that were lost.
         reports = transaction.row_lock_reports
         reports.append(reports.pop(0))
-        renewal = LockMessage(
-            is_renewal=True, held_ms=int(1000 * (now - transaction.rows_held_since)) % 2**32
+        self._send_renewal(transaction, reports[-1])
+
+    def _send_renewal(self, transaction: _Transaction, report: LockMessage) -> None:
+        held_s = self._host.now() - transaction.rows_held_since
+        renewal = LockMessage(is_renewal=True, held_ms=int(1000 * held_s) % 2**32)
+        renewal.MergeFrom(report)
+        transaction.is_announced = True
+        self._send_to_voters(renewal)
+
+    def _announce_rows(self, transaction: _Transaction) -> None:
+        """Tell the other voters of new row locks, so that the locks survive the leader's failure.
+
+        A holder of the write lock leaves this to the next sweep. Most commit before then.
+        """
+        reports = transaction.unannounced_reports
+        transaction.unannounced_reports = []
+        for report in reports:
+            self._send_renewal(transaction, report)
+
+    def restore_rows(self, params: KeepLock) -> LockState:
+        """Record row locks that this node has forgotten, or that pass to a transaction's new token.
+
+        The request is denied if this node knows that the locks have ended.
+        """
+        token = params.proposal_id
+        previous_token = params.previous_proposal_id
+        if self._has_lost_rows(previous_token or token):
+            return LockState(denied=True)
+        if reason := self._describe_exceeded_limit(token, params.rows):
+            return LockState(reason=reason)
+        report = LockMessage(
+            token=token, kind=LockMessage.RECLAIM, rows=params.rows, previous_token=previous_token
         )
-        renewal.MergeFrom(reports[-1])
-        self._send_to_leader(renewal)
+        self._remove(previous_token)
+        transaction = self._transaction_by_token.setdefault(token, _Transaction())
+        transaction.add_row_locks(report, self._host.now())
+        self._send_to_leader(report)
+        self._announce_rows(transaction)
+        return LockState(row_grant_count=len(transaction.row_lock_reports))
+
+    def _has_lost_rows(self, token: bytes) -> bool:
+        transaction = self._transaction_by_token.get(token)
+        return token in self._rows_ended_at or bool(transaction and transaction.has_lost_rows)
+
+    def _drop_rows(self, token: bytes, transaction: _Transaction) -> None:
+        transaction.row_lock_reports = []
+        transaction.unannounced_reports = []
+        if transaction.claims_rows:
+            self._record_end_of_rows(token)
+
+    def _record_end_of_rows(self, token: bytes) -> None:
+        now = self._host.now()
+        ended_at = self._rows_ended_at
+        # A process stops trying to restore row locks once they have expired.
+        while ended_at and now - next(iter(ended_at.values())) > ROW_LOCK_TIMEOUT_S:
+            ended_at.popitem(last=False)
+        ended_at.setdefault(token, now)
 
     def release_after(self, token: bytes, lease_ids: Iterable[bytes]) -> None:
         """Ask the leader to release the write lock once it has appended the given key leases.
@@ -376,21 +449,42 @@ class Locks:
             self._finish(token, transaction, state)
         self._drop_write_lock(transaction)
         self._record_release(token)
+        self._announce_rows(transaction)
         self._confirm(token, transaction)
 
     def end(self, token: bytes) -> None:
-        """Release all locks of a transaction that has finished or whose client has disconnected."""
+        """Release all locks of a transaction that has finished or whose process has exited."""
+        transaction = self._remove(token)
+        message = LockMessage(token=token, kind=LockMessage.END)
+        # If this node has forgotten the transaction, the other nodes may still know its row locks.
+        if transaction is None or transaction.claims_rows:
+            self._record_end_of_rows(token)
+        if transaction is None or transaction.is_announced:
+            self._send_to_voters(message)
+        else:
+            self._send_to_leader(message)
+
+    def forget(self, token: bytes) -> None:
+        """Stop serving a transaction that may still be running. It keeps only its row locks."""
+        transaction = self._remove(token)
+        if transaction is not None:
+            self._announce_rows(transaction)
+            self._send_forgotten(token, transaction)
+
+    def _send_forgotten(self, token: bytes, transaction: _Transaction) -> None:
+        message = LockMessage(token=token, kind=LockMessage.END, keeps_rows=transaction.claims_rows)
+        self._send_to_leader(message)
+
+    def _remove(self, token: bytes) -> _Transaction | None:
         self._awaiting_apply.discard(token)
         self._record_release(token)
         transaction = self._transaction_by_token.pop(token, None)
-        if transaction is None:
-            return
-        self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
-        request = transaction.request
+        request = transaction.request if transaction is not None else None
         if request is not None and request.reply is not None and request.params.stall_timeout_ms:
             # A client that timed out while this node was paused may have repeated its request on a
             # new connection. The end of the old connection must not leave it without a response.
             request.reply(LockState(waiting=True))
+        return transaction
 
     def _record_release(self, token: bytes) -> None:
         if token in self._granted_at_by_token:
@@ -407,7 +501,8 @@ class Locks:
         return any(transaction.holds_unexpired_locks(now) for transaction in transactions)
 
     def _is_rejected_by_drain(self, transaction: _Transaction, request: _PendingRequest) -> bool:
-        return self._drain.rejects(request.params, self._host.now()) and not transaction.holds_locks
+        is_holder = transaction.holds_locks or request.params.holds_rows
+        return self._drain.rejects(request.params, self._host.now()) and not is_holder
 
     def _should_yield(self, transaction: _Transaction) -> bool:
         others_wait = self._host.now() - transaction.contended_at < CONTENTION_EXPIRY_S
@@ -595,6 +690,8 @@ class Locks:
         now = self._host.now()
         if request.params.rows:
             transaction.add_row_locks(report, now)
+            if transaction.write_lock_report is None:
+                self._announce_rows(transaction)
         else:
             transaction.write_lock_report = report
             # Notices about an earlier grant could suggest a deadlock that no longer exists.
@@ -632,7 +729,7 @@ class Locks:
         transaction.request = None
         self._awaiting_apply.discard(token)
         if not transaction.holds_locks:
-            self.end(token)
+            self.forget(token)
         if request.reply is not None:
             request.reply(state)
 
@@ -666,10 +763,12 @@ class Locks:
         for token in awake_tokens:
             if transaction := self._transaction_by_token.get(token):
                 self._sweep_transaction(token, transaction, now)
+        self.manager.witness.expire(now)
         if len(self.manager):
             self.manager.sweep()
 
     def _sweep_transaction(self, token: bytes, transaction: _Transaction, now: float) -> None:
+        self._announce_rows(transaction)
         is_silent = (
             transaction.write_lock_report is not None
             and 0 < transaction.keep_alive_timeout_s < now - transaction.keep_alive_at
@@ -730,17 +829,27 @@ class Locks:
                 self.is_report_acknowledged = True
             self._advance_all(list(self._transaction_by_token))
         elif message.kind in _LEADER_MESSAGE_KINDS:
-            self._on_leader_message(sender, message)
-        elif self._host.leader == self._host.node_id:
-            self.manager.on_message(sender, message)
+            # A deposed leader may consider locks expired that its successor has renewed.
+            if sender == self._host.leader:
+                self._on_leader_message(sender, message)
+        else:
+            self._inform_witness(sender, message)
+            if self._host.leader == self._host.node_id:
+                self.manager.on_message(sender, message)
+
+    def _inform_witness(self, sender: str, message: LockMessage) -> None:
+        if message.is_renewal:
+            self.manager.witness.record(sender, message, self._host.now())
+        elif message.kind == LockMessage.END and not message.keeps_rows:
+            self.manager.witness.forget(message.token)
 
     def _on_leader_message(self, sender: str, message: LockMessage) -> None:
         token = message.token
         transaction = self._transaction_by_token.get(token)
         if transaction is None:
             if message.kind == LockMessage.GRANTED:
-                # The transaction finished before the grant arrived, so release the lock.
-                self._send(sender, LockMessage(token=token, kind=LockMessage.END))
+                # The transaction has ended, or this node has forgotten it.
+                self._send(sender, LockMessage(token=token, kind=LockMessage.END, keeps_rows=True))
             return
         request = transaction.request
         if message.kind == LockMessage.WANTED and message.may_lock_rows_locally:
@@ -763,9 +872,9 @@ class Locks:
             self._on_write_lock_revoked(transaction, message.request_number)
             return
         transaction.write_lock_report = None
-        transaction.row_lock_reports = []
+        self._drop_rows(message.token, transaction)
         if transaction.request is None:
-            self.end(message.token)
+            self.forget(message.token)
         else:
             transaction.request.reset()
 
@@ -777,6 +886,7 @@ class Locks:
         if transaction.request is not None and transaction.request.number == request_number:
             transaction.request.reset()
         transaction.released_up_to = max(transaction.released_up_to, request_number)
+        self._last_request_number = max(self._last_request_number, request_number)
 
     def _on_response(
         self, transaction: _Transaction, request: _PendingRequest, message: LockMessage
@@ -822,9 +932,9 @@ class Locks:
             self._send_hold(token, transaction, waiting_request_number=0)
         elif request is not None:
             # The transaction holds no locks, and its request will be sent later.
-            self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
+            self._send_forgotten(token, transaction)
         else:
-            self.end(token)
+            self.forget(token)
 
     def _send_hold(
         self, token: bytes, transaction: _Transaction, *, waiting_request_number: int
@@ -864,6 +974,13 @@ class Locks:
     def _send_to_leader(self, message: LockMessage) -> None:
         if self._host.leader is not None:
             self._send(self._host.leader, message)
+
+    def _send_to_voters(self, message: LockMessage) -> None:
+        # The leader comes last. If it is this node, its reaction may send newer messages.
+        for voter in sorted(self._host.voters):
+            if voter != self._host.leader:
+                self._send(voter, message)
+        self._send_to_leader(message)
 
     def _send(self, to: str, message: LockMessage) -> None:
         if to == self._host.node_id:

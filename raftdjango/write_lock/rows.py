@@ -58,6 +58,10 @@ class RowLocks:
         """Return whether the transaction holds a row lock."""
         return token in self._rows_by_token
 
+    def held_by(self, token: bytes) -> list[PackedRowId]:
+        """Return the rows that the transaction has locked."""
+        return list(self._rows_by_token.get(token, ()))
+
     def first_table(self, token: bytes) -> str:
         """Return the table of the first row that a holder of row locks has locked."""
         return self._rows_by_token[token][0][0]

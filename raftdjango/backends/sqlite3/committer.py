@@ -19,7 +19,7 @@ from raftdjango.backends.sqlite3.apply_errors import (
 from raftdjango.backends.sqlite3.modes import Mode
 from raftdjango.client import LockedOut
 from raftdjango.conf import get_settings
-from raftdjango.entries import ChangeWhere, Reads, WriteSet
+from raftdjango.entries import ApplyResultKind, ChangeWhere, Reads, WriteSet
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.fileio.allocator import release_free_memory
 from raftdjango.sql.explain import ANY_TABLE
@@ -202,9 +202,12 @@ class Committer:
         )
 
     def propose(self, write_set: WriteSet) -> TransactionConflict | None:
-        """Propose the write-set. This releases all locks, unless `LockedOut` is raised."""
+        """Propose the write-set. This releases the write lock, unless `LockedOut` is raised."""
         outcome = self.proposer.propose(write_set, self.lock.token, fail_if_locked=True)
-        self.lock.forget()
+        if outcome.apply_result.kind is ApplyResultKind.APPLIED:
+            self.lock.forget()
+        else:
+            self.lock.replace_token()
         return self.check_outcome(outcome, write_set)
 
     def check_outcome(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:

@@ -2,6 +2,7 @@
 
 The leader releases row locks that have not been renewed for `ROW_LOCK_TIMEOUT_S`. A background
 thread renews them, so they last as long as their transaction unless the whole process is paused.
+If the raftnode has forgotten them, for example in a restart, the thread restores them.
 
 A transaction cannot be interrupted when it loses its row locks, because it may be in the middle of
 a job. Another worker can then begin the same job, so the loss is logged at once.
@@ -19,8 +20,11 @@ from typing import TYPE_CHECKING, Protocol
 
 from django.db import OperationalError, connections
 
+from raftdjango.backends.sqlite3 import row_requests
 from raftdjango.backends.sqlite3.transaction_state import Phase
 from raftdjango.manual import see_help
+from raftdjango.wire.application_pb2 import LockState
+from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -61,11 +65,18 @@ class RowLease:
     waits_for_rows: bool = False
     """Whether the thread is waiting for row locks in another database."""
     grant_count: int = 0
-    """The number of granted requests. If the raftnode knows of fewer, locks have been lost."""
+    """The number of granted requests. If the raftnode knows of fewer, it has lost locks."""
 
     # Only the background thread changes these attributes.
     is_lost: bool = False
     started_at: float = field(default_factory=time.monotonic)
+    renewed_at: float = field(default_factory=time.monotonic)
+    merged_grant_count: int = 0
+    """The number of grants that the raftnode no longer counts, because they were restored."""
+
+    @property
+    def has_expired(self) -> bool:
+        return time.monotonic() - self.renewed_at >= ROW_LOCK_TIMEOUT_S
 
 
 # As in `watchdog.py`, no lock protects these collections, because a signal handler or a forked
@@ -85,6 +96,18 @@ def start_renewing(lease: RowLease) -> None:
 def stop_renewing(lease: RowLease | None) -> None:
     """Stop renewing a transaction's row locks. Call this before they are released."""
     _leases.discard(lease)
+
+
+def restore(
+    client: NodeClient, token: bytes, rows: set[LockedRow], *, previous_token: bytes = b""
+) -> LockState:
+    """Tell the raftnode of a transaction's row locks. On failure, `row_grant_count` is 0."""
+    state = LockState()
+    for _, encoded in row_requests.batches(list(rows.copy())):
+        state = client.restore_rows(token, encoded, previous_token=previous_token)
+        if not state.row_grant_count:
+            break
+    return state
 
 
 def leases_for_thread(thread_id: int) -> list[RowLease]:
@@ -126,25 +149,39 @@ def _renew_all(leases: list[RowLease]) -> None:
             continue
         try:
             # Waiting for an absent raftnode once for each lease would delay the reports.
-            if not is_reachable or not _renew(lease, lease.holder):
-                _report_loss(lease)
+            if is_reachable:
+                _renew(lease, lease.holder)
         except OperationalError:
             is_reachable = False
-            _report_loss(lease)
         except ReferenceError:  # The transaction's thread has exited.
             stop_renewing(lease)
         except Exception:
             stop_renewing(lease)
             logger.exception("Failed to renew the row locks of a transaction in %s.", lease.caller)
+        if lease.has_expired:
+            _report_loss(lease)
 
 
-def _renew(lease: RowLease, holder: RowHolder) -> bool:
-    """Send a heartbeat, and return False if the transaction has lost row locks."""
+def _renew(lease: RowLease, holder: RowHolder) -> None:
+    """Send a heartbeat, and restore the row locks if the raftnode has forgotten them."""
     grant_count = lease.grant_count
     # Use a separate client, since the transaction's own client may be waiting for a lock.
     with closing(holder.new_client()) as client:
-        state = client.keep_alive(lease.token, waits_for_rows=lease.waits_for_rows)
-    return state.row_grant_count >= grant_count
+        known_count = client.keep_alive(
+            lease.token, waits_for_rows=lease.waits_for_rows
+        ).row_grant_count
+        if known_count >= grant_count - lease.merged_grant_count:
+            lease.renewed_at = time.monotonic()
+            return
+        # Restoring expired locks would conceal that another worker may have run the job.
+        if lease.is_lost or lease.has_expired or holder.state.phase is not Phase.ACTIVE:
+            return
+        state = restore(client, lease.token, lease.rows)
+    if state.denied:
+        _report_loss(lease)
+    elif state.row_grant_count > known_count:
+        lease.merged_grant_count = grant_count - state.row_grant_count
+        lease.renewed_at = time.monotonic()
 
 
 def _report_loss(lease: RowLease) -> None:
@@ -161,10 +198,10 @@ def _report_loss(lease: RowLease) -> None:
 def _log_loss(lease: RowLease) -> None:
     try:
         logger.warning(
-            "A transaction in %s has lost its row locks in the database %r, or cannot renew them. "
-            "Either a raftnode has stopped or is unreachable, or this process was paused. Another "
-            "process may now lock the same rows and repeat this transaction's work, so check for "
-            "repeated side effects. %s",
+            "A transaction in %s has lost its row locks in the database %r. Either a raftnode "
+            "was stopped or unreachable for too long, or this process was paused. Another process "
+            "may now lock the same rows and repeat this transaction's work, so check for repeated "
+            "side effects. %s",
             lease.caller,
             lease.alias,
             see_help("limits/a-lock-can-be-lost-while-its-holder-runs"),

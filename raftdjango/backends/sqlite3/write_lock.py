@@ -10,12 +10,13 @@ import os
 import threading
 import time
 import weakref
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from django.conf import settings as django_settings
+from django.db import OperationalError
 
 from raftdjango.backends.sqlite3 import lock_queue, row_lease, row_requests, watchdog
 from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase, LockHold
@@ -562,6 +563,31 @@ class WriteLock:
             self._client().unlock(self.token)
         self.forget()
         self._has_held_lock = False
+
+    def replace_token(self) -> None:
+        """Pass the row locks to a new token after a failed proposal, whose id cannot be reused.
+
+        Otherwise, another worker could take the rows before the next attempt.
+        """
+        lease = self._lease
+        token = proposal_ids.next()
+        is_passed_on = lease is not None and self._pass_on_rows(lease, token)
+        if self.token and not is_passed_on:
+            self._client().unlock(self.token)
+        self.forget()
+        if lease is not None and is_passed_on:
+            self.token = token
+            _thread_id_by_row_requester[token] = threading.get_ident()
+            self._record_row_grant(lease.rows, lease.caller)
+
+    def _pass_on_rows(self, lease: row_lease.RowLease, token: bytes) -> bool:
+        client = self._client()
+        with suppress(OperationalError):
+            state = row_lease.restore(client, token, lease.rows, previous_token=self.token)
+            if state.row_grant_count:
+                return True
+        client.unlock(token)  # Some batches may have been accepted.
+        return False
 
     def forget(self) -> None:
         """Clear the local lock state after a proposal or a disconnection has released the locks."""

@@ -58,8 +58,12 @@ class Session(Protocol):
     def handle_request(self, parsed: ParsedRequest) -> None:
         """Handle a request and send the response through the session's connection."""
 
-    def on_closed(self) -> None:
-        """Clean up after the connection has closed. The client's proposals are not canceled."""
+    def on_closed(self, *, keeps_rows: bool = False) -> None:
+        """Clean up after the connection has closed. The client's proposals are not canceled.
+
+        `keeps_rows` is true unless the application process itself has closed the connection. Its
+        transactions may then still be running, and rely on their row locks.
+        """
 
 
 class AppSocketServer:
@@ -275,7 +279,7 @@ class Connection(Responder, asyncio.Protocol):
     def close(self) -> None:
         """Close the connection after the buffered responses have been sent."""
         if self._session is not None:
-            self._session.on_closed()
+            self._session.on_closed(keeps_rows=True)
             self._session = None
         if self._transport is not None:
             self._transport.close()

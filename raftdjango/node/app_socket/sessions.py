@@ -122,14 +122,17 @@ class AppSession:
             timeout_s = min(request.timeout_ms / 1000, REQUEST_TIMEOUT_S_MAX)
             handler(self, parsed, self._state.now() + timeout_s)
 
-    def on_closed(self) -> None:
+    def on_closed(self, *, keeps_rows: bool = False) -> None:
         """Release the client's locks after its connection has closed."""
         if self._connection is not None:
             self._state.wakeups.forget(self._connection)
         self._connection = None
         for proposal_id in list(self._locking_proposal_ids):
             self._meter.on_end(proposal_id)
-            self._locks.end(proposal_id)
+            if keeps_rows:
+                self._locks.forget(proposal_id)
+            else:
+                self._locks.end(proposal_id)
         self._locking_proposal_ids.clear()
 
     def _handle_hello(self, request: application_pb2.Request) -> None:
@@ -173,7 +176,8 @@ class AppSession:
                     self._connection.close()
                 raise
 
-        if self._state.is_read_only and proposal_id not in self._proposals:
+        holds_rows = parsed.request.propose.holds_rows
+        if self._fails_fast(holds_rows=holds_rows) and proposal_id not in self._proposals:
             failure = RequestFailure(FailureReason.UNAVAILABLE, nothing_written(NO_MAJORITY))
             self._send_failure(parsed.request.sequence, self._proposals.close_failure or failure)
             return
@@ -187,10 +191,18 @@ class AppSession:
         has_write_lock = self._locks.manager.is_from_holder(proposal_id)
         self._group_commit.add(submit, len(parsed.command), immediately=has_write_lock)
 
+    def _fails_fast(self, *, holds_rows: bool) -> bool:
+        """Return whether to reject a request at once because of an outage.
+
+        A holder of row locks waits instead, because its failure would make a worker repeat its job.
+        """
+        return self._state.is_read_only and not holds_rows
+
     def _submit(self, parsed: ParsedRequest, requested_at: float, deadline: float) -> None:
         propose = parsed.request.propose
         # The callbacks must not refer to the request, which holds another copy of the command.
         proposal_id = propose.proposal_id
+        holds_rows = propose.holds_rows
         sequence = parsed.request.sequence
         error = parsed.validation_error()
         if error is not None:
@@ -209,17 +221,12 @@ class AppSession:
         counts_as_write = is_write(parsed.command)
 
         def on_settled(result: Applied | RequestFailure) -> None:
-            is_locked_out = (
-                isinstance(result, RequestFailure) and result.reason is FailureReason.LOCKED
-            )
-            if not is_locked_out:
-                self._end_locks(proposal_id)
+            self._release_after_proposal(proposal_id, result, holds_rows=holds_rows)
             if isinstance(result, RequestFailure):
                 self._send_failure(sequence, result)
                 return
             self._send_outcome(sequence, result)
-            apply_result = result.result
-            if apply_result and apply_result.kind is ApplyResultKind.APPLIED and counts_as_write:
+            if counts_as_write and _is_applied(result):
                 self._meter.on_commit(requested_at)
 
         on_applying = None
@@ -233,6 +240,20 @@ class AppSession:
             fail_if_locked=propose.fail_if_locked,
             on_applying=on_applying,
         )
+
+    def _release_after_proposal(
+        self, proposal_id: bytes, result: Applied | RequestFailure, *, holds_rows: bool
+    ) -> None:
+        """Release the locks that the transaction cannot need for another attempt."""
+        if isinstance(result, RequestFailure) and result.reason is FailureReason.LOCKED:
+            return
+        if not holds_rows:
+            self._end_locks(proposal_id)
+        elif _is_applied(result):
+            self._locking_proposal_ids.discard(proposal_id)
+            self._locks.end(proposal_id)
+        else:
+            self._locks.unlock(proposal_id)
 
     def _end_locks(self, proposal_id: bytes) -> None:
         if proposal_id in self._locking_proposal_ids:
@@ -285,7 +306,7 @@ class AppSession:
         lock_request = parsed.request.lock
 
         def on_lock_state(lock: application_pb2.LockState) -> None:
-            if lock_request.proposal_id not in self._locks:
+            if lock_request.proposal_id not in self._locks and not lock_request.holds_rows:
                 self._locking_proposal_ids.discard(lock_request.proposal_id)
             if lock.stopping:
                 self._send_failure(sequence, RequestFailure(FailureReason.STOPPING, lock.reason))
@@ -297,7 +318,7 @@ class AppSession:
             self._send_failure(sequence, self._proposals.close_failure)
             return
         reason = self._state.problems.blocking(Blocks.WRITES)
-        if reason or self._state.is_read_only:
+        if reason or self._fails_fast(holds_rows=lock_request.holds_rows):
             on_lock_state(application_pb2.LockState(reason=reason or NO_MAJORITY))
             return
         self._locking_proposal_ids.add(lock_request.proposal_id)
@@ -306,6 +327,10 @@ class AppSession:
 
     def _renew_lock(self, parsed: ParsedRequest, deadline: float) -> None:
         keep_lock = parsed.request.keep_lock
+        if keep_lock.rows:
+            self._locking_proposal_ids.discard(keep_lock.previous_proposal_id)
+            self._send_lock_state(parsed.request.sequence, self._locks.restore_rows(keep_lock))
+            return
         lock = self._locks.keep_alive(
             keep_lock.proposal_id, waits_for_rows=keep_lock.waits_for_rows
         )
@@ -405,7 +430,7 @@ class ClosedSession:
                 self._set_not_ready_error(response)
         self._connection.respond(response)
 
-    def on_closed(self) -> None:
+    def on_closed(self, *, keeps_rows: bool = False) -> None:
         """Do nothing, because a client cannot hold locks while the database is closed."""
 
     def _set_not_ready_error(self, response: application_pb2.Response) -> None:
@@ -419,6 +444,12 @@ class ClosedSession:
         else:
             response.error.reason = application_pb2.ErrorResponse.STOPPING
             response.error.message = message
+
+
+def _is_applied(result: Applied | RequestFailure) -> bool:
+    if isinstance(result, RequestFailure) or result.result is None:
+        return False
+    return result.result.kind is ApplyResultKind.APPLIED
 
 
 def check_hello(

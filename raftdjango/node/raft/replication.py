@@ -143,6 +143,9 @@ class RaftReplication(Component):
         state.problems.watch(ProblemKind.BEHIND, self._describe_lag)
 
     async def run(self) -> None:
+        # No job can be running in a new cluster, or when a process has to start its raftnode.
+        if self._state.applied_index and not self._state.process.is_on_demand:
+            self.locks.manager.await_restored_rows()
         self.log.start()
         self._state.transport.start()
         self.loop.start()

@@ -68,8 +68,8 @@ class Relay:
     """The token of the transaction that holds the write lock through this replica, if any."""
     holder_seen_at: float = 0.0
     """The time at which the holder last acquired or renewed the write lock."""
-    row_holders: set[RelaySession] = field(default_factory=set)
-    """The sessions whose transactions have been granted row locks and have not ended."""
+    rows_renewed_at: dict[bytes, float] = field(default_factory=dict)
+    """The time at which each running transaction last acquired or renewed row locks."""
     lock_index_min: int = 0
     """Requests for the write lock are not relayed until the entry at this index is applied."""
     fairness: LockFairness = field(default_factory=lambda: LockFairness(GRANT_TIMEOUT_S))
@@ -89,17 +89,19 @@ class Relay:
 
     def has_holders(self) -> bool:
         """Return whether any transaction holds the write lock or row locks through this replica."""
-        now = self.state.now()
-        return self.is_held_here or any(
-            session.pending or now - session.lock_response_at < ROW_LOCK_TIMEOUT_S
-            for session in self.row_holders
-        )
+        self._expire_rows()
+        return self.is_held_here or bool(self.rows_renewed_at)
 
     def on_rows_renewed(self, token: bytes) -> None:
-        """Record that a heartbeat, which arrives on any session, has renewed row locks."""
-        for session in self.row_holders:
-            if session.rows_token == token:
-                session.lock_response_at = self.state.now()
+        """Record that a transaction has acquired or renewed row locks."""
+        self._expire_rows()
+        self.rows_renewed_at[token] = self.state.now()
+
+    def _expire_rows(self) -> None:
+        expired_at = self.state.now() - ROW_LOCK_TIMEOUT_S
+        self.rows_renewed_at = {
+            token: time_s for token, time_s in self.rows_renewed_at.items() if time_s > expired_at
+        }
 
     def set_holder(self, token: bytes, now: float) -> None:
         """Record that a transaction has acquired or renewed the write lock."""
@@ -137,14 +139,16 @@ class Relay:
         return session
 
     def send(self, session_number: int, message: bytes) -> None:
-        """Send an encoded request to the source.
-
-        An empty message closes the session. Such a message is queued behind any unsent frames so
-        that it cannot overtake the session's last request.
-        """
+        """Send an encoded request to the source."""
         if self.state.link is not None:
             frame = Frame(relayed=Relayed(session=session_number, message=message))
-            self.state.link.send(frame, in_order=not message)
+            self.state.link.send(frame, in_order=False)
+
+    def close_upstream(self, session_number: int, *, keeps_rows: bool) -> None:
+        """Close a session on the source, without overtaking the session's last request."""
+        if self.state.link is not None:
+            frame = Frame(relayed=Relayed(session=session_number, keeps_rows=keeps_rows))
+            self.state.link.send(frame, in_order=True)
 
     def send_internal(self, request: Request) -> None:
         """Send a request on behalf of the replica itself."""
@@ -174,10 +178,9 @@ class Relay:
     def on_source_lost(self) -> None:
         """Close the connections that have pending requests, so that their clients retry.
 
-        The source releases all locks of this replica's sessions when the stream closes.
+        The source releases the write lock when the stream closes, but row locks last.
         """
         self.clear_holder()
-        self.row_holders.clear()
         self.lock_index_min = 0
         for session in list(self.sessions.values()):
             if session.pending:
@@ -216,10 +219,8 @@ class RelaySession:
         """Whether this session's request for the write lock is queued upstream."""
         self._expired_token = b""
         """The token of the most recent transaction whose lock grant expired unused."""
-        self.rows_token = b""
+        self._rows_token = b""
         """The token of the most recent transaction that was granted row locks."""
-        self.lock_response_at = 0.0
-        """The time of the latest response to a lock request, or to a renewal of the row locks."""
         self.pending: dict[int, _PendingRequest] = {}
         """The pending requests, keyed by sequence number."""
 
@@ -244,19 +245,20 @@ class RelaySession:
         else:
             self._forward(request, kind)
 
-    def on_closed(self) -> None:
+    def on_closed(self, *, keeps_rows: bool = False) -> None:
         """Discard the pending requests and close the upstream session to release its locks."""
         relay = self._relay
         self._state.wakeups.forget(self.connection)
         relay.deferring_sessions.discard(self)
-        relay.row_holders.discard(self)
+        if not keeps_rows:
+            relay.rows_renewed_at.pop(self._rows_token, None)
         while self.pending:
             _, pending = self.pending.popitem()
             if pending.timer is not None:
                 pending.timer.cancel()
         was_open = relay.sessions.pop(self._number, None) is not None
         if was_open and self._has_relayed:
-            relay.send(self._number, b"")
+            relay.close_upstream(self._number, keeps_rows=keeps_rows)
 
     def reject_waiters(self) -> None:
         """Reject the pending lock requests that a drain excludes.
@@ -310,7 +312,7 @@ class RelaySession:
 
     def _is_from_lock_holder(self, request: Request) -> bool:
         token = request.propose.proposal_id or request.lock.proposal_id
-        if self in self._relay.row_holders and token == self.rows_token:
+        if token in self._relay.rows_renewed_at:
             return True
         return bool(token) and token == self._relay.holder_token
 
@@ -318,8 +320,9 @@ class RelaySession:
         """Return a retryable `BUSY` error, or a non-retryable error during an outage."""
         is_outage = self._state.fault or self._state.is_read_only
         # `CommitUncertain.resolve()` sets `by_entry`, and is meant to keep retrying until the
-        # outage is over.
-        if not is_outage or request.refresh.by_entry:
+        # outage is over. The failure of a holder of row locks would make a worker repeat its job.
+        holds_rows = request.lock.holds_rows or request.propose.holds_rows
+        if not is_outage or request.refresh.by_entry or holds_rows:
             return _error_response(ErrorResponse.BUSY, reason)
         if kind == "lock":
             return Response(lock_state=LockState(reason=reason))
@@ -501,15 +504,14 @@ class RelaySession:
         self._send(pending.request, response)
 
     def _track_row_locks(self, request: Request, response: Response) -> None:
-        if request.HasField("lock"):
-            self.lock_response_at = self._state.now()
-            if request.lock.rows and response.lock_state.granted:
-                self.rows_token = request.lock.proposal_id
-                self._relay.row_holders.add(self)
+        relay = self._relay
+        if request.lock.rows and response.lock_state.granted:
+            self._rows_token = request.lock.proposal_id
+            relay.on_rows_renewed(self._rows_token)
         elif response.lock_state.row_grant_count:
-            self._relay.on_rows_renewed(request.keep_lock.proposal_id)
-        elif _ends_transaction(request, response, self.rows_token):
-            self._relay.row_holders.discard(self)
+            relay.on_rows_renewed(request.keep_lock.proposal_id)
+        else:
+            relay.rows_renewed_at.pop(_ended_token(request, response), None)
 
     def _send(self, request: Request, response: Response) -> None:
         state = self._state
@@ -537,12 +539,12 @@ def _required_index(request: Request, response: Response) -> int:
     )
 
 
-def _ends_transaction(request: Request, response: Response, token: bytes) -> bool:
-    """Return whether a request has released all locks of the given transaction."""
+def _ended_token(request: Request, response: Response) -> bytes:
+    """Return the token whose locks a request has ended, or b"" if there is no such token."""
     if request.HasField("propose"):
         is_locked_out = response.error.reason == ErrorResponse.LOCKED
-        return request.propose.proposal_id == token and not is_locked_out
-    return request.unlock.proposal_id == token and not request.unlock.keep_rows
+        return b"" if is_locked_out else request.propose.proposal_id
+    return b"" if request.unlock.keep_rows else request.unlock.proposal_id
 
 
 def _grants_write_lock(request: Request, response: Response) -> bool:

@@ -200,7 +200,7 @@ class Downlink(Channel):
             case _ if self.last_sent is None:
                 pass  # All other frames are ignored unless the replica has been admitted.
             case "relayed":
-                self._on_relayed(frame.relayed.session, frame.relayed.message)
+                self._on_relayed(frame.relayed)
             case "credit_bytes":
                 self._credit_bytes += frame.credit_bytes
                 self.send_entries()
@@ -238,7 +238,7 @@ class Downlink(Channel):
             task.cancel()
         while self._sessions:
             _, session = self._sessions.popitem()
-            session.on_closed()
+            session.on_closed(keeps_rows=True)
 
     # -- Entries ---------------------------------------------------------------------------------
 
@@ -370,9 +370,11 @@ class Downlink(Channel):
 
     # -- Relayed sessions ------------------------------------------------------------------------
 
-    def _on_relayed(self, session_number: int, message: bytes) -> None:
+    def _on_relayed(self, relayed: Relayed) -> None:
+        session_number = relayed.session
+        message = relayed.message
         if not message:
-            self.close_session(session_number)
+            self.close_session(session_number, keeps_rows=relayed.keeps_rows)
             return
         session = self._sessions.get(session_number)
         if session is None:
@@ -386,11 +388,11 @@ class Downlink(Channel):
     async def _handle_large_request(self, session: Session, message: bytearray) -> None:
         session.handle_request(await offload(parse_large_frame, message, 0, len(message)))
 
-    def close_session(self, session_number: int) -> None:
+    def close_session(self, session_number: int, *, keeps_rows: bool) -> None:
         """Close the session of an application process on the replica."""
         session = self._sessions.pop(session_number, None)
         if session is not None:
-            session.on_closed()
+            session.on_closed(keeps_rows=keeps_rows)
 
 
 class _RelayedConnection(Responder):
@@ -407,7 +409,7 @@ class _RelayedConnection(Responder):
         self._send(response.SerializeToString())
 
     def close(self) -> None:
-        self._stream.close_session(self._session_number)
+        self._stream.close_session(self._session_number, keeps_rows=True)
         self._send(b"")
 
     def _send(self, message: bytes) -> None:

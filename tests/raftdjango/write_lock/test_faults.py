@@ -10,6 +10,7 @@ import pytest
 from raftcore.messages import AppendEntries, ReadIndex
 from raftdjango.entries import WaitPolicy
 from raftdjango.node.link.interface import Forward
+from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
 from raftdjango.write_lock.leader import REPORTS_TIMEOUT_S, SILENCE_TIMEOUT_S
 from raftdjango.write_lock.node import RESEND_INTERVAL_S
@@ -106,13 +107,13 @@ def test_silent_node_loses_its_lock_and_queue_positions_and_queues_again(cluster
     assert n2.has(b"second")
 
 
-def test_the_locks_of_a_node_that_is_gone_end_at_once(cluster, n2, n3):
+def test_node_that_is_gone_loses_the_write_lock_at_once_but_keeps_its_rows(cluster, n2, n3):
     n2.take(b"first", 1)
     n2.take(b"first")
     n3.take(b"second")
     cluster.kill("n2")
     cluster.pass_time(HEARTBEAT_S)
-    assert (n3.has(b"second"), locks(cluster)["rows"]) == (True, 0)
+    assert (n3.has(b"second"), locks(cluster)["rows"]) == (True, 1)
 
 
 @pytest.mark.parametrize("name", ["n2", "n1"], ids=["on a follower", "on the leader"])
@@ -312,7 +313,7 @@ def test_after_random_faults_all_writes_finish_and_no_lock_remains(cluster, work
         home.apply_again()
         home.end(token)
     deliver(cluster, late)
-    cluster.pass_time(5)
+    cluster.pass_time(ROW_LOCK_TIMEOUT_S + 1)  # A late message can lock a finished job's rows.
     said = overhear(cluster)
     cluster.pass_time(1)
     assert (said, is_idle(cluster, cluster.leader())) == ([], True)

@@ -76,6 +76,8 @@ class Workers:
         """End a transaction, even if it is waiting. With `keep_rows`, only yield the write lock."""
         if self.waits(token):
             self._calls.pop(token).interrupt()
+            self.cluster.pass_time(0.001)
+            self.kill(token)
         elif token in self._clients:
             self._clients[token].unlock(token, keep_rows=keep_rows)
         self._wait_a_moment(token)

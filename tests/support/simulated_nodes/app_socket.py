@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftdjango.client.stream import ConnectionLost
 from raftdjango.node.app_socket.frames import parse_frame
 from raftdjango.wire import application_pb2
@@ -98,7 +100,9 @@ class SimulatedStream:
         if not self._closed:
             self._closed = True
             self._channel.connections.discard(self)
-            self._channel.call(self._session.on_closed)
+            # Both ends call this method. Only the client's end releases row locks.
+            is_raftnode = PROCESS.get(None) is self._channel._process
+            self._channel.call(partial(self._session.on_closed, keeps_rows=is_raftnode))
 
     # -- the session's end
 

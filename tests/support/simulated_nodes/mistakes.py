@@ -152,8 +152,8 @@ MISTAKES = (
     Mistake(
         "a holder takes rows without asking although others want some",
         LOCKS + "leader.py",
-        "(must_await_holder and message.rows)",
-        "False",
+        "must_await_holder or self._may_lack_row_locks()",
+        "self._may_lack_row_locks()",
     ),
     Mistake(
         "a write that is sent back stays with the leader",

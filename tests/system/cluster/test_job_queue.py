@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ pytestmark = pytest.mark.slow
 
 SETTINGS = STEADY | {"KEEP_LOCK": True}
 JOB_S = 12
+OUTAGE_S = 5
 LOST = "has lost its row locks"
 
 
@@ -69,11 +72,66 @@ def test_paused_worker_loses_its_job(shared: Cluster, tmp_path: Path) -> None:
     assert LOST in worker_log(shared, home)
 
 
-def test_restart_during_a_job_is_logged(shared: Cluster, tmp_path: Path) -> None:
+def pause(cluster: Cluster, name: str) -> None:
+    cluster.signal(signal.SIGSTOP, name)
+    time.sleep(OUTAGE_S)
+    cluster.signal(signal.SIGCONT, name)
+
+
+def crash(cluster: Cluster, name: str) -> None:
+    cluster.kill(name)
+    cluster.start(name)
+
+
+@pytest.mark.parametrize("fault", [pause, crash])
+@pytest.mark.parametrize("role", ["follower", "leader"])
+def test_job_outlasts_a_fault_of_its_raftnode(
+    shared: Cluster, tmp_path: Path, role: str, fault: Callable[[Cluster, str], None]
+) -> None:
+    runs = tmp_path / f"{fault.__name__} of a {role}"
+    home = shared.leader() if role == "leader" else shared.followers()[0]
+    rival = shared.worker(shared.followers()[-1])
+    worker = start_job(shared, home, runs)
+    loss_count = worker_log(shared, home).count(LOST)
+    rival.begin("work_on_queue", runs.name, str(runs), 0)
+    fault(shared, home)
+    worker.result()
+    rival.result()
+    assert runs.read_text() == "run\n"
+    assert worker_log(shared, home).count(LOST) == loss_count
+    shared.await_ready(home)
+
+
+def test_job_commits_after_it_has_lost_the_write_lock_unawares(
+    shared: Cluster, tmp_path: Path
+) -> None:
+    """The first proposal conflicts, and the row must stay locked until the second."""
+    runs = tmp_path / "unaware"
+    home, other = shared.followers()
+    worker = shared.worker(home)
+    rival = shared.worker(other)
+    worker.call("create_item", runs.name)
+    shared.settle()
+    worker.begin("finish_job_after", runs.name, str(runs), str(tmp_path / "finish"))
+    wait_until(runs.exists, "the start of the job")
+    shared.signal(signal.SIGSTOP, home)
+    try:
+        (tmp_path / "finish").touch()
+        rival.call("create_item", "during the pause")
+        rival.begin("work_on_queue", runs.name, str(runs), 0, False)
+    finally:
+        shared.signal(signal.SIGCONT, home)
+    worker.result()
+    rival.result()
+    assert runs.read_text() == "run\n"
+
+
+def test_long_outage_during_a_job_is_logged(shared: Cluster, tmp_path: Path) -> None:
     home = shared.followers()[-1]
     worker = start_job(shared, home, tmp_path / "restarted", 600)
-    shared.stop(home)
-    wait_until(lambda: LOST in worker_log(shared, home), "the warning")
+    loss_count = worker_log(shared, home).count(LOST)
+    shared.kill(home)
+    wait_until(lambda: worker_log(shared, home).count(LOST) > loss_count, "the warning")
     worker.kill()
     shared.start(home)
     shared.await_ready(home)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftcore.types import Role
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.proposals.forwarded import Forwards
@@ -20,7 +21,7 @@ from raftdjango.wire.placement import NotAppended, Placement
 from raftdjango.write_lock.node import Locks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.database.local import LocalDatabase
@@ -110,7 +111,9 @@ class WritePath:
     # -- The interface that `Locks` uses -------------------------------------------------------
 
     def may_be_deposed(self) -> bool:
-        return self._raft_loop.core.is_leader_in_doubt(monotonic_ms())
+        # The core steps down a moment before `Locks` learns of that.
+        core = self._raft_loop.core
+        return core.role is not Role.LEADER or core.is_leader_in_doubt(monotonic_ms())
 
     def append_held_back(self, proposal_id: bytes) -> None:
         """Retry a proposal that was blocked by a lock."""
@@ -129,6 +132,10 @@ class WritePath:
     @property
     def leader(self) -> str | None:
         return self._state.leader
+
+    @property
+    def voters(self) -> Iterable[str]:
+        return self._raft_loop.core.membership.voters
 
     @property
     def has_caught_up(self) -> bool:

@@ -115,10 +115,28 @@ def test_renewals_end_with_their_thread():
     abandoned.close()
 
 
-def test_unreachable_raftnode_is_logged(caplog):
+def test_rows_that_the_raftnode_has_forgotten_are_restored(caplog):
+    in_process_leader = connection.replication.client.cluster.leader
+    with transaction.atomic():
+        job = take_job()
+        token = connection.replication.transaction.lock.token
+        with in_process_leader._state_changed:
+            in_process_leader.locks.forget(token)
+        wait_until(lambda: token in in_process_leader.locks, "the next heartbeat")
+        assert elsewhere(transaction.atomic(take_job)) is None
+        add_one(job)
+    assert (balance(), len(keeper()), caplog.text) == (1, 0, "")
+
+
+def test_unreachable_raftnode_is_logged_when_the_rows_have_expired(caplog, monkeypatch):
     with transaction.atomic():
         take_job()
-        with mock.patch.object(InProcessLeader, "keep_alive", side_effect=ClusterUnavailable):
+        with mock.patch.object(
+            InProcessLeader, "keep_alive", side_effect=ClusterUnavailable
+        ) as keep_alive:
+            wait_until(lambda: keep_alive.call_count > 2, "several heartbeats")
+            assert not caplog.text
+            monkeypatch.setattr(row_lease, "ROW_LOCK_TIMEOUT_S", 0)
             wait_until(lambda: LOST in caplog.text, "the warning")
 
 

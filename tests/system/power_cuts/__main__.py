@@ -55,7 +55,8 @@ class Run:
         fault = random.choice(FAULTS)
         scope = random.choice(self._scopes())
         moment = random.choice(MOMENTS)
-        readers = random.choice(READERS)
+        # An open reader prevents compaction.
+        readers = random.choice(READERS[:-1] if "compaction" in moment else READERS)
         self._counts.update([fault, scope, moment, readers])
         print(f"Fault {number}: {fault}, {scope}, {moment}, {readers}", flush=True)
 

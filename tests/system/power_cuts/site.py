@@ -123,7 +123,8 @@ class Site(PowerCluster):
     def await_compaction(self) -> None:
         """Wait until the members have discarded every entry that they have applied so far.
 
-        The databases then have the only copies of those writes. The site must be writing.
+        The databases then have the only copies of those writes. The site must be writing, and must
+        have no long readers.
         """
         for name in self.names:
             for alias, file in self.databases.items():

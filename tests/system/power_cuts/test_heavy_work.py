@@ -14,6 +14,8 @@ from tests.system.power_cuts.site import LostWrites
 
 FAULTS = {"kill": HeavySite.kill_all_processes, "cut": HeavySite.cut}
 FIRST_FRAME_CHECKSUM_OFFSET = 48
+WRITES_PER_COMPACTION = 150
+"""Enough small writes to make a compaction due, and to outlast the interval between its checks."""
 
 
 @pytest.fixture
@@ -35,8 +37,10 @@ def crash_after_work(site: HeavySite, kinds, fault) -> None:
     site.write(count=1)
     for kind in kinds:
         site.work(kind)
+    # The readers also delay compaction, so there is none to wait for. A node that wrongly trusts
+    # its write-ahead log compacts during these writes.
+    site.write(count=WRITES_PER_COMPACTION)
     site.assert_readers_are_behind()
-    site.await_compaction()
     fault(site)
     site.assert_recovers()
 
@@ -45,6 +49,9 @@ def test_a_kill_and_a_cut_after_all_kinds_of_work(lone_site, seed):
     random = Random(seed)
     for fault in FAULTS.values():
         crash_after_work(lone_site, random.sample(KINDS, len(KINDS)), fault)
+    lone_site.await_compaction()
+    lone_site.cut()
+    lone_site.assert_recovers()
 
 
 @pytest.mark.slow

@@ -240,6 +240,9 @@ def test_a_unique_index_that_cannot_be_rebuilt_is_a_warning(cluster, software):
     if WRITES_DETECT_STALE_INDEXES:
         with pytest.raises((AssertionError, OperationalError), match="malformed"):
             run_sql(client, "DELETE FROM place WHERE id = 2")
+        # The write may fail while the nodes are still checking their files and rejecting it.
+        for name in cluster.names:
+            cluster.await_ready(name)
     await_problem(ProblemKind.STALE_INDEX, partial(cluster.status, "n1"))
     assert "Drop the index or constraint in a migration, correct the rows" in advice
     run_sql(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3 as driver
 from typing import TYPE_CHECKING, Any
 
+from django.db import DataError
 from django.db.backends.sqlite3 import operations as sqlite3
 
 from raftdjango.backends.sqlite3.blind.by_key import parse_insert
@@ -16,6 +17,7 @@ from raftdjango.backends.sqlite3.shard_limits import (
 )
 from raftdjango.conf import is_shard
 from raftdjango.exceptions import TransactionTooLarge
+from raftdjango.sql.json_depth import JSON_DEPTH_MAX, is_nested_too_deeply
 from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
@@ -147,3 +149,13 @@ class DatabaseOperations(sqlite3.DatabaseOperations):
         """Replicate a flush as SQL, so that the deleted rows do not have to be sent."""
         with replication_of(self.connection).as_statements():
             super().execute_sql_flush(sql_list)
+
+    def adapt_json_value(self, value: Any, encoder: Any) -> str:
+        """Encode a value as JSON, unless the nodes might disagree on whether it is valid."""
+        text: str = super().adapt_json_value(value, encoder)
+        if is_nested_too_deeply(text):
+            raise DataError(
+                f"A JSON value is nested more than {JSON_DEPTH_MAX:,} levels deep, which current "
+                "versions of SQLite do not support. Store it in a TextField instead."
+            )
+        return text

@@ -120,6 +120,8 @@ STOP_INDEX = "shown"
 BOOT_MARKER = "boot"
 # Exists from a failed sync until the repair has been checked. See applier/database_files.py.
 SYNC_FAILED = "sync-failed"
+# Exists once release 0.9 or later has emptied SQLite's log. See node/database/invalid_wal.py.
+WAL_EMPTIED = "wal-emptied"
 # Stores the software versions that built the indexes. See node/database/stale_indexes.py.
 INDEX_VERSIONS = "indexes-built-with.json"
 # Requests an integrity check of the database. See data_dir/corruption_report.py.

@@ -395,7 +395,7 @@ def _resync_remedy(snapshot_needed: SnapshotNeeded) -> str:
         # A bug that discards commits is likely to do so on every member.
         return join_sentences(
             _RESYNC_NOTICE,
-            "If every member reports this problem, proceed as follows.",
+            "If no member can provide one, proceed as follows.",
             snapshot_needed.REMEDY,
         )
     return _RESYNC_NOTICE

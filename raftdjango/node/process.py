@@ -20,6 +20,7 @@ from raftdjango.data_dir.set_aside_marker import SetAsideMarker
 from raftdjango.fileio.scratch import remove_leftovers
 from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
 from raftdjango.node.context import Process
+from raftdjango.node.database.invalid_wal import repair_invalid_wal
 from raftdjango.node.errors import StartupError
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.http.server import HttpServer
@@ -109,8 +110,9 @@ class Node(Process, ABC, Generic[LifeCycleT]):
     def _lock_data_dir(self) -> None:
         """Validate the node's files, and lock the data directory and the databases."""
         settings = self.settings
-        for database in self.databases.values():
+        for name, database in self.databases.items():
             check_not_in_use(database, settings.data_dir)
+            repair_invalid_wal(database, settings.group_dir(name))
         self._check_files()
         self._lock.acquire()
         if reason := clone_reason(settings.data_dir, BEING_CLONED):

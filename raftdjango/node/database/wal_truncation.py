@@ -10,7 +10,7 @@ On a busy site, SQLite restarts the log by itself. The node also truncates the l
 
 * The Raft log is due for compaction, but its entries still depend on the write-ahead log.
 * The database has just been opened. Releases up to 0.8 could leave invalid frames, and may have
-  compacted the entries behind them.
+  compacted the entries behind them (see `invalid_wal.py`).
 * The log is oversized, as after a restore, or has not been emptied for a long time.
 
 A reader prevents all of this until its transaction ends.
@@ -24,6 +24,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftdjango.data_dir import layout
+from raftdjango.fileio import durable
 from raftdjango.fileio.sqlite_wal import WAL_SIZE_LIMIT_BYTES, read_wal_salts
 from raftdjango.node.tasks import backoff_delays, run_periodically
 
@@ -87,9 +89,10 @@ class WalTruncator:
         elif now >= self._warning_due_at:
             self._warning_due_at = now + WAL_LIFETIME_S
             logger.warning(
-                "Group %s: SQLite has been unable to empty %s for several minutes, so that file "
-                "and the Raft log will keep growing. A process probably has a transaction or an "
-                "unfinished query open. End that transaction, or restart the process.",
+                "Group %s: SQLite has been unable to empty %s for several minutes, so the node "
+                "will use more and more disk space. Either a process has left a transaction or a "
+                "query open, or slow queries overlap without a pause. End those queries, or "
+                "restart their processes.",
                 self._context.name,
                 self._path,
             )
@@ -102,6 +105,11 @@ class WalTruncator:
         while self.checkpointed_index() < inherited_index:
             self.require(inherited_index)
             await asyncio.sleep(next(delays))
+        marker = self._context.directory / layout.WAL_EMPTIED
+        if not marker.exists():
+            # Blocking the event loop is acceptable because this happens only once.
+            with suppress(OSError):
+                durable.create_marker(marker)
         await run_periodically(WAL_CHECK_INTERVAL_S, self._limit_size_and_age)
 
     def _limit_size_and_age(self) -> None:

@@ -25,7 +25,6 @@ from raftcore.storage.recovery import read_index
 from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, open_database
-from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of, raftctl, replicated_aliases
 from raftdjango.data_dir import layout
@@ -55,7 +54,6 @@ from raftdjango.node.link.timeouts import TIMEOUT_S_MAX
 from raftdjango.node.problems import join_sentences, sentence, with_reason
 from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.repair.log_gap import LogGap, SkipReport, apply_across_gap, find_gap
 from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
@@ -85,21 +83,6 @@ class SurvivingState(NamedTuple):
     last_written: datetime
     other_members: dict[str, str]
     """The addresses of the other members, by name. The new cluster does not include them."""
-    gap: LogGap | None = None
-    """The entries between the database and the log, if the log begins too late."""
-
-    @property
-    def missing_entries(self) -> range:
-        """The entries that a recovery from this machine would have to skip."""
-        return self.gap.missing if self.gap else range(0)
-
-
-class Recovery(NamedTuple):
-    """The outcome of recovering one database."""
-
-    old_dir: Path | None
-    """The directory to which the old log was moved, or None if there was no log."""
-    skip_report: SkipReport | None
 
 
 def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -> SurvivingState:
@@ -113,11 +96,18 @@ def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -
     log_dir = settings.group_dir(group_of(alias)) / layout.LOG_DIR
     last_term = state.applied_term
     last_index = state.applied_index
-    gap = None
     if _has_files(log_dir):
         with _explaining_log_errors(log_dir):
             log = read_index(log_dir)
-            gap = find_gap(group_of(alias), state, log_dir, log.first_index)
+        if state.applied_index < log.first_index - 1:
+            raise OperationAborted(
+                gettext(
+                    "The database %(path)s ends at entry %(applied)d, but the log begins at "
+                    "entry %(first)d, so the entries in between are missing. Run this command "
+                    "on another machine, or replace the database with a more recent copy."
+                )
+                % {"path": database, "applied": state.applied_index, "first": log.first_index}
+            )
         if log.last_index > state.applied_index:
             last_term = log.term(log.last_index)
             last_index = log.last_index
@@ -129,7 +119,6 @@ def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -
         last_term=last_term,
         last_written=_last_commit_time(database),
         other_members=other_members,
-        gap=gap,
     )
 
 
@@ -293,17 +282,17 @@ def _check_user() -> None:
         )
 
 
-def recover(surviving: SurvivingState) -> Recovery:
+def recover(surviving: SurvivingState) -> Path | None:
     """Turn this machine into a single-node cluster for one database.
 
-    The caller must have the operator's consent to skip any `missing_entries`.
+    Return the directory to which the old log was moved, or None if there was no log.
     """
     settings = get_settings()
     group = group_of(surviving.alias)
     try:
-        report = apply_whole_log(settings.group_dir(group), surviving.database, gap=surviving.gap)
-        return Recovery(start_new_cluster(settings, group, surviving.database), report)
-    except (sqlite3.Error, EnvironmentFault, StorageError, ArchiveError, OSError) as error:
+        apply_whole_log(settings.group_dir(group), surviving.database)
+        return start_new_cluster(settings, group, surviving.database)
+    except (sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
         raise OperationAborted(
             gettext(
                 "The database %(path)s could not be recovered: %(error)s No data was lost. Fix "
@@ -401,19 +390,15 @@ def _explaining_log_errors(directory: Path) -> Iterator[None]:
 
 
 def apply_whole_log(
-    group_dir: Path,
-    database: Path,
-    uploads_parent_dir: Path | None = None,
-    *,
-    gap: LogGap | None = None,
-) -> SkipReport | None:
+    group_dir: Path, database: Path, uploads_parent_dir: Path | None = None
+) -> None:
     """Apply all log entries to the database, including entries that may be uncommitted.
 
     Without a majority, this machine cannot determine which entries were committed, and any entry
-    could be an acknowledged write. Return a report if the missing entries of `gap` were skipped.
+    could be an acknowledged write.
     """
     if not _has_files(group_dir / layout.LOG_DIR):
-        return None
+        return
     with (
         closing(_open_log(group_dir / layout.LOG_DIR)) as log,
         closing(open_database(database)) as connection,
@@ -425,10 +410,7 @@ def apply_whole_log(
         applier.gate = ApplyGate(
             rejections_in(log, max(applier.state.applied_index, log.first_index - 1))
         )
-        if gap is not None:
-            return apply_across_gap(gap, connection, applier, log)
         apply_log(applier, log, log.last_index)
-        return None
 
 
 def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | None:

@@ -14,7 +14,6 @@ from raftdjango.ops.arguments import YES, Argument
 from raftdjango.ops.clone import recreate_empty
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
-from raftdjango.ops.repair.log_gap import describe_gap
 from raftdjango.ops.repair.recover import (
     check_node_is_stopped,
     check_others_are_down,
@@ -40,17 +39,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.ops.repair.recover import Recovery, SurvivingState
+    from raftdjango.ops.repair.recover import SurvivingState
     from raftdjango.ops.repair.verify import MemberComparison
     from raftdjango.ops.subcommands.operation import Offer
 
 RESYNC_TIMEOUT_S = 600.0
-MISSING_ENTRIES_ADVICE = (
-    "If the cluster has other machines, run this command with --dry-run on each, and prefer the "
-    "machine that is missing the fewest entries. To recover from this machine without the missing "
-    f"entries, run '{MANAGE} raftctl recover --skip-missing'. That command applies all later "
-    "writes, and lists any that had no effect."
-)
 
 
 class Verify(Operation):
@@ -279,11 +272,6 @@ class Recover(Operation):
             action="store_true",
             help="Check this machine's data and show how recent it is, but change nothing.",
         ),
-        Argument(
-            "--skip-missing",
-            action="store_true",
-            help="Continue even if entries between the database and its log are missing.",
-        ),
     )
     interrupt_message = "Run the command again to complete the recovery."
 
@@ -299,26 +287,18 @@ class Recover(Operation):
         check_others_are_down(states)
         self._describe(states)
         self.dialog.report({"dry_run": True, "recoverable": _log_positions(states)})
-        if any(state.missing_entries for state in states):
-            self.dialog.say(f"Nothing was changed. {MISSING_ENTRIES_ADVICE}")
-        else:
-            self.dialog.say(
-                "Nothing was changed. To recover from this machine, run the command without "
-                "--dry-run."
-            )
+        self.dialog.say(
+            "Nothing was changed. To recover from this machine, run the command without --dry-run."
+        )
 
     def _recover(self) -> None:
         with node_stopped():
             states, lost_caches = self._read_states()
             check_others_are_down(states)
             self._describe(states)
-            if not self.options.skip_missing and any(state.missing_entries for state in states):
-                raise OperationAborted(
-                    f"Nothing was changed, because entries are missing. {MISSING_ENTRIES_ADVICE}"
-                )
             self.dialog.confirm("Create a new cluster with this machine as its only member?")
             self.dialog.begin("Recovering")
-            recoveries = [recover(state) for state in states]
+            old_logs = [recover(state) for state in states]
             for alias in lost_caches:
                 recreate_empty(alias)
             for alias in self.aliases:
@@ -326,22 +306,15 @@ class Recover(Operation):
                     alias, "restore", f"A new cluster was recovered from {get_settings().node_id}."
                 )
         self.dialog.report({"recovered": _log_positions(states)})
-        for state, recovery in zip(states, recoveries, strict=True):
-            self._describe_recovery(state, recovery)
+        for path in filter(None, old_logs):
+            self.dialog.say(
+                f"The old log was moved to {path}. Delete it once you have verified the recovery."
+            )
         self.dialog.say(
             f"Now start the raftnode with '{START_RAFTNODE}'. On every other surviving machine, "
             f"run '{SET_ASIDE_ALL}' before its raftnode starts again. Then deploy, or run "
             f"'{MANAGE} raftnode --join' on each empty machine."
         )
-
-    def _describe_recovery(self, state: SurvivingState, recovery: Recovery) -> None:
-        if recovery.skip_report:
-            self.dialog.warn(recovery.skip_report.describe(state.database))
-        if recovery.old_dir:
-            self.dialog.say(
-                f"The old log was moved to {recovery.old_dir}. Delete it once you have verified "
-                "the recovery."
-            )
 
     def _read_states(self) -> tuple[list[SurvivingState], list[str]]:
         """Return the states of the usable databases, and the aliases of any unusable caches."""
@@ -349,20 +322,14 @@ class Recover(Operation):
         states = []
         lost_caches = []
         for alias in self.aliases:
-            # Without another database, there is no list of members to check.
-            may_start_empty = not self.options.database and is_cache_only(group_of(alias))
             try:
-                state = read_surviving_state(alias, progress)
+                states.append(read_surviving_state(alias, progress))
             except OperationAborted:
-                if not may_start_empty:
+                # Without another database, there is no list of members to check.
+                if self.options.database or not is_cache_only(group_of(alias)):
                     raise
-                state = None
-            # A cache that has missed writes would serve outdated values.
-            if state is None or (may_start_empty and state.missing_entries):
                 lost_caches.append(alias)
                 self.dialog.say(f"Database {alias} is missing or unusable, and will start empty.")
-            else:
-                states.append(state)
         return states, lost_caches
 
     def _describe(self, states: Sequence[SurvivingState]) -> None:
@@ -373,8 +340,6 @@ class Recover(Operation):
                 f"{state.last_term:,}. The last write was at "
                 f"{state.last_written:%Y-%m-%d %H:%M %Z}."
             )
-            if state.gap:
-                self.dialog.say(describe_gap(state.database, state.gap))
         other_members = ", ".join(
             sorted({name for state in states for name in state.other_members})
         )
@@ -393,11 +358,6 @@ class Recover(Operation):
 
 def _log_positions(states: Sequence[SurvivingState]) -> list[dict[str, object]]:
     return [
-        {
-            "database": str(state.database),
-            "index": state.last_index,
-            "term": state.last_term,
-            "missing_entries": len(state.missing_entries),
-        }
+        {"database": str(state.database), "index": state.last_index, "term": state.last_term}
         for state in states
     ]

@@ -149,9 +149,9 @@ def test_a_reader_that_delays_compaction_is_reported_until_it_ends(cluster):
         await_compaction(cluster, "n1")
         cluster.pass_time(wal_truncation.BLOCKED_WARNING_S + 10)
         assert first_index(cluster, "n2") == 1
-        assert cluster.log_of("n2").count("End that transaction") == 1
+        assert cluster.log_of("n2").count("End those queries") == 1
     await_compaction(cluster, "n2")
-    assert "End that transaction" not in cluster.log_of("n1")
+    assert "End those queries" not in cluster.log_of("n1")
 
 
 @pytest.mark.parametrize("name", ["n2", "r1"])

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -25,6 +25,8 @@ from raftcore.storage.recovery import read_index
 from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, open_database
+from raftdjango.applier.restoring import RestoreFileMissing, copy_into
+from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of, raftctl, replicated_aliases
 from raftdjango.data_dir import layout
@@ -41,6 +43,7 @@ from raftdjango.fileio.permissions import owner_of
 from raftdjango.fileio.progress import ProgressCallback, no_progress
 from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.database.corruption import check_file
+from raftdjango.node.database.invalid_wal import repair_invalid_wal
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.link.client import (
     BAD_GATEWAY,
@@ -54,15 +57,23 @@ from raftdjango.node.link.timeouts import TIMEOUT_S_MAX
 from raftdjango.node.problems import join_sentences, sentence, with_reason
 from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.repair.log_gap import LogGap, completed_copy, find_gap
 from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
-from raftdjango.wire.advice import CONTAINER_MANAGE, MANAGE, gettext, stop_services_advice
+from raftdjango.wire.advice import (
+    CONTAINER_MANAGE,
+    MANAGE,
+    SET_ASIDE_ALL,
+    gettext,
+    stop_services_advice,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftdjango.conf import Settings
+    from raftdjango.ops.repair.skip_report import SkipReport
 
 BUSY_TIMEOUT_S = 10.0
 """How long to wait for an application process to release SQLite's write lock on the database."""
@@ -83,6 +94,13 @@ class SurvivingState(NamedTuple):
     last_written: datetime
     other_members: dict[str, str]
     """The addresses of the other members, by name. The new cluster does not include them."""
+    gap: LogGap | None = None
+    """The entries between the database and the log, if the log begins too late."""
+
+    @property
+    def missing_entries(self) -> range:
+        """The entries that a recovery from this machine would have to skip."""
+        return self.gap.missing if self.gap else range(0)
 
 
 def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -> SurvivingState:
@@ -92,22 +110,17 @@ def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -
     """
     settings = get_settings()
     database = database_path(alias)
+    with suppress(OSError):  # Reading the database reports any lasting error.
+        repair_invalid_wal(database, settings.group_dir(group_of(alias)))
     state, other_members = _read_database(database, settings.node_id, progress)
     log_dir = settings.group_dir(group_of(alias)) / layout.LOG_DIR
     last_term = state.applied_term
     last_index = state.applied_index
+    gap = None
     if _has_files(log_dir):
         with _explaining_log_errors(log_dir):
             log = read_index(log_dir)
-        if state.applied_index < log.first_index - 1:
-            raise OperationAborted(
-                gettext(
-                    "The database %(path)s ends at entry %(applied)d, but the log begins at "
-                    "entry %(first)d, so the entries in between are missing. Run this command "
-                    "on another machine, or replace the database with a more recent copy."
-                )
-                % {"path": database, "applied": state.applied_index, "first": log.first_index}
-            )
+            gap = find_gap(group_of(alias), state, log_dir, log.first_index)
         if log.last_index > state.applied_index:
             last_term = log.term(log.last_index)
             last_index = log.last_index
@@ -119,6 +132,7 @@ def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -
         last_term=last_term,
         last_written=_last_commit_time(database),
         other_members=other_members,
+        gap=gap,
     )
 
 
@@ -282,17 +296,67 @@ def _check_user() -> None:
         )
 
 
+def rehearse(surviving: SurvivingState) -> SkipReport | None:
+    """Apply the log across the gap to a copy, and return a report if entries were skipped."""
+    with _explaining_failures(surviving), _completed_copy(surviving) as (_, report):
+        return report
+
+
 def recover(surviving: SurvivingState) -> Path | None:
     """Turn this machine into a single-node cluster for one database.
 
-    Return the directory to which the old log was moved, or None if there was no log.
+    The caller must have the operator's consent to skip any `missing_entries`. Return the directory
+    to which the old log was moved, or None if there was no log.
     """
     settings = get_settings()
     group = group_of(surviving.alias)
-    try:
-        apply_whole_log(settings.group_dir(group), surviving.database)
+    with _explaining_failures(surviving):
+        if surviving.gap is None:
+            apply_whole_log(settings.group_dir(group), surviving.database)
+        else:
+            _close_gap(surviving)
         return start_new_cluster(settings, group, surviving.database)
-    except (sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
+
+
+def _close_gap(surviving: SurvivingState) -> None:
+    with (
+        _completed_copy(surviving) as (copy, _),
+        closing(open_database(surviving.database, timeout_s=BUSY_TIMEOUT_S)) as connection,
+    ):
+        state = read_state(copy)
+        assert state is not None
+        # The copy may differ from the cluster's database. With another cluster id, no raftnode
+        # serves it as a member's database if the command is interrupted.
+        new_id = recovered_id(state.cluster_id or b"")
+        copy.execute(f"UPDATE main.{STATE} SET cluster_id = ?", (new_id,))
+        copy_into(connection, copy, BUSY_TIMEOUT_S)
+
+
+@contextmanager
+def _completed_copy(
+    surviving: SurvivingState,
+) -> Iterator[tuple[sqlite3.Connection, SkipReport | None]]:
+    assert surviving.gap is not None
+    log_dir = get_settings().group_dir(group_of(surviving.alias)) / layout.LOG_DIR
+    with (
+        closing(_open_log(log_dir)) as log,
+        completed_copy(surviving.gap, surviving.database, log) as completed,
+    ):
+        yield completed
+
+
+@contextmanager
+def _explaining_failures(surviving: SurvivingState) -> Iterator[None]:
+    try:
+        yield
+    except (sqlite3.Error, EnvironmentFault, StorageError, ArchiveError, OSError) as error:
+        if surviving.gap is not None and isinstance(error, RestoreFileMissing):
+            raise OperationAborted(
+                f"Nothing was changed, because entry {error.index:,} restored {surviving.database} "
+                "from a file that this machine no longer has. Run this command on another machine, "
+                f"or run '{SET_ASIDE_ALL}' on every machine, start the raftnodes, and restore from "
+                "the archive or a backup."
+            ) from error
         raise OperationAborted(
             gettext(
                 "The database %(path)s could not be recovered: %(error)s No data was lost. Fix "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
@@ -20,6 +21,7 @@ from raftdjango.ops.repair.recover import (
     node_stopped,
     read_surviving_state,
     recover,
+    rehearse,
 )
 from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
 from raftdjango.ops.repair.resync import begin_resync, resync
@@ -272,6 +274,11 @@ class Recover(Operation):
             action="store_true",
             help="Check this machine's data and show how recent it is, but change nothing.",
         ),
+        Argument(
+            "--skip-missing",
+            action="store_true",
+            help="Continue even if entries between the database and its log are missing.",
+        ),
     )
     interrupt_message = "Run the command again to complete the recovery."
 
@@ -287,15 +294,23 @@ class Recover(Operation):
         check_others_are_down(states)
         self._describe(states)
         self.dialog.report({"dry_run": True, "recoverable": _log_positions(states)})
-        self.dialog.say(
-            "Nothing was changed. To recover from this machine, run the command without --dry-run."
-        )
+        if any(state.missing_entries for state in states):
+            self.dialog.say(f"Nothing was changed. {self._advise_skipping()}")
+        else:
+            self.dialog.say(
+                "Nothing was changed. To recover from this machine, run the command without "
+                "--dry-run."
+            )
 
     def _recover(self) -> None:
         with node_stopped():
             states, lost_caches = self._read_states()
             check_others_are_down(states)
             self._describe(states)
+            if not self.options.skip_missing and any(state.missing_entries for state in states):
+                raise OperationAborted(
+                    f"Nothing was changed, because entries are missing. {self._advise_skipping()}"
+                )
             self.dialog.confirm("Create a new cluster with this machine as its only member?")
             self.dialog.begin("Recovering")
             old_logs = [recover(state) for state in states]
@@ -316,20 +331,34 @@ class Recover(Operation):
             f"'{MANAGE} raftnode --join' on each empty machine."
         )
 
+    def _advise_skipping(self) -> str:
+        option = f" --database {shlex.quote(self.alias)}" if self.options.database else ""
+        return (
+            "If another machine has the same last entry or a later one, and is missing fewer "
+            "entries, recover from that machine. To recover from this machine without the missing "
+            f"entries, run '{MANAGE} raftctl recover --skip-missing{option}'."
+        )
+
     def _read_states(self) -> tuple[list[SurvivingState], list[str]]:
         """Return the states of the usable databases, and the aliases of any unusable caches."""
         progress = self.dialog.step("Checking the database")
         states = []
         lost_caches = []
         for alias in self.aliases:
+            # Without another database, there is no list of members to check.
+            may_start_empty = not self.options.database and is_cache_only(group_of(alias))
             try:
-                states.append(read_surviving_state(alias, progress))
+                state = read_surviving_state(alias, progress)
             except OperationAborted:
-                # Without another database, there is no list of members to check.
-                if self.options.database or not is_cache_only(group_of(alias)):
+                if not may_start_empty:
                     raise
+                state = None
+            # A cache that has missed writes would serve outdated values.
+            if state is None or (may_start_empty and state.missing_entries):
                 lost_caches.append(alias)
                 self.dialog.say(f"Database {alias} is missing or unusable, and will start empty.")
+            else:
+                states.append(state)
         return states, lost_caches
 
     def _describe(self, states: Sequence[SurvivingState]) -> None:
@@ -340,6 +369,10 @@ class Recover(Operation):
                 f"{state.last_term:,}. The last write was at "
                 f"{state.last_written:%Y-%m-%d %H:%M %Z}."
             )
+            if state.gap:
+                self.dialog.say(state.gap.describe(state.database))
+                if report := rehearse(state):
+                    self.dialog.warn(report.describe())
         other_members = ", ".join(
             sorted({name for state in states for name in state.other_members})
         )
@@ -358,6 +391,11 @@ class Recover(Operation):
 
 def _log_positions(states: Sequence[SurvivingState]) -> list[dict[str, object]]:
     return [
-        {"database": str(state.database), "index": state.last_index, "term": state.last_term}
+        {
+            "database": str(state.database),
+            "index": state.last_index,
+            "term": state.last_term,
+            "missing_entries": len(state.missing_entries),
+        }
         for state in states
     ]

@@ -11,6 +11,7 @@ import pytest
 
 from raftcore.storage import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
+from raftdjango.archive import open_archive
 from tests.support.harness import (
     ROOT,
     STEADY,
@@ -111,10 +112,25 @@ def test_a_crash_after_the_upgrade_loses_nothing(tmp_path, previous, size):
         assert not any("snapshot" in cluster.log_of(name) for name in cluster.names)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_crash_just_before_the_upgrade_loses_nothing(tmp_path, previous, size):
+    with exposed_site(tmp_path, previous, size) as cluster:
+        # Recovery would lay older pages over those that this checkpoint copies.
+        with closing(sqlite3.connect(cluster.database("n1"))) as connection:
+            connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
+        crash_and_upgrade(cluster)
+        cluster.start()
+        assert_keeps_selling(cluster)
+        assert all("Repaired the checksums" in cluster.log_of(name) for name in cluster.names)
+
+
 @pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.slow)])
-def test_the_advice_after_a_crash_before_the_upgrade_recovers_every_sale(tmp_path, previous, size):
+def test_the_advice_after_discarded_commits_recovers_every_sale(tmp_path, previous, size):
     with exposed_site(tmp_path, previous, size) as cluster:
         crash_and_upgrade(cluster)
+        for name in cluster.names:  # Release 0.8 has tried to start, and has thus run recovery.
+            disk_faults.checkpoint(cluster.database(name))
         cluster.start()
         for name in cluster.names:
             wait_until(
@@ -126,8 +142,10 @@ def test_the_advice_after_a_crash_before_the_upgrade_recovers_every_sale(tmp_pat
             cluster.stop(name)
             assert sales(cluster, name) == []
 
-        preview = cluster.raftctl("n1", "recover", "--dry-run")
-        assert "up to 1 of the site's writes will be missing" in preview
+        done = cluster.manage("n1", "raftctl", "recover", "--dry-run")
+        preview = done.stdout + done.stderr
+        assert "No copy of entry " in preview
+        assert "20 of the 20 later writes can be applied" in preview
         assert "raftctl recover --skip-missing" in preview
         cluster.raftctl("n1", "recover", "--skip-missing", "--yes")
         cluster.start("n1")
@@ -137,7 +155,7 @@ def test_the_advice_after_a_crash_before_the_upgrade_recovers_every_sale(tmp_pat
         assert_keeps_selling(cluster)
 
 
-def test_the_archive_fills_the_gap(tmp_path):
+def test_the_archive_fills_a_gap_that_contains_a_restore(tmp_path):
     archive = tmp_path / "archive"
     archive.mkdir()
     with Cluster(tmp_path, 1, ARCHIVE=str(archive)) as cluster:
@@ -146,8 +164,14 @@ def test_the_archive_fills_the_gap(tmp_path):
         outdated = cluster.database("n1").read_bytes()
         cluster.start()
         worker = cluster.worker("n1")
-        for sale in SALES[:-1]:
+        worker.call("create_item", SALES[0])
+        cluster.raftctl("n1", "backup", str(tmp_path / "backup"))
+        cluster.raftctl("n1", "restore", str(tmp_path / "backup"), "--yes")
+        for sale in SALES[1:-1]:
             worker.call("create_item", sale)
+        index = applied_index(cluster.database("n1"))
+        timelines = open_archive("default", archive).timelines
+        wait_until(lambda: any(item.bases_for(index) for item in timelines()), "the archive")
         cluster.dismiss_workers()
         cluster.stop("n1")
         _discard_applied_entries(cluster.data_dir("n1") / "default" / "log")

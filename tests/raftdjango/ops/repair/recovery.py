@@ -17,7 +17,7 @@ def recover(cluster, name: str) -> Path | None:
 
     def run() -> Path | None:
         with recovering.node_stopped():
-            return recovering.recover(recovering.read_surviving_state(GROUP)).old_dir
+            return recovering.recover(recovering.read_surviving_state(GROUP))
 
     return run_command(cluster[name], run)
 

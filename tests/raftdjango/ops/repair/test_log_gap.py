@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -10,11 +11,12 @@ from raftdjango.entries import BlindInsert, BlindUpdate, WriteSet
 from raftdjango.node.errors import StartupError
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import log_gap
+from raftdjango.ops.repair import recover as recovering
 from raftdjango.ops.repair.recover import read_surviving_state
 from tests.raftdjango.ops.repair.recovery import run_subcommand
 from tests.support.harness import applied_index, disk_faults
 from tests.support.node.members import change, formed
-from tests.support.node.nodes import GROUP, NOTES
+from tests.support.node.nodes import GROUP, NOTES, run_sql
 from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reason
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.sweeps import sweep_seeds
@@ -48,6 +50,7 @@ class Site:
     def assert_has_all_notes_except(self, missing: range) -> None:
         self.cluster.start("n1")
         keys = [key for (key,) in self.cluster.rows("n1", "SELECT id FROM note ORDER BY id")]
+        assert keys
         assert keys == [key for key, index in self.index_by_note.items() if index not in missing]
 
 
@@ -112,25 +115,40 @@ def test_writes_that_may_depend_on_a_missing_entry_are_listed(site):
     change(cluster, "n1", WriteSet(cluster.version, (insert,)))
     cluster.kill()
     site.discard_commits("n1")
-    text = output(run_subcommand(cluster, skip_missing=True))
+    text = output(run_subcommand(cluster, dry_run=True))
     assert f"depend on a missing write:\n  * entry {update_index}: note\n" in text
     assert "any rows that refer to them:\n  * note" in text
 
 
-def test_an_interrupted_recovery_is_not_served_and_can_be_completed(site, monkeypatch):
-    def fail(*arguments):
-        raise OSError("interrupted")
+def test_a_missing_migration_does_not_cost_the_later_writes():
+    with formed(1) as cluster:
+        disk_faults.checkpoint(cluster.database("n1"))
+        outdated = cluster.database("n1").read_bytes()
+        cluster.version = run_sql(cluster.client("n1"), "CREATE TABLE other (id PRIMARY KEY)")
+        site = Site(cluster)
+        site.copies[0] = outdated
+        cluster.kill()
+        site.discard_commits("n1")
+        missing = site.gap().missing
+        assert "probably from a migration" in output(run_subcommand(cluster, dry_run=True))
+        run_subcommand(cluster, skip_missing=True)
+        site.assert_has_all_notes_except(missing)
 
-    site.cluster.kill()
+
+@pytest.mark.parametrize("step", ["copy_into", "start_new_cluster"])
+def test_an_interrupted_recovery_is_not_served_and_can_be_completed(site, monkeypatch, step):
+    cluster = site.cluster
+    cluster.kill()
     site.discard_commits("n1")
     missing = site.gap().missing
     with monkeypatch.context() as patch:
-        patch.setattr(log_gap.SkipReport, "record", fail)
+        patch.setattr(recovering, step, mock.Mock(side_effect=OSError("interrupted")))
         with pytest.raises(OperationAborted, match="interrupted"):
-            run_subcommand(site.cluster, skip_missing=True)
-    with pytest.raises(StartupError, match="belongs to cluster"):
-        site.cluster.start()
-    run_subcommand(site.cluster, skip_missing=True)
+            run_subcommand(cluster, skip_missing=True)
+    with pytest.raises(StartupError):
+        cluster.start()
+    assert not list(cluster["n1"].directory.glob("*.recovering*"))
+    assert "No write will be missing" not in output(run_subcommand(cluster, skip_missing=True))
     site.assert_has_all_notes_except(missing)
 
 

@@ -27,8 +27,10 @@ RECOVERY_TIMEOUT_S = 30
 """How long to wait for an election, or for a restarted machine to be reported as in sync."""
 POLL_INTERVAL_S = 1
 OUTAGE_ADVICE = (
-    "A deploy needs a cluster that accepts writes. If a majority of the machines has lost its "
-    f"data, see '{help_command('guides/disaster-recovery')}'."
+    "A deploy needs a cluster that accepts writes. If no raftnode has become ready since a crash, "
+    "don't restore or replace anything before you have read "
+    f"'{help_command('older-sites/no-node-starts-after-a-crash')}'. If a majority of the machines "
+    f"has lost its data, see '{help_command('guides/disaster-recovery')}'."
 )
 
 

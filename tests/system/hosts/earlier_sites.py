@@ -69,6 +69,18 @@ class UpgradedSite(BalancedSite):
         self.checkout.run(f"cp {project}/mysite/{{settings,production}}.py mysite")
 
 
+class SingleServerSite(UpgradedSite):
+    """A site that the oldest supported release has installed on only one machine."""
+
+    def __init__(self, lab: Lab) -> None:
+        super().__init__(lab)
+        self.hosts = lab.hosts[:1]
+
+    def _use_earlier_settings(self) -> None:
+        super()._use_earlier_settings()
+        self.checkout.replace("mysite/production.py", ', "n2": "10.0.0.2", "n3": "10.0.0.3"', "")
+
+
 class LegacySite(UpgradedSite):
     """A site that release 0.5 has installed, and that therefore has no proxy."""
 

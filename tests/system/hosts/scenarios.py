@@ -14,12 +14,16 @@ OPEN_PORTS = (
 CUTOVER = "deploys.py::test_migration_and_stylesheet_are_deployed_from_a_second_laptop"
 BROKEN_PAGE = "deploys.py::test_broken_page_is_rejected_before_any_machine_switches"
 BROKEN_CODE = "deploys.py::test_broken_code_is_rolled_back_on_the_first_machine"
+DISCARDED_COMMITS = (
+    "discarded_commits.py::test_site_whose_nodes_cannot_start_is_recovered_and_upgraded"
+)
 REPEATED = {
     CLUSTER_PAGE: "The login's CSRF check depends on the scheme that a load balancer forwards.",
     OPEN_PORTS: "The proxy listens on other ports behind a load balancer.",
     CUTOVER: "A load balancer must not drop a machine while requests are held.",
     BROKEN_PAGE: "gunicorn and uvicorn inherit their socket in different ways.",
     BROKEN_CODE: "gunicorn and uvicorn fail in different ways.",
+    DISCARDED_COMMITS: "A raftnode without peers exits instead of waiting for a snapshot.",
 }
 """The reason for each step that belongs to more than one scenario."""
 
@@ -69,7 +73,9 @@ SCENARIOS = {
         "membership.py",
     ],
     # The project of `balancer`, installed by the oldest supported release.
-    "upgrade": ["upgrade.py"],
+    "upgrade": ["upgrade.py", DISCARDED_COMMITS],
+    # The same site on one server.
+    "single": [DISCARDED_COMMITS],
     # The project of `balancer`, installed by release 0.5, which had no proxy.
     "takeover": ["takeover.py"],
 }

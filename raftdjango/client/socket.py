@@ -4,8 +4,8 @@ Each client has one blocking connection. If the connection is lost, the client r
 resends its request with the same proposal id until the deadline. After the deadline, it raises
 `CommitUncertain` if a raftnode may have accepted the proposal, and `ClusterUnavailable` otherwise.
 
-A raftnode takes the end of a connection for the end of its transactions. While a transaction holds
-row locks, the client therefore keeps a failed connection open, although it no longer uses it.
+When a connection closes, the raftnode ends the transactions that have requested locks on it. While
+a transaction holds row locks, the client therefore keeps such a connection open even if it fails.
 """
 
 from __future__ import annotations
@@ -154,6 +154,8 @@ class SocketClient:
         """The transactions that may hold locks. `close` releases their locks by disconnecting."""
         self._row_tokens: set[bytes] = set()
         """The subset of `_locking_tokens` that has been granted row locks."""
+        self._stream_has_locks = False
+        """Whether the raftnode may have accepted a lock request on the current connection."""
         self._failed_streams: list[Stream] = []
         """The unusable connections that stay open until `_row_tokens` is empty."""
         self._queued_lock_events: deque[application_pb2.LockEvent] = deque(maxlen=QUEUED_EVENTS_MAX)
@@ -493,7 +495,11 @@ class SocketClient:
         """Send the request once, and extend the deadline while the node reports progress."""
         # The node responds promptly to an optional lock request, even if the request is queued.
         respond_by = time.monotonic() if request.lock.optional else retry.deadline
+        had_locks = self._stream_has_locks
+        self._stream_has_locks |= request.HasField("lock")
         response = self._round_trip(stream, request, respond_by + retry.grace_s)
+        if response.error.reason == ErrorResponse.STOPPING:
+            self._stream_has_locks = had_locks
         while response.WhichOneof("body") == "applying":
             retry.deadline = time.monotonic() + retry.timeout_s
             retry.absence = None
@@ -664,11 +670,12 @@ class SocketClient:
         stream = self._stream
         if stream is None:
             return
-        if self._row_tokens and stream.belongs_to_this_process:
+        if self._row_tokens and self._stream_has_locks and stream.belongs_to_this_process:
             self._failed_streams.append(stream)
         else:
             stream.close()
         self._stream = None
+        self._stream_has_locks = False
 
     def _uncertain_error(
         self, proposal_id: bytes, command: bytes, cause: UnknownOutcome

@@ -137,6 +137,8 @@ class _Requester:
     rows_renewed_at: float = -math.inf
     """The time at which the transaction last acquired or renewed row locks."""
     rows_held_since: float = math.inf
+    asked_at: float = -math.inf
+    """The last time that the leader asked the transaction's node about unconfirmed row locks."""
     row_holder_name: str = "a process"
     """A description of the process that requested row locks, and of its view, task or command."""
 
@@ -854,6 +856,20 @@ class LockManager:
         elif token == self.holder:
             self.timed_out_count += 1
             self._revoke_write_lock(token)
+        else:
+            self._ask_about_rows(token)
+
+    def _ask_about_rows(self, token: bytes) -> None:
+        """Make a node repeat a transaction's END message, in case that message was lost.
+
+        A node responds with END to a grant for a transaction that it no longer serves. If the
+        transaction is still there, the node ignores the grant, which has no request number.
+        """
+        requester = self._requester_by_token[token]
+        now = self._host.now()
+        if now - requester.asked_at >= SILENCE_TIMEOUT_S:
+            requester.asked_at = now
+            self._send(requester.node_id, LockMessage(token=token, kind=LockMessage.GRANTED))
 
     def _have_rows_expired(self, token: bytes, requester: _Requester, now: float) -> bool:
         """Return whether a transaction's process has stopped renewing its row locks.

@@ -848,8 +848,10 @@ class Locks:
         transaction = self._transaction_by_token.get(token)
         if transaction is None:
             if message.kind == LockMessage.GRANTED:
-                # The transaction has ended, or this node has forgotten it.
-                self._send(sender, LockMessage(token=token, kind=LockMessage.END, keeps_rows=True))
+                # Unless the transaction is known to have ended, this node may have forgotten it.
+                keeps_rows = token not in self._rows_ended_at
+                end = LockMessage(token=token, kind=LockMessage.END, keeps_rows=keeps_rows)
+                self._send(sender, end)
             return
         request = transaction.request
         if message.kind == LockMessage.WANTED and message.may_lock_rows_locally:

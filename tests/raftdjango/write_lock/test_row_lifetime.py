@@ -25,11 +25,12 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.entries.locked_rows import encode_locked_rows
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.sql.explain import ANY_TABLE
 from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 from raftdjango.wire.peer_pb2 import LockMessage
-from tests.raftdjango.write_lock.faults import elect
-from tests.raftdjango.write_lock.workers import locks
+from tests.raftdjango.write_lock.faults import elect, is_lock_message
+from tests.raftdjango.write_lock.workers import is_idle, locks
 from tests.support.node.nodes import NOTES, asking, command, insert, lock, make_table
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.streams import End
@@ -331,3 +332,47 @@ def test_new_leader_does_not_revive_the_rows_of_a_finished_job(cluster, n1, n3):
     assert locks(cluster, cluster.leader())["rows"] == 0
     cluster.pass_time(0.5)
     assert n3.take(b"next", 1)
+
+
+def lose_ends(cluster: Cluster, receiver: str) -> None:
+    cluster.network.lose(
+        lambda sender, to, item: to == receiver and is_lock_message(item, LockMessage.END)
+    )
+
+
+@pytest.mark.parametrize("ending", ["end", "kill"])
+def test_row_of_a_finished_transaction_is_freed_if_the_leader_misses_its_end(cluster, n2, ending):
+    assert n2.take(b"job", 1)
+    lose_ends(cluster, "n1")
+    getattr(n2, ending)(b"job")
+    cluster.pass_time(0.5)
+    cluster.network.heal()
+    assert locks(cluster)["rows"] == 1
+    cluster.pass_time(2)
+    assert is_idle(cluster)
+
+
+@pytest.mark.parametrize("home", ["n1", "n2"])
+def test_new_leader_frees_a_committed_row_whose_end_it_has_missed(cluster, workers, home):
+    assert workers[home].take(b"job", 1)
+    lose_ends(cluster, "n3")
+    workers[home].write(b"job")
+    elect(cluster, "n3")
+    cluster.pass_time(2)
+    assert is_idle(cluster, "n3")
+
+
+@pytest.mark.parametrize("state", ["paused", "stopping"])
+def test_retries_of_a_job_leave_only_its_first_connection_open(cluster, state):
+    client = cluster.client("n2")
+    assert lock(client, b"job", 1).granted
+    raft = cluster["n2"].group().raft
+    if state == "paused":
+        cluster["n2"].process.paused = True
+    else:
+        raft.proposals.close(raft._stopping_failure())
+    for _ in range(3):
+        with pytest.raises(ClusterUnavailable):
+            client.lock(asking(b"job"), timeout_s=0.5)
+    assert len(client._failed_streams) == 1
+    assert locks(cluster)["rows"] == 1

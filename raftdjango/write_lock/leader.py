@@ -16,9 +16,10 @@ If the write is still waiting after `HOLD_BACK_TIMEOUT_S`, the leader rejects it
 application process queues for the lock instead.
 
 Row locks end only with their transaction or its process, or `ROW_LOCK_TIMEOUT_S` after their last
-renewal. A failure of a node or a connection never ends them, because the process may still be
-running a job that another worker would repeat. A write without `select_for_update()` must not fail
-because of a long job, so its wait for a locked row is limited, and it then proceeds.
+renewal. Once another voter has heard of them, a failure of a node or a connection does not end
+them, because the process may still be running a job that another worker would repeat. A write
+without `select_for_update()` must not fail because of a long job, so its wait for a locked row is
+limited, and it then proceeds.
 
 Locks exist only in memory. The leader revokes the write lock of a node that stops confirming it.
 After an election, each node reports the locks that its application processes hold, and the new

@@ -50,7 +50,7 @@ class Archive:
         for timeline in timelines:
             timeline.refresh()
         non_empty = [timeline for timeline in timelines if timeline.bases or timeline.segments]
-        return sorted(non_empty, key=Timeline.times)
+        return sorted(non_empty, key=_age_order)
 
     def find_timelines(self, prefix: str) -> list[Timeline]:
         """Return the timeline named `prefix`, or all timelines whose names start with `prefix`.
@@ -161,6 +161,12 @@ def start_ms(timeline: Timeline) -> int:
     # Use the first base backup as the start, because a forked timeline begins with entries that
     # predate the fork.
     return (timeline.bases or timeline.segments)[0].earliest_ms
+
+
+def _age_order(timeline: Timeline) -> tuple[int, int]:
+    # A fork from an old disk may begin with earlier entries than the timeline that it replaces.
+    first_ms, last_ms = timeline.times()
+    return (start_ms(timeline) if timeline.number > 1 else first_ms), last_ms
 
 
 def main_group(groups: Iterable[str]) -> str:

@@ -87,7 +87,9 @@ always leads to D1; row D2 is for the commands that skip step 1.
 
 In D1, if `--timeline` names one of the site's timelines of the database, only that timeline is
 read. No timeline can be matched if this database and the main database have both forked, but not
-equally often, or if the times of the branches contradict their numbers.
+equally often, or if the times of the branches contradict their numbers. The exception is a
+`--timeline` that names a main timeline which the site has left after a rollback. The branch that
+was in use at the same time is then read.
 
 `latest` is the last entry of the newest of these timelines. Except in D3, note (*) applies to them.
 If the archive has no timeline of the database at all, the command fails. `now` chooses the same
@@ -314,6 +316,8 @@ def _timelines_of_other_site(
         if not site.main.name.startswith(name):
             timelines = _named_timelines(timelines, name) or timelines
         return TimelineSelector(timelines)
+    if site.main.name == name and (branch := catalog.branch_in_use(site.main, alias, time_ms)):
+        return TimelineSelector([branch])
     raise OperationAborted(
         gettext(
             "Cannot determine which timeline of the database %(alias)s belongs to the site "

@@ -9,7 +9,8 @@ main database on the machines that wrote the timeline.
 from __future__ import annotations
 
 from functools import cache, cached_property
-from itertools import chain
+from itertools import chain, pairwise
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import Timeline, open_archive
@@ -138,6 +139,30 @@ class SiteCatalog:
             _competes_with(timeline, matched, time_ms) for timeline in self.timelines[alias]
         )
 
+    def branch_in_use(self, main: Timeline, alias: str, time_ms: int | None) -> Timeline | None:
+        """Return the branch of a database that accompanied an abandoned main timeline at a time.
+
+        If `time_ms` is None, use the end of `main`. Return None unless the branches of both
+        databases have followed one another, as they do after rollbacks but not with a clone.
+        """
+        main_branches = self._branches(self.main_alias, main.cluster_id)
+        cluster_ids = {timeline.cluster_id for timeline in self._match_by_marks(main, alias)}
+        if main is main_branches[-1] or len(cluster_ids) != 1:
+            return None
+        branches = self._branches(alias, *cluster_ids)
+        pairs = chain(pairwise(main_branches), pairwise(branches))
+        if any(is_after_start(earlier.end, later) for earlier, later in pairs):
+            return None
+        end_ms = self._end_of_branch_ms(main)
+        time_ms = min(time_ms or end_ms, end_ms)
+        started = [item for item in branches if start_ms(item) <= time_ms + CLOCK_SKEW_MAX_MS]
+        return started[-1] if started else None
+
+    def _branches(self, alias: str, cluster_id: bytes) -> list[Timeline]:
+        """Return a database's timelines that have a cluster id, in the order of their numbers."""
+        branches = [item for item in self.timelines[alias] if item.cluster_id == cluster_id]
+        return sorted(branches, key=attrgetter("number"))
+
     def _end_of_branch_ms(self, main: Timeline) -> int:
         """Return until when a branch of the main database was in use, even if it was idle."""
         fork_times = [
@@ -149,8 +174,7 @@ class SiteCatalog:
 
     def _branch_numbers(self, main: Timeline) -> list[int]:
         """Return the sorted numbers of all timelines that have the same cluster id as `main`."""
-        timelines = self.timelines[self.main_alias]
-        return sorted(branch.number for branch in timelines if branch.cluster_id == main.cluster_id)
+        return [branch.number for branch in self._branches(self.main_alias, main.cluster_id)]
 
     def _list_timelines(self) -> dict[str, list[Timeline]]:
         return {alias: archive.timelines() for alias, archive in self._archives.items()}

@@ -15,12 +15,14 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.archive import ArchiveError
 from raftdjango.checks.storages import BACKEND
+from raftdjango.entries import Barrier
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import plan
 from raftdjango.ops.subcommands import backups, restoring
 from raftdjango.ops.subcommands.restoring import Restore as RestoreVerb
 from raftdjango.ops.timelines import sites
+from tests.raftdjango.ops.archives import at
 from tests.raftdjango.ops.commands import raftctl
 from tests.raftdjango.ops.databases import rows, stock_database
 from tests.raftdjango.ops.timelines.archived_sites import ALIASES, restored, site
@@ -90,13 +92,38 @@ def test_branches_are_not_matched_by_number_between_separate_forks(site, tmp_pat
     assert restored(as_of="2025-06-02 09:05") == old_names
     assert restored() == forked.names
     between = "2025-06-02 10:30"
-    for options in ({"as_of": between}, {"timeline": old_names["default"]}):
-        with pytest.raises(OperationAborted, match="using --database and --timeline"):
-            restored(**options)
+    with pytest.raises(OperationAborted, match="using --database and --timeline"):
+        restored(as_of=between)
+    assert restored(old_names["default"]) == forked.names | {"default": old_names["default"]}
     file = tmp_path / "backup"
     timeline = forked.names["other"]
     raftctl("backup", file, "--as-of", between, "--database=other", "--timeline", timeline)
     assert rows(file, "SELECT count(*) FROM note") == [(2,)]
+
+
+@pytest.mark.parametrize("first", [("default",), ("other",), ALIASES])
+@pytest.mark.parametrize("second", [("default",), ALIASES])
+def test_abandoned_timeline_is_restored_with_the_branch_that_accompanied_it(site, first, second):
+    """A rollback forks only the databases that had later entries, so their numbers drift apart."""
+    forked = site("a", "09:00").use("09:10")
+    oldest_names = forked.names
+    names = forked.fork(*first, clock="09:30").use("10:00").names
+    forked.fork(*second, clock="10:30").use("11:00")
+    assert restored(names["default"]) == names
+    assert restored(oldest_names["default"], "2025-06-02 09:05") == oldest_names
+
+
+def test_branch_from_an_older_disk_is_the_newest_although_it_begins_with_older_entries(site):
+    forked = site("a", "09:00").use("09:10")
+    forked.fork("default", clock="09:30").use("10:00")
+    database = forked.databases["default"]
+    name = f"{database.timeline.cluster_id.hex()}-3"
+    database.timeline = database.archive.timeline(name)
+    database.apply(Barrier(), time_ms=at("09:20"))
+    database.flush()
+    forked.use("11:00")
+    database.base()
+    assert restored()["default"] == name
 
 
 def test_branches_are_not_matched_by_number_if_a_cloned_disk_kept_writing(site, tmp_path):

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.archive.timeline import local_time
 
 if TYPE_CHECKING:
+    from raftdjango.archive.reader import Archive
     from raftdjango.archive.timeline import Timeline
 
 DIRECTORY = "missing"
@@ -98,6 +99,17 @@ class Records:
     def resolve(self, first: int, last: int) -> None:
         """Record that the operator has restored or dismissed a range of entries."""
         _save_once(self._timeline, f"resolved_{first}_{last}")
+
+
+def pass_on(archive: Archive, source: str, cluster_id: bytes) -> None:
+    """Record that a cluster which was restored from a timeline is missing the same writes."""
+    names = archive.timeline_names()
+    if source not in names or archive.timeline(source).cluster_id == cluster_id:
+        return
+    for timeline in map(archive.timeline, set(names) - {source}):
+        records = Records(timeline)
+        for finding in records.open_findings(source):
+            records.add(finding._replace(missing_from=f"{cluster_id.hex()}-1"))
 
 
 def mark_as_watched(timeline: Timeline) -> None:

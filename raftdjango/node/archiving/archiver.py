@@ -84,6 +84,12 @@ IDLE_POLL_INTERVAL_S = 30.0
 """Interval between checks for files that other clusters have written to the archive."""
 RESOLUTION_POLL_INTERVAL_S = 5.0
 """Interval between checks whether the operator has restored or dismissed the missing writes."""
+RECHECK_INTERVAL_S_MAX = 6 * 3600.0
+"""Maximum interval between checks for missing writes while no other timeline changes.
+
+The interval doubles from `IDLE_POLL_INTERVAL_S`, because a node that was lagging or blocked may
+learn more from a later check.
+"""
 INITIAL_RETRY_DELAY_S = 2.0
 """Initial delay before retrying maintenance after an error or while a base backup is missing.
 
@@ -153,12 +159,14 @@ class Archiver(Component):
             feed, group=state.name, data_dir=state.settings.data_dir
         )
         state.problems.watch(ProblemKind.MISSING_WRITES, lambda: self._missing_writes.problem)
-        self._checked_timelines: tuple[str, bool, set[str]] | None = None
+        self._checked_timelines: tuple[object, ...] = ()
         """What was known about the timelines at the last check for missing writes."""
         self._missing_writes_due_at = 0.0
+        self._recheck_interval_s = 0.0
         self.failed_base_index: Callable[[str], int] = lambda _timeline: 0
         """Returns the index of the timeline's base backup that has failed a rehearsal, or 0."""
-        self._was_restored = False
+        self._restore_index = 0
+        """Log index of the last restore that this process has applied, or 0."""
         self._archive: Archive | None = None
         self._other_timelines: OtherTimelines | None = None
         self._seen_active_timelines: set[str] = set()
@@ -281,12 +289,12 @@ class Archiver(Component):
     def _empty_cluster_problem(self) -> str:
         # Withdraw the advice to restore as soon as a restore is applied. The next check may be
         # minutes away, and a second restore would discard all writes made in the meantime.
-        if self._other_timelines and not self._was_restored:
+        if self._other_timelines and not self._restore_index:
             return self._other_timelines.empty_cluster_problem
         return ""
 
     def _on_restore(self, index: int, path: Path) -> None:
-        self._was_restored = True
+        self._restore_index = index
         self._staging.on_restore(index, path)
 
     def _is_stalled(self, now: float) -> bool:
@@ -394,20 +402,30 @@ class Archiver(Component):
         self._marker_due_at = state.now() + markers.REFRESH_INTERVAL_S
 
     def _check_missing_writes(self) -> None:
-        """Look for missing writes. This takes no request unless the cluster has had a fork."""
+        """Look for missing writes. This takes no request if the archive has only one timeline."""
         writer = self._writer
         if self._archive is None or writer is None or writer.is_timeline_uncertain:
             return
-        names = set(writer.timeline_names)
-        if self._other_timelines:
-            names.update(self._other_timelines.names)
-        timelines = (writer.timeline.name, bool(writer.verified_index), names)
-        if timelines == self._checked_timelines and self._state.now() < self._missing_writes_due_at:
+        end_by_name = self._other_timelines.end_by_name if self._other_timelines else {}
+        names = {*writer.timeline_names, *end_by_name}
+        is_trusted = not self._is_blocked()
+        own = (writer.timeline.name, bool(writer.verified_index), is_trusted, self._restore_index)
+        timelines = (own, names, end_by_name)
+        has_changed = timelines != self._checked_timelines
+        if not has_changed and self._state.now() < self._missing_writes_due_at:
             return
-        missing_writes = self._missing_writes
-        missing_writes.check(self._archive, writer, names, is_trusted=not self._is_blocked())
+        self._missing_writes.check(self._archive, writer, names, is_trusted=is_trusted)
         self._checked_timelines = timelines
-        interval_s = RESOLUTION_POLL_INTERVAL_S if missing_writes.problem else IDLE_POLL_INTERVAL_S
+        self._schedule_recheck(has_changed=has_changed)
+
+    def _schedule_recheck(self, *, has_changed: bool) -> None:
+        if self._missing_writes.problem:
+            interval_s = RESOLUTION_POLL_INTERVAL_S
+        elif has_changed:
+            interval_s = IDLE_POLL_INTERVAL_S
+        else:
+            interval_s = min(2 * self._recheck_interval_s, RECHECK_INTERVAL_S_MAX)
+        self._recheck_interval_s = interval_s
         self._missing_writes_due_at = self._state.now() + interval_s
 
     def _segment_interval_s(self) -> float:

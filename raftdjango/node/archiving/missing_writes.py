@@ -3,14 +3,16 @@
 There is one rule: a cluster is missing writes if another timeline with its cluster id contains a
 write that is not in the cluster's history, and that the operator has neither restored nor
 dismissed. `segments.py` moves to a new timeline as soon as the current one has a foreign entry, so
-only the other timelines need to be examined. Retention never prunes them.
+only the other timelines need to be examined. Retention never prunes them. The timelines of clusters
+that were recovered from this cluster count too, because a disk image may predate the recovery.
 
 The rule depends on what the archive contains, and not on having witnessed a fork. It therefore
 doesn't matter which node forks, whether that node is killed, or how often disks are rolled back. A
 restore stays in its timeline and a recovery changes the cluster id, so neither causes a report.
 
 A finding is stored in the archive, where it outlives the log entries that prove it. Each node also
-keeps a copy, in order to report the problem after a restart even if the archive is unreachable.
+keeps a copy, in order to report the problem after a restart even if the archive is unreachable. If
+the site is restored as a new cluster, the restore passes the open findings on to that cluster.
 """
 
 from __future__ import annotations
@@ -22,12 +24,12 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import files
-from raftdjango.archive.errors import ArchiveFileCorrupt
+from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt
 from raftdjango.archive.missing_writes import COUNT_MAX, Finding, Records
 from raftdjango.client.retirement import HOSTING_TABLES
 from raftdjango.conf import database_option
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
+from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
 from raftdjango.entries import MalformedCommand, Restore, Statement, WriteSet, decode_command
 from raftdjango.fileio import durable
 from raftdjango.node.archiving import heartbeats
@@ -80,16 +82,16 @@ class MissingWrites:
         A node that is not trusted only reads the findings of other nodes.
         """
         own = writer.timeline
-        others = [
-            timeline
-            for timeline in map(archive.timeline, sorted({*names, *self._finding_by_timeline}))
-            if timeline.name != own.name and _origin(timeline) == _origin(own)
-        ]
-        for name in self._finding_by_timeline.keys() - {other.name for other in others}:
-            del self._finding_by_timeline[name]
+        self._finding_by_timeline.pop(own.name, None)
+        other_names = {*names, *self._finding_by_timeline} - {own.name}
         try:
-            for other in others:
-                records = Records(other)
+            for other in map(archive.timeline, sorted(other_names)):
+                try:
+                    records = Records(other)
+                except ArchiveError:
+                    if _is_related(other.name, own):
+                        raise
+                    continue  # This site may not have access to another site's directory.
                 self._update_finding(other, own, records, is_trusted=is_trusted)
                 # While the own timeline is empty, another history could still take its name.
                 if writer.verified_index and other.name in self._finding_by_timeline:
@@ -100,7 +102,7 @@ class MissingWrites:
     def _update_finding(
         self, other: Timeline, own: Timeline, records: Records, *, is_trusted: bool
     ) -> None:
-        findings = [*records.open_findings(own.name), *self._remembered(other, own, records)]
+        findings = [*_recorded(other, own, records), *self._remembered(other, own, records)]
         # A clone's timeline may grow forever, so update an open finding only once per process.
         pair = (own.name, other.name)
         is_settled = findings and pair in self._examined_pairs
@@ -121,13 +123,14 @@ class MissingWrites:
             return []
         # A recovered cluster continues this node's history, so it is missing the same writes.
         was_recovered = not finding.missing_from.startswith(own.cluster_id.hex())
-        if was_recovered or finding.missing_from == own.name:
+        is_inherited = was_recovered and _is_related(finding.missing_from, own)
+        if is_inherited or finding.missing_from == own.name:
             return [finding._replace(missing_from=own.name)]
         return []
 
     def _examine(self, other: Timeline, own: Timeline, records: Records) -> Finding | None:
         """Compare another timeline with this node's history, unless nothing has changed."""
-        if other.cluster_id != own.cluster_id:
+        if other.cluster_id != own.cluster_id and not _is_successor(other, own):
             return None
         end = max(other.list_files(files.RECENT), key=attrgetter("last"), default=None)
         pair = (own.name, other.name)
@@ -188,6 +191,18 @@ def _is_lasting_operation(operation: Operation) -> bool:
     return isinstance(operation, Statement) or operation.table.name not in PROCESS_TABLES
 
 
+def _recorded(other: Timeline, own: Timeline, records: Records) -> list[Finding]:
+    """Return the open findings in the archive that apply to the own timeline."""
+    if other.cluster_id == own.cluster_id:
+        return records.open_findings(own.name)
+    # The cluster has been missing these writes since it began, so all its branches are.
+    return [
+        finding._replace(missing_from=own.name)
+        for finding in records.open_findings(None)
+        if finding.missing_from.startswith(own.cluster_id.hex())
+    ]
+
+
 def _unresolved_writes(
     foreign: ForeignEntries, segments: list[ArchiveFile], records: Records
 ) -> Iterator[tuple[int, int]]:
@@ -223,8 +238,14 @@ def _extent(finding: Finding) -> tuple[int, int]:
     return finding.last, finding.write_count
 
 
-def _origin(timeline: Timeline) -> bytes:
-    return timeline.cluster_id[-ORIGIN_BYTES:]
+def _is_related(name: str, own: Timeline) -> bool:
+    """Return whether the named timeline descends from the same cluster as the own timeline."""
+    return name.partition("-")[0].endswith(own.cluster_id[-ORIGIN_BYTES:].hex())
+
+
+def _is_successor(other: Timeline, own: Timeline) -> bool:
+    is_later = recovery_count(other.cluster_id) > recovery_count(own.cluster_id)
+    return is_later and _is_related(other.name, own)
 
 
 def _read_findings(file: Path) -> list[Finding]:

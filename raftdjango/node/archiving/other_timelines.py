@@ -21,7 +21,7 @@ from raftdjango.wire.advice import MANAGE
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.archive import Archive, Timeline
+    from raftdjango.archive import Archive, ArchiveFile, Timeline
 
 ACTIVITY_WINDOW_MS = 24 * 3_600_000
 """How long another cluster's timeline is considered active after its last write."""
@@ -39,8 +39,8 @@ class OtherTimelines:
         self._has_data = False
         self._last_index_without_data: dict[str, int] = {}
         """For each other timeline in which no data was found, the last log index that was read."""
-        self.names: list[str] = []
-        """Names of all timelines in the archive."""
+        self.end_by_name: dict[str, ArchiveFile | None] = {}
+        """The last recent segment of each other timeline, or None if it has no readable segment."""
         self.active_names: list[str] = []
         """Names of the timelines that other clusters are writing to."""
         self.empty_cluster_problem = ""
@@ -65,15 +65,22 @@ class OtherTimelines:
     def refresh(self, own_name: str, now_ms: int) -> None:
         """Inspect the archive. This takes only one request if there are no other timelines."""
         archive = self._archive
-        self.names = sorted(archive.timeline_names())
-        others = [archive.timeline(name) for name in self.names if name != own_name]
+        others = [
+            archive.timeline(name) for name in sorted(archive.timeline_names()) if name != own_name
+        ]
         own = archive.timeline(own_name)
-        self.active_names = [other.name for other in others if _is_active(other, own, now_ms)]
+        self._refresh_activity(own, others, now_ms)
         self.empty_cluster_problem = self._describe_empty_cluster(own, others) if others else ""
         # Only this cluster's own segments show whether its tables have data.
         is_undecided = others and not own.segments and archive.group == DEFAULT_DB_ALIAS
         if self.empty_cluster_problem or not is_undecided:
             self.is_scanned = True
+
+    def _refresh_activity(self, own: Timeline, others: list[Timeline], now_ms: int) -> None:
+        self.end_by_name = {other.name: _recent_end(other) for other in others}
+        self.active_names = [
+            name for name, end in self.end_by_name.items() if _is_active(end, own, now_ms)
+        ]
 
     def _describe_empty_cluster(self, own: Timeline, others: list[Timeline]) -> str:
         has_tables = has_project_tables(self._database)
@@ -126,12 +133,17 @@ class OtherTimelines:
         return False
 
 
-def _is_active(other: Timeline, own: Timeline, now_ms: int) -> bool:
-    """Return whether the last write to `other` is recent and postdates the start of `own`."""
+def _recent_end(other: Timeline) -> ArchiveFile | None:
     with suppress(ArchiveError):  # This site may not have access to another site's directory.
-        end = max(other.list_files(files.RECENT), key=lambda segment: segment.last, default=None)
-        if end is not None and now_ms - end.latest_ms < ACTIVITY_WINDOW_MS:
-            if not own.bases:
-                own.bases = own.list_files(files.BASES)
-            return bool(own.bases) and is_after_start(end, own)
-    return False
+        return max(other.list_files(files.RECENT), key=lambda segment: segment.last, default=None)
+    return None
+
+
+def _is_active(end: ArchiveFile | None, own: Timeline, now_ms: int) -> bool:
+    """Return whether another timeline's last segment is recent and postdates the start of `own`."""
+    if end is None or now_ms - end.latest_ms >= ACTIVITY_WINDOW_MS:
+        return False
+    if not own.bases:
+        with suppress(ArchiveError):
+            own.bases = own.list_files(files.BASES)
+    return bool(own.bases) and is_after_start(end, own)

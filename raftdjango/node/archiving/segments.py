@@ -316,8 +316,10 @@ class SegmentWriter:
 
     def _leave_foreign_timeline(self, foreign_index: int) -> None:
         """Fork, because the timeline's entry at `foreign_index` is not this node's."""
-        # The mark comes first, so that no crash can leave the timeline's writes unreported.
-        self._mark_timeline()
+        # The mark comes first, so that no crash can leave the timeline's writes unreported. But a
+        # lagging node may have guessed one of several timelines, which its cluster has never used.
+        if self.verified_index or len(self._timeline_numbers) == 1:
+            self._mark_timeline()
         # Start where the histories diverged. The entries since then may include writes, which
         # could otherwise be lost unnoticed in another rollback.
         foreign = ForeignEntries(self.timeline, self._feed)

@@ -6,13 +6,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.archive.missing_writes import Records
+from raftdjango.archive.missing_writes import Records, pass_on
 from raftdjango.conf import backed_up_aliases, get_settings, group_of
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable, get_status, polling
-from raftdjango.ops.timelines.local_cluster import archive_status
+from raftdjango.ops.timelines.local_cluster import archive_status, cluster_state
 from raftdjango.wire.advice import site_or_raftctl_command
 
 if TYPE_CHECKING:
@@ -54,10 +54,12 @@ def dismiss(name: str, dialog: Dialog, *, dry_run: bool) -> list[Finding]:
 
 
 def resolve_restored(alias: str, origin: Origin | None, dialog: Dialog, *, wait: bool) -> None:
-    """Resolve the findings whose writes a full restore from `origin` has brought back."""
+    """Resolve the findings whose writes a full restore has brought back, and keep the others."""
     if origin is None or not origin.timeline or not get_settings().archive:
         return
     try:
+        if (state := cluster_state(alias)) and state.cluster_id:
+            pass_on(open_archive(group_of(alias)), origin.timeline, state.cluster_id)
         has_resolved = _resolve_up_to(alias, origin.timeline, origin.log_index)
     except ArchiveError as error:
         command = site_or_raftctl_command("restore")

@@ -24,7 +24,7 @@ from raftdjango.ops.arguments import (
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.restore import missing_writes
 from raftdjango.ops.restore.execution import execute
-from raftdjango.ops.restore.plan import ReplacementPlan, plan_restore
+from raftdjango.ops.restore.plan import AwaitClusterPlan, plan_restore
 from raftdjango.ops.restore.request import RestoreRequest
 from raftdjango.ops.site_databases import omits_uploads
 from raftdjango.ops.subcommands.backup_runs import RUN
@@ -126,7 +126,7 @@ class Restore(FileOperation):
                 return
             printer.confirm_plan(plan)
             execute(plan, printer)
-        if isinstance(plan, ReplacementPlan):
+        if not isinstance(plan, AwaitClusterPlan):
             # Don't keep a paused site waiting for its status.
             wait = not printer.pauses_site
             for database in plan.databases:

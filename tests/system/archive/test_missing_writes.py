@@ -126,6 +126,33 @@ def test_only_node_on_an_older_disk_gets_its_rows_back_and_keeps_later_writes(tm
         cluster.assert_quiet_logs()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_running", [False, True])
+def test_problem_outlives_the_loss_of_all_disks(tmp_path, is_running):
+    with make_cluster(tmp_path, 1) as cluster:
+        cluster.start_and_migrate()
+        take_image(cluster, "n1")
+        lost = write_and_archive(cluster, "n1", 3)
+        cluster.kill()
+        roll_back(cluster, "n1")
+        cluster.start()
+        await_problem(KIND, lambda: cluster.status("n1"))
+        await_archive(cluster, "n1")
+        cluster.kill()
+        cluster.lose_disk("n1")
+
+        if is_running:  # As in a container, which restores itself.
+            cluster.start()
+            cluster.await_ready("n1")
+        cluster.raftctl("n1", "restore", "--all", "--as-of=latest", "--yes")
+        if not is_running:
+            cluster.start()
+        advice = await_problem(KIND, lambda: cluster.status("n1"))
+        cluster.raftctl("n1", *advised(advice)[1])
+        assert items(cluster, "n1") == lost
+        await_health(lambda: cluster.status("n1"))
+
+
 def lose_writes_of_three(cluster):
     """Roll back one of the two disks that have 100 writes, and lose the other."""
     cluster.start_and_migrate()

@@ -15,8 +15,10 @@ from raftdjango.cli.commands import restore
 from raftdjango.data_dir.cluster_id import recovered_id
 from raftdjango.entries import Pins, Restore, Statement, WriteSet
 from raftdjango.node.archiving import missing_writes
+from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.wire import advice
 from tests.raftdjango.node.archiving.histories import CLUSTER_ID, ROUTINE, SALE, Site
+from tests.raftdjango.node.archiving.test_denied_deletions import Machine
 
 FIRST = f"{CLUSTER_ID.hex()}-1"
 MIGRATION = WriteSet(0, (Statement("DROP TABLE a", (), Pins(bytes(16), "2027-01-01")),))
@@ -216,15 +218,124 @@ def test_recovery_neither_causes_nor_clears_the_problem(site, was_reported):
     assert bool(site.leader.missing.problem) == was_reported
 
 
-def test_site_does_not_report_what_its_clone_is_missing(site, tmp_path):
+def recover(site):
+    site.cluster_id = recovered_id(site.cluster_id)
+    site.leader.restart()
+    site.leader.first_index = site.leader.last_index + 1
+    site.elect(site.nodes)
+    site.settle()
+
+
+def test_disk_from_before_a_recovery_is_missing_the_writes_of_the_recovered_cluster(site):
     site.commit()
     site.settle()
-    (directory := tmp_path / "clone").mkdir()
+    image = site.image()
+    recover(site)
+    recovered = site.leader.writer.timeline.name
+    site.commit(times=30)
+    site.settle()
+    site.cluster_id = CLUSTER_ID
+    site.roll_back(image)
+    site.settle()
+    assert f"30 writes that the archive has in timeline {recovered} " in site.leader.missing.problem
+    site.dismiss(*site.findings())
+    site.settle()
+    assert site.problems == {""}
+
+
+def test_problem_that_outlived_a_recovery_outlives_the_next_fork_too(site):
+    lose(site)
+    site.settle()
+    recover(site)
+    lose(site, ROUTINE[0])
+    site.settle()
+    assert FIRST in site.leader.missing.problem
+
+
+@pytest.mark.parametrize("is_passed_on", [False, True])
+def test_new_cluster_reports_only_what_its_restore_has_passed_on(site, is_passed_on):
+    lose(site)
+    site.settle()
+    source = site.leader.writer.timeline.name
+    site.cluster_id = bytes(16)
+    if is_passed_on:
+        records.pass_on(site.archive, source, site.cluster_id)
+    site.leader.restart()
+    site.settle()
+    assert (FIRST in site.leader.missing.problem) == is_passed_on
+
+
+def make_clone(site, directory):
+    site.commit()
+    site.settle()
+    directory.mkdir()
     clone = Site(directory)
     clone.archive = site.archive
     clone.numbers = site.numbers
     clone.leader.log = list(site.leader.log)
     clone.elect(clone.nodes)
+    return clone
+
+
+def test_follower_that_lags_after_its_upgrade_does_not_report_an_earlier_clone(tmp_path):
+    site = Site(tmp_path, 3)
+    clone = make_clone(site, tmp_path / "clone")
+    site.commit(times=20)
+    site.settle()
+    clone.commit()
+    clone.settle()
+    forget_records(site)
+    site.commit()
+    site.leader.archive()
+    forget_records(site)
+    site.nodes[-1].restart()
+    site.nodes[-1].archive(writes=False)
+    site.settle()
+    assert site.problems == {""}
+
+
+@pytest.mark.parametrize("event", [lose, recover])
+def test_unchanged_timelines_are_checked_ever_less_often(site, tmp_path, event):
+    site.commit()
+    site.settle()
+    event(site)
+    site.settle()
+    for finding in site.findings():
+        site.dismiss(finding)
+    machine = Machine(tmp_path, site.bucket)
+    archiver = machine.archiver
+    archiver._writer = site.leader.writer
+    archiver._missing_writes = site.leader.missing
+    site.bucket.requests_left = budget = 10**6
+    for machine.now in range(0, 24 * 3600, 10):
+        archiver._check_missing_writes()
+    assert budget - site.bucket.requests_left < 50
+
+
+def test_growing_timeline_is_checked_at_once(site, tmp_path):
+    clone = make_clone(site, tmp_path / "clone")
+    site.commit(ROUTINE[0], times=3)
+    site.settle()
+    clone.settle()
+    archiver = Machine(tmp_path, site.bucket).archiver
+    archiver._writer = writer = site.leader.writer
+    archiver._missing_writes = site.leader.missing
+    archiver._other_timelines = others = OtherTimelines(site.archive, tmp_path / "db")
+    others._has_data = True
+
+    def check():
+        others.refresh(writer.timeline.name, now_ms=0)
+        archiver._check_missing_writes()
+        return site.leader.missing.problem
+
+    assert check() == ""
+    clone.commit()
+    clone.settle()
+    assert "missing 1 write" in check()
+
+
+def test_site_does_not_report_what_its_clone_is_missing(site, tmp_path):
+    clone = make_clone(site, tmp_path / "clone")
     for _ in range(3):
         site.commit()
         site.settle()

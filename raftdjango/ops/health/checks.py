@@ -218,7 +218,7 @@ CHECKS = (
         recovery="The job {} has run to its end again",
         targets=services.declared_jobs,
     ),
-    # The emails about the cluster report this problem, as machines with release 0.7 expect.
+    # The emails about the cluster report this problem.
     Check("backup", backup_age.check_backups),
     Check(
         "rehearsal",

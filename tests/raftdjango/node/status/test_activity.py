@@ -232,7 +232,7 @@ def test_the_longest_idle_lines_reach_other_machines(machines: Machines) -> None
     assert max(map(len, lines)) == meter.NAME_LENGTH_MAX
 
 
-def test_idle_lines_are_sent_where_release_0_7_reads_them(machines: Machines) -> None:
+def test_idle_lines_are_sent_where_release_0_8_reads_them(machines: Machines) -> None:
     machines.meter.on_lock_events([LockEvent(caller="a", idle_line="a.py:1", idle_line_ms=500)])
     machines.run(3)
     response = machines.nodes["n2"].to_json()

@@ -170,6 +170,7 @@ FEATURES = (
             "db.backends.sqlite3.base:SQLiteCursorWrapper.convert_query",
             *_prefixed(
                 "db.backends.base.operations:BaseDatabaseOperations.",
+                "adapt_json_value",
                 "bulk_batch_size",
                 "compiler_module",
                 "execute_sql_flush",

@@ -73,10 +73,10 @@ class LogGap:
         """The entries that no source has."""
         return range(0) if self.timeline else self.not_in_files
 
-    def describe(self, database: Path) -> str:
+    def describe(self) -> str:
         """Return the sentences that say which entries are in the gap, and where they were found."""
         sentences = [
-            f"Between {database} and its log, there is a gap of {name_entries(self.indexes)}."
+            f"The gap between the database and its log consists of {name_entries(self.indexes)}."
         ]
         if self.compacted:
             in_files = range(self.compacted[0].index, self.indexes.stop)

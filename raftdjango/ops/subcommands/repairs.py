@@ -364,15 +364,18 @@ class Recover(Operation):
     def _describe(self, states: Sequence[SurvivingState]) -> None:
         """Show how recent this machine's data is, and how to compare it with other machines."""
         for state in states:
-            self.dialog.say(
+            position = (
                 f"{state.database}: The last entry is {state.last_index:,} in term "
-                f"{state.last_term:,}. The last write was at "
-                f"{state.last_written:%Y-%m-%d %H:%M %Z}."
+                f"{state.last_term:,}."
             )
-            if state.gap:
-                self.dialog.say(state.gap.describe(state.database))
-                if report := rehearse(state):
-                    self.dialog.warn(report.describe())
+            if state.gap is None:
+                time = f"{state.last_written:%Y-%m-%d %H:%M %Z}"
+                self.dialog.say(f"{position} The last write was at {time}.")
+                continue
+            # The time of the database file says nothing about the later writes in the log.
+            self.dialog.say(f"{position} {state.gap.describe()}")
+            if report := rehearse(state):
+                self.dialog.warn(report.describe())
         other_members = ", ".join(
             sorted({name for state in states for name in state.other_members})
         )

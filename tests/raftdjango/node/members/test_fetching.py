@@ -12,6 +12,7 @@ import pytest
 
 from raftcore.codec import decode_snapshot_meta
 from raftdjango.node.database import snapshots
+from raftdjango.node.database.wal_truncation import WalTruncator
 from raftdjango.node.errors import StartupError
 from raftdjango.node.limits import SNAPSHOT_IDLE_TIMEOUT_S
 from raftdjango.node.link.calls import GetChunk, GetSnapshot
@@ -271,6 +272,8 @@ def test_snapshot_is_not_served_if_the_log_was_compacted_past_it(cluster, monkey
         return connection
 
     monkeypatch.setattr(snapshots, "open_snapshot", open_and_wait)
+    # Normally, the snapshot's own read transaction delays the compaction.
+    monkeypatch.setattr(WalTruncator, "checkpointed_index", lambda self: 2**62)
     ask(cluster)
     wait_until(lambda: connections, "the snapshot's read transaction")
     index = cluster.status("n1")["applied_index"]

@@ -326,14 +326,13 @@ class Applier:
         self._set_foreign_keys(on=group.foreign_keys_on)
         if group.is_migration():
             self._checkpoints.finish_pending()
-        while group.entries:
-            applied = self._try_to_commit(group)
-            if applied is None:
-                for entry in group.entries:
-                    yield from self._apply_group(group._replace(entries=[entry]))
-                return
+        while (applied := self._try_to_commit(group)) is not None:
             yield from applied
+            if len(applied) == len(group.entries):
+                return
             group = group._replace(entries=group.entries[len(applied) :])
+        for entry in group.entries:
+            yield from self._apply_group(group._replace(entries=[entry]))
 
     def _try_to_commit(self, group: CommitGroup) -> list[Applied] | None:
         """Call `_commit_through_rejection()`. Return None if one of several entries has failed."""

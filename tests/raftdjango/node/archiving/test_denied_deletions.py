@@ -9,44 +9,15 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.archive import Archive, files
+from raftdjango.archive import files
 from raftdjango.conf import CLAIM_FILE_VARIABLE
 from raftdjango.entries import Barrier
-from raftdjango.entries.commands import FORMAT_VERSION
-from raftdjango.node.archiving import archiver as archiver_module
 from raftdjango.node.archiving import maintenance
-from raftdjango.node.problems import Problems
-from tests.raftdjango.node.archiving.histories import CLUSTER_ID, Bucket, Site
+from tests.raftdjango.node.archiving.histories import Bucket, Site
+from tests.raftdjango.node.archiving.virtual_archiver import Machine
 from tests.support.archive.writing import ArchivedDatabase
 
 HOUR_S = 3600
-
-
-class Machine:
-    """An archiver whose jobs run on virtual time."""
-
-    def __init__(self, directory, bucket):
-        self.now = 0
-        state = mock.Mock(
-            machine="n1",
-            cluster_id=CLUSTER_ID,
-            format_version=FORMAT_VERSION,
-            leader=None,
-            directory=directory,
-            settings=SimpleNamespace(archive=directory, data_dir=directory),
-            problems=Problems("n1", "default"),
-            now=lambda: self.now,
-        )
-        state.name = "default"
-        with mock.patch("asyncio.get_running_loop"):
-            self.archiver = archiver_module.Archiver(state, mock.Mock(), mock.Mock(), mock.Mock())
-        self.archiver._archive = Archive(bucket, "default")
-
-    def repeat(self, function, seconds):
-        """Run a job every two seconds, and return its last error."""
-        for self.now in range(0, seconds, 2):
-            self.archiver._run_job("job", function)
-        return self.archiver._failure_by_job["job"].message
 
 
 def count_files(bucket):

@@ -18,7 +18,7 @@ from raftdjango.node.archiving import missing_writes
 from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.wire import advice
 from tests.raftdjango.node.archiving.histories import CLUSTER_ID, ROUTINE, SALE, Site
-from tests.raftdjango.node.archiving.test_denied_deletions import Machine
+from tests.raftdjango.node.archiving.virtual_archiver import Machine
 
 FIRST = f"{CLUSTER_ID.hex()}-1"
 MIGRATION = WriteSet(0, (Statement("DROP TABLE a", (), Pins(bytes(16), "2027-01-01")),))

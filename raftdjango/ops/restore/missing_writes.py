@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.archive.missing_writes import Records, pass_on
 from raftdjango.conf import backed_up_aliases, get_settings, group_of
+from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
@@ -23,12 +24,14 @@ if TYPE_CHECKING:
 
 WITHDRAWAL_TIMEOUT_S = 20.0
 """How long to wait until every member has noticed that a finding is resolved."""
+RECORD_TIMEOUT_S = 60.0
+"""How long to wait until a finding that the status reports has been recorded in the archive."""
 
 
 def dismiss(name: str, dialog: Dialog, *, dry_run: bool) -> list[Finding]:
     """Stop reporting the writes of the named timeline, and return the dismissed findings."""
     alias, timeline = _find_timeline(name)
-    records = Records(timeline)
+    records = _await_records(alias, timeline)
     if not records.findings:
         raise OperationAborted(
             f"Nothing was changed, because the archive records no missing writes for timeline "
@@ -75,7 +78,7 @@ def resolve_restored(alias: str, origin: Origin | None, dialog: Dialog, *, wait:
 
 def _resolve_up_to(alias: str, name: str, index: int) -> bool:
     """Resolve a timeline's findings that end by `index`, and return whether there were any."""
-    records = Records(open_archive(group_of(alias)).timeline(name))
+    records = _await_records(alias, open_archive(group_of(alias)).timeline(name))
     findings = _open_findings(alias, records) if records.findings else []
     starts = [finding.first for finding in findings if finding.last <= index]
     if starts:
@@ -100,14 +103,45 @@ def _open_findings(alias: str, records: Records) -> list[Finding]:
     return records.open_findings(status["timeline"] if status else None)
 
 
+def _await_records(alias: str, timeline: Timeline) -> Records:
+    """Return a timeline's records once they include any finding that the status reports.
+
+    A node reports a finding at once, but records it only after its new timeline has a segment.
+    """
+    records = Records(timeline)
+    if not records.is_watched or not _is_abandoned(alias, timeline):
+        return records
+    with suppress(Unreachable):
+        for _ in polling(RECORD_TIMEOUT_S):
+            if _open_findings(alias, records) or not _is_reported(alias, timeline.name):
+                break
+            records = Records(timeline)
+    return records
+
+
+def _is_abandoned(alias: str, timeline: Timeline) -> bool:
+    """Return whether a timeline is related to the running cluster, but is not its current one."""
+    # A cluster that a restore has just created is unrelated, and may have no raftnode to ask.
+    state = cluster_state(alias)
+    if state is None or not (state.cluster_id or b"").endswith(timeline.cluster_id[-ORIGIN_BYTES:]):
+        return False
+    status = archive_status(alias)
+    return status is not None and status["timeline"] != timeline.name
+
+
 def _await_withdrawal(alias: str, name: str) -> None:
     """Wait briefly, so that the next status does not advise what the operator has just done."""
     with suppress(Unreachable):
         for _ in polling(WITHDRAWAL_TIMEOUT_S):
-            members = get_status(alias, timeout_s=WITHDRAWAL_TIMEOUT_S)["members"]
-            if not any(
-                problem["code"] == ProblemKind.MISSING_WRITES.code and f"{name} " in problem["text"]
-                for member in members
-                for problem in member["problems"]
-            ):
+            if not _is_reported(alias, name):
                 return
+
+
+def _is_reported(alias: str, name: str) -> bool:
+    """Return whether any member reports missing writes in the named timeline."""
+    members = get_status(alias, timeout_s=WITHDRAWAL_TIMEOUT_S)["members"]
+    return any(
+        problem["code"] == ProblemKind.MISSING_WRITES.code and f"{name} " in problem["text"]
+        for member in members
+        for problem in member["problems"]
+    )

@@ -1,4 +1,4 @@
-"""A site reports missing writes if, and only if, its archive has a write that the site lacks."""
+"""A site reports missing writes if, and only if, its archive has a write that it does not have."""
 
 from __future__ import annotations
 

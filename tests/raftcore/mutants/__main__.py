@@ -1,4 +1,4 @@
-"""Reports which tests and seeds detect each mutant: `python -m tests.raftcore.mutants --help`."""
+"""Checks that the tests detect every mutant: `python -m tests.raftcore.mutants --help`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sys
 
 from tests.raftcore.mutants.catalogue import MUTANTS
 from tests.raftcore.mutants.mutant import Mutant
-from tests.raftcore.mutants.runner import failing_tests, simulate
+from tests.raftcore.mutants.runner import SEEDS, failing_tests, first_detection, simulate
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -18,7 +18,12 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument(
         "part", nargs="*", help="parts of names, or numbers of `MISTAKES`; else all"
     )
-    parser.add_argument("--seeds", type=int, default=50, help="of the simulator (%(default)s)")
+    parser.add_argument("--seeds", type=int, default=SEEDS, help="of the simulator (%(default)s)")
+    parser.add_argument(
+        "--count",
+        action="store_true",
+        help="count all tests and seeds that detect each mutant, which takes minutes for each",
+    )
     parser.add_argument(
         "--batch",
         type=parse_batch,
@@ -28,9 +33,14 @@ def main(arguments: list[str] | None = None) -> int:
     )
     chosen = parser.parse_args(arguments)
     mutants = [mutant for mutant in MUTANTS if _fits(mutant, chosen.part)][chosen.batch]
-    if failing := failing_tests(Mutant(0, "none", ()), first_only=True):
-        parser.error(f"{failing[0]} fails without any mistake: nothing can be learnt")
-    unnoticed = [mutant.name for mutant in mutants if not _examine(mutant, chosen.seeds)]
+    if failure := _failure_without_mutation(mutants, chosen.seeds):
+        parser.error(f"{failure} fails without any mistake: nothing can be learnt")
+    examine = _count_detections if chosen.count else _show_first_detection
+    unnoticed = []
+    for mutant in mutants:
+        _tell(f"{mutant.item or '-':>2}  {mutant.name}")
+        if not examine(mutant, chosen.seeds):
+            unnoticed.append(mutant.name)
     items = {mutant.item for mutant in mutants} - {0}
     _tell(f"\n{len(mutants)} edits for {len(items)} known mistakes, {len(unnoticed)} not noticed")
     for name in unnoticed:
@@ -50,9 +60,24 @@ def _fits(mutant: Mutant, parts: list[str]) -> bool:
     return not parts or any(part in mutant.name or part == str(mutant.item) for part in parts)
 
 
-def _examine(mutant: Mutant, seeds: int) -> bool:
+def _failure_without_mutation(mutants: list[Mutant], seeds: int) -> str | None:
+    """Return a test or seed that would wrongly count as detecting one of these mutants."""
+    files = sorted({file for mutant in mutants for file in mutant.tests})
+    by_simulator = Mutant(0, "none", ())
+    by_tests = Mutant(0, "none", (), tuple(files))
+    return first_detection(by_simulator, seeds) or (
+        first_detection(by_tests, seeds) if files else None
+    )
+
+
+def _show_first_detection(mutant: Mutant, seeds: int) -> bool:
+    detection = first_detection(mutant, seeds)
+    _tell(f"      {_short(detection or 'NOT NOTICED')}")
+    return detection is not None
+
+
+def _count_detections(mutant: Mutant, seeds: int) -> bool:
     """Print the tests and seeds that detect the mutant, and return whether there are any."""
-    _tell(f"{mutant.item or '-':>2}  {mutant.name}")
     tests = failing_tests(mutant, first_only=False)
     if tests:
         _tell(f"      tests: {len(tests)}, first {tests[0]}")

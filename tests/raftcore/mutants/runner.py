@@ -22,6 +22,8 @@ from tests.raftcore.mutants.mutant import Mutant
 
 SUITE = "tests/raftcore"
 """A mutant names its tests relative to this directory."""
+SEEDS = 300
+"""The simulator must detect a mutant that names no tests within this many seeds."""
 _IGNORED = (
     # These test the repository's files, which a mutant's copy does not have.
     "test_guide.py",
@@ -151,3 +153,11 @@ def failing_tests(
     return tuple(
         re.findall(rf"^(?:FAILED|ERROR) {SUITE}/(.*?)(?: - .*)?$", done.stdout, re.MULTILINE)
     )
+
+
+def first_detection(mutant: Mutant, seeds: int = SEEDS) -> str | None:
+    """Return the first of the mutant's tests that fails or, if it names none, the first seed."""
+    if mutant.tests:
+        return next(iter(failing_tests(mutant, mutant.tests, first_only=True)), None)
+    failures = simulate(mutant, seeds, first_only=True).failures
+    return next((f"seed {seed}: {cause}" for seed, cause in failures), None)

@@ -1,7 +1,6 @@
 """Tests that the test suite or the simulator's default seeds detect the mutants.
 
-This file runs one mutant in eight. `make mutants` runs all of them, and reports how many tests and
-seeds detect each.
+This file runs one mutant in eight. `make mutants` runs all of them.
 """
 
 from __future__ import annotations
@@ -12,11 +11,10 @@ from tests import ROOT
 from tests.raftcore.mutants.catalogue import MUTANTS
 from tests.raftcore.mutants.mistakes import MISTAKES, TESTED_ELSEWHERE
 from tests.raftcore.mutants.mutant import Mutant
-from tests.raftcore.mutants.runner import edited, failing_tests, simulate
+from tests.raftcore.mutants.runner import edited, first_detection
 
 pytestmark = pytest.mark.extended
 
-SEEDS = 300
 SAMPLE = [
     pytest.param(mutant, marks=pytest.mark.slow if number % 4 else ())
     for number, mutant in enumerate(MUTANTS[::8])
@@ -24,17 +22,13 @@ SAMPLE = [
 
 
 def test_unmutated_code_is_not_reported() -> None:
-    none = Mutant(0, "none", ())
-    assert failing_tests(none, ("protocol/test_paper_election.py",), first_only=True) == ()
+    assert first_detection(Mutant(0, "none", (), ("protocol/test_paper_election.py",))) is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", SAMPLE, ids=lambda mutant: mutant.name)
 def test_mutant_is_detected(mutant: Mutant) -> None:
-    if mutant.tests:
-        assert failing_tests(mutant, mutant.tests, first_only=True), mutant.name
-    else:
-        assert simulate(mutant, SEEDS, first_only=True).failures, mutant.name
+    assert first_detection(mutant), mutant.name
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)

@@ -22,3 +22,14 @@ class Item(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+class Entry(models.Model):
+    """A key and its value, for the comparison with the cache."""
+
+    key = models.CharField(max_length=80, primary_key=True)
+    data = models.BinaryField(null=True)
+    number = models.IntegerField(null=True)
+
+    def __str__(self) -> str:
+        return self.key

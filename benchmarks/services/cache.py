@@ -1,7 +1,8 @@
-"""Compare `ReplicatedCache` with `RedisCache`, using values of 500 bytes.
+"""Compare `ReplicatedCache` with a replicated model and with Redis, using values of 500 bytes.
 
-The replicated cache has its own database on three nodes. Redis saves nothing to disk. Latency is
-measured by one process on a follower, and throughput by processes that are spread over all nodes.
+The replicated cache has its own database on three nodes. One Redis saves nothing to disk. The other
+syncs each write, and waits until one of its two replicas has received it. Latency is measured by
+one process on a follower, and throughput by processes that are spread over all nodes.
 """
 
 from __future__ import annotations
@@ -17,11 +18,16 @@ from django.core.cache import caches
 
 from benchmarks.common.tables import comparison, figure, median_and_tail
 from benchmarks.common.timing import add_seconds_option, repeat_for, time_calls
-from benchmarks.services.redis_server import running_redis
+from benchmarks.services.redis_server import running_redis, running_replicated_redis
 from tests.support.harness import Cluster, Worker
 
 SETTINGS = "benchmarks.services.cache_settings"
-ALIASES = {"`ReplicatedCache`": "default", "`RedisCache`": "redis"}
+ALIASES = {
+    "`ReplicatedCache`": "default",
+    "A model": "model",
+    "Redis with replicas": "replicated-redis",
+    "Redis in memory": "redis",
+}
 VALUE = bytes(500)
 
 # These functions run in the application processes.
@@ -78,15 +84,16 @@ def main(options: argparse.Namespace) -> None:
     with (
         tempfile.TemporaryDirectory(prefix="raftdjango-bench-") as directory,
         running_redis(Path(directory)) as port,
+        running_replicated_redis(Path(directory)) as primary_port,
         Cluster(Path(directory), django_settings=SETTINGS, forks=False) as cluster,
     ):
         cluster.files.append("cache.sqlite3")
         cluster.start_and_migrate()
-        leader = cluster.await_status("n1", "cache")["leader"]
-        followers_first = sorted(cluster.names, key=lambda name: name == leader)
+        leaders = {cluster.await_status("n1", alias)["leader"] for alias in ("default", "cache")}
+        followers_first = sorted(cluster.names, key=lambda name: name in leaders)
+        ports = {"BENCH_REDIS_PORT": str(port), "BENCH_PRIMARY_PORT": str(primary_port)}
         workers = [
-            cluster.worker(name, BENCH_REDIS_PORT=str(port))
-            for name in followers_first * options.processes_per_node
+            cluster.worker(name, **ports) for name in followers_first * options.processes_per_node
         ]
         columns = {
             title: measure(workers, alias, options.seconds) for title, alias in ALIASES.items()

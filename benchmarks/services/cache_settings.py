@@ -1,4 +1,4 @@
-"""The benchmarks' settings, with a replicated cache in its own database, and a Redis cache."""
+"""The benchmarks' settings, with a replicated cache in its own database, and its baselines."""
 
 import os
 from pathlib import Path
@@ -10,6 +10,11 @@ _main = DATABASES["default"]
 DATABASES["cache"] = {**_main, "NAME": str(Path(_main["NAME"]).with_name("cache.sqlite3"))}
 CACHES = {
     "default": {"BACKEND": "raftdjango.cache.ReplicatedCache", "LOCATION": "cache"},
+    "model": {"BACKEND": "benchmarks.services.cache_baselines.ModelCache"},
+    "replicated-redis": {
+        "BACKEND": "benchmarks.services.cache_baselines.ReplicatedRedisCache",
+        "LOCATION": f"redis://127.0.0.1:{os.environ.get('BENCH_PRIMARY_PORT', '0')}",
+    },
     "redis": {
         "BACKEND": "django.core.cache.backends.redis.RedisCache",
         "LOCATION": f"redis://127.0.0.1:{os.environ.get('BENCH_REDIS_PORT', '0')}",

@@ -208,11 +208,11 @@ class ReplicatedCache(RedisMethods):
                     raise
         return self.get(key, default, version)  # Another process may have added its value first.
 
-    def _try_update(self, key: Any, update: Callable[[Any], Any], timeout: Any) -> None:
+    def _try_update(self, key: Any, update: Callable[[Any], Any], timeout: Any) -> bool:
         """Atomically replace a value with `update(value)`, for the throttles in `throttling.py`.
 
         The function receives None for a missing value, and returns None to change nothing. It is
-        called again after a conflict.
+        called again after a conflict. Return False if the cluster may not have accepted the update.
         """
         full_key = self.make_and_validate_key(key)
 
@@ -223,7 +223,7 @@ class ReplicatedCache(RedisMethods):
                 writer.put(full_key, self._serialize(full_key, value), self._expiry(timeout))
 
         database = self._database
-        self._failures.attempt(
+        return self._failures.attempt(
             partial(database.try_write, partial(database.write, replace, full_key))
         )
 

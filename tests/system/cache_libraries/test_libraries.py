@@ -185,6 +185,8 @@ def check_outage(site):
     for protocol in PROTOCOLS:
         # If the rate limiter cannot count a login attempt, the password must not be checked.
         assert site.request(("n1", protocol), LOGIN, method="POST")[0] == 503
+        server = [("n1", protocol)]
+        assert site.count_allowed("throttled", requests=24, connections=4, servers=server) == 20
 
 
 def check_read_only_pages(site, expected):

@@ -375,9 +375,13 @@ class RowPlan:
     def _unlink(self, link: Link) -> None:
         """Apply `SET_NULL` to the restored rows whose parent remains deleted."""
         assignments = ", ".join(f"{quote(name)} = NULL" for name in link.columns)
+        where = f"{self._is_selected_sql(link.child)} AND {link.is_orphan_sql()}"
+        if not link.is_enforced:
+            # A parent that was never in this database may be in another one.
+            parent = f"old.{quote(link.parent)} AS o"
+            where += f" AND EXISTS (SELECT 1 FROM {parent} WHERE {link.join_sql('n', 'o')})"
         self._unlinked_counts_by_link[link] = self._execute(
-            f"UPDATE OR IGNORE main.{quote(link.child)} AS n SET {assignments}"
-            f" WHERE {self._is_selected_sql(link.child)} AND {link.is_orphan_sql()}"
+            f"UPDATE OR IGNORE main.{quote(link.child)} AS n SET {assignments} WHERE {where}"
         ).rowcount
 
     def _relink(self, link: Link) -> None:

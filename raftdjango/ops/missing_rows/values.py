@@ -186,7 +186,8 @@ class ValuePlan:
 
     def update(self) -> None:
         """Compare the values with the copy. A value that has been left out stays out."""
-        links = find_links(self.connection, ordinary_tables(self.connection, "main"))
+        tables = ordinary_tables(self.connection, "main")
+        links = list(filter(self._can_check, find_links(self.connection, tables)))
         for saved in self.saved_tables:
             self._compare(saved)
         trials = 0
@@ -200,6 +201,15 @@ class ValuePlan:
             for trigger in objects(self.connection, "trigger")
             if CONDITION in trigger.sql and fold_case(trigger.table) in written
         ]
+
+    def _can_check(self, link: Link) -> bool:
+        """Return whether this database can show that a link's parent does not exist.
+
+        Unless a router has `allow_migrate()`, each database has an empty table for every model of
+        the other databases. A link without a constraint may refer to such a model.
+        """
+        sql = f"SELECT 1 FROM main.{quote(link.parent)} LIMIT 1"
+        return link.is_enforced or bool(self._execute(sql).fetchall())
 
     def _compare(self, saved: SavedTable) -> None:
         for n, name in enumerate(saved.columns):

@@ -19,6 +19,7 @@ from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history import series
 from raftdjango.ops.history.overwriting import OverwrittenValues
 from raftdjango.ops.history.reverting import IndexRange
+from raftdjango.ops.missing_rows import links
 from raftdjango.ops.missing_rows.values import ValuePlan
 from raftdjango.ops.timelines import local_cluster
 from tests.raftdjango.applier.replica import sql
@@ -281,6 +282,23 @@ def test_a_referenced_value_returns_only_together_with_its_references(site):
     site.run("INSERT INTO shop VALUES (13, 'B')")
     assert site.plan(*site.commands()) == {1: ("a",), 11: ("a",)}
     assert "A row in shop refers to the current value" in site.omissions[0]
+
+
+@pytest.mark.parametrize(("has_cities", "restored"), [(False, {11: (7,)}), (True, {})])
+def test_a_foreign_key_to_another_database_returns(site, monkeypatch, has_cities, restored):
+    """Without `allow_migrate()`, this database has an empty table for the other one's model."""
+    kind = links.LinkKind.DEPENDENT
+    link = links.Link("shop", ("city",), "city", ("id",), kind, ("{}",), is_enforced=False)
+    monkeypatch.setattr(links, "_model_links", lambda: [link])
+    site.run(
+        "CREATE TABLE city (id integer PRIMARY KEY)",
+        "CREATE TABLE shop (id integer PRIMARY KEY, city)",
+        "INSERT INTO shop VALUES (11, 7)",
+    )
+    if has_cities:
+        site.run("INSERT INTO city VALUES (8)")
+    index = site.run("UPDATE shop SET city = 8")
+    assert site.plan(f"{index} shop.city") == restored
 
 
 def test_a_later_migration_must_be_trusted(site):

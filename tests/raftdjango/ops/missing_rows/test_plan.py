@@ -281,6 +281,26 @@ def test_foreign_key_that_violates_a_constraint_stays_null(m, backup) -> None:
     assert m.Ticket.objects.filter(order=None).count() == 1
 
 
+def test_foreign_key_to_another_database_is_kept(m, backup) -> None:
+    """Without `allow_migrate()`, this database has an empty table for the other one's model."""
+    m.Parcel.objects.create(locker_id=7, line=m.Line.objects.create(order=m.Order.objects.create()))
+    then = backup()
+    m.Parcel.objects.all().delete()
+    then.restore("store.Parcel")
+    assert then.notes == ""
+    assert dump() == then.rows
+
+
+def test_foreign_key_without_a_constraint_is_cleared_if_its_parent_was_deleted(m, backup) -> None:
+    line = m.Line.objects.create(order=m.Order.objects.create())
+    m.Parcel.objects.create(locker=m.Locker.objects.create(), line=line)
+    then = backup()
+    m.Parcel.objects.all().delete()
+    m.Locker.objects.all().delete()
+    then.restore("store.Parcel")
+    assert m.Parcel.objects.get().locker_id is None
+
+
 def test_trigger_change_to_a_row_of_an_earlier_batch_is_undone(m, backup, monkeypatch) -> None:
     monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 500)
     sql(

@@ -58,8 +58,13 @@ class Line(Base):
     amount = models.IntegerField(default=1)
 
 
+class Locker(Base):
+    pass
+
+
 class Parcel(Base):
     line = models.ForeignKey(Line, models.CASCADE, db_constraint=False)
+    locker = models.ForeignKey(Locker, models.SET_NULL, null=True, db_constraint=False)
 
 
 class Ticket(Base):

@@ -169,22 +169,42 @@ def check_others_are_down(surviving: Sequence[SurvivingState]) -> set[str]:
     other_members = {member for state in surviving for member in state.other_members.items()}
     running = [member for member in other_members if _is_raftnode_running(*member)]
     for name, address in running:
-        if not _is_empty(name, address, surviving):
-            raise OperationAborted(
-                gettext(
-                    "Node %(name)s is still responding at %(address)s. If you can restart a "
-                    "majority of the members, do that instead of recovering. Otherwise, %(stop)s, "
-                    "and run this command again. Keep %(name)s stopped until you have set its data "
-                    "aside."
-                )
-                % {"name": name, "address": address, "stop": instruction("stop", node=name)}
-            )
+        _check_has_no_data(name, address, surviving)
     return {name for name, _ in running}
 
 
-def _is_empty(name: str, address: str, surviving: Sequence[SurvivingState]) -> bool:
-    clusters = (probe_cluster(name, address, group_of(state.alias)) for state in surviving)
-    return all(cluster is not None and not cluster.id for cluster in clusters)
+def _check_has_no_data(name: str, address: str, surviving: Sequence[SurvivingState]) -> None:
+    empty = [state.alias for state in surviving if _is_empty(name, address, state.alias)]
+    if 0 < len(empty) < len(surviving):
+        raise _partly_empty_error(name, empty)
+    if not empty:
+        raise OperationAborted(
+            gettext(
+                "Node %(name)s is still responding at %(address)s. If you can restart a "
+                "majority of the members, do that instead of recovering. Otherwise, %(stop)s, "
+                "and run this command again. Keep %(name)s stopped until you have set its data "
+                "aside."
+            )
+            % {"name": name, "address": address, "stop": instruction("stop", node=name)}
+        )
+
+
+def _is_empty(name: str, address: str, alias: str) -> bool:
+    cluster = probe_cluster(name, address, group_of(alias))
+    return cluster is not None and not cluster.id
+
+
+def _partly_empty_error(name: str, empty_aliases: Sequence[str]) -> OperationAborted:
+    """Explain how to complete a recovery after empty members have joined its first databases.
+
+    Those databases must not be recovered again, because the members may have accepted writes since.
+    """
+    steps = [instruction("recover", "--database", alias) for alias in empty_aliases]
+    return OperationAborted(
+        f"Nothing was changed, because node {name} is running and has only some of the databases. "
+        "This can happen after an interrupted recovery. To recover the remaining databases, "
+        f"{', and then '.join(steps)}."
+    )
 
 
 def _is_raftnode_running(name: str, address: str) -> bool:

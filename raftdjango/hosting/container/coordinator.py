@@ -84,6 +84,7 @@ class Coordinator:
         if self.is_stopping:
             if self.phase is Phase.SERVING:
                 self._decide()  # A container that delays its stop may still be superseded.
+            self._stop_serving_for_restore()
             return
         if self._follow_restore() or not self._decide():
             return
@@ -91,6 +92,16 @@ class Coordinator:
             self._check_still_fits()
         elif self._should_ask():
             self._start()
+
+    def _stop_serving_for_restore(self) -> None:
+        """Stop the web server of a stopping container if a restore is about to replace the data.
+
+        The container does not answer, because the restore would wait in vain for its next answer
+        once it has exited. The restore therefore proceeds only if the operator skips this node.
+        """
+        request = self._follower.find_request() if self._running() else None
+        if request and request["level"] == Level.NOTHING:
+            self.level, self.phase = Level.NOTHING, Phase.PAUSED
 
     def _decide(self, misfit: str = "") -> bool:
         """Return whether this volume's data may be served, and stop the site if it may not."""

@@ -1,4 +1,4 @@
-"""A stop must reach the process that checks and migrates the site."""
+"""What the coordinator does while its container is stopping."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock, call
@@ -6,7 +6,10 @@ from unittest.mock import Mock, call
 import pytest
 
 from raftdjango.hosting.container import coordinator
+from raftdjango.hosting.container.decision import Decision
+from raftdjango.hosting.container.pause import Level
 from raftdjango.hosting.container.verdict import Inquiry
+from raftdjango.ops.health.container import Phase
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
@@ -22,3 +25,24 @@ def test_a_child_that_the_stop_has_missed_is_terminated(is_stopping, tmp_path, m
     monkeypatch.setattr(coordinator.subprocess, "Popen", start_child)
     coordinator.Coordinator._ask(state)
     assert child.method_calls == ([call.terminate(), call.wait()] if is_stopping else [call.wait()])
+
+
+@pytest.mark.parametrize(
+    ("requested", "level", "phase"),
+    [
+        (None, Level.ALL, Phase.SERVING),
+        (Level.WEB, Level.ALL, Phase.SERVING),
+        (Level.NOTHING, Level.NOTHING, Phase.PAUSED),
+    ],
+)
+def test_a_lingering_container_stops_serving_for_a_restore(requested, level, phase, monkeypatch):
+    follower = Mock()
+    follower.find_request.return_value = None if requested is None else {"level": int(requested)}
+    monkeypatch.setattr(coordinator.pause, "Follower", lambda: follower)
+    gate = SimpleNamespace(decide=lambda **state: Decision())
+    lingering = coordinator.Coordinator(gate, running=lambda: Level.WEB, wake=lambda: None)
+    lingering.level, lingering.phase = Level.ALL, Phase.SERVING
+    lingering.is_stopping = True
+    lingering.step()
+    assert (lingering.level, lingering.phase) == (level, phase)
+    follower.answer.assert_not_called()

@@ -44,7 +44,7 @@ OTHER_FILES = re.compile(
 COMMAND = 'CMD ["raftdjango", "run"]'
 HEALTH_CHECK = """\
 HEALTHCHECK --interval=10s --retries=60 CMD python -c \\
-    "import urllib.request as r; r.urlopen('http://127.0.0.1:${PORT:-8000}/raft/health')\""""
+    "import urllib.request as r; r.urlopen('http://127.0.0.1:${{PORT:-{port}}}/raft/health')\""""
 DOCKERFILE = """\
 FROM python:{python}-slim
 RUN useradd --create-home app
@@ -54,7 +54,7 @@ WORKDIR /app
 {variables} RAFTDJANGO_USER=app
 {build}# Compile now, because the site's user cannot write to the image.
 RUN python -m compileall -qq . /usr/local/lib || true
-EXPOSE 8000
+EXPOSE {port}
 # The retries allow for a restore. Coolify would wait out a long start period at every update.
 {health_check}
 {command}
@@ -81,7 +81,7 @@ COMPOSE_SERVICE = """\
   n{number}:
     <<: *node
     hostname: n{number}
-    ports: ["127.0.0.1:800{number}:8000"]
+    ports: ["127.0.0.1:800{number}:{port}"]
     volumes: ["n{number}:/data", "backups:/backups"]
 """
 
@@ -134,7 +134,7 @@ class Image:
         """Return what the project's own Dockerfile needs, or nothing if init writes the file."""
         if not self.own_dockerfiles:
             return []
-        lines = [self._variables(), *self._build(), *HEALTH_CHECK.splitlines()]
+        lines = [self._variables(), *self._build(), *self._health_check().splitlines()]
         variables = {"DJANGO_SETTINGS_MODULE": self.settings.module, **self._placeholders()}
         return [
             *describe_edits(self.dockerfile.read_text("utf-8", "replace"), variables),
@@ -150,6 +150,9 @@ class Image:
 
     def _variables(self) -> str:
         return f"ENV DJANGO_SETTINGS_MODULE={self.settings.module} RAFTDJANGO_LOCAL=1"
+
+    def _health_check(self) -> str:
+        return HEALTH_CHECK.format(port=self.settings.port)
 
     def _placeholders(self) -> dict[str, str]:
         """Return the values with which init has loaded the settings, so that a build can too."""
@@ -195,7 +198,8 @@ class Image:
             installation="\n".join(self._installation()),
             variables=self._variables(),
             build="".join(f"{line}\n" for line in self._build()),
-            health_check=HEALTH_CHECK,
+            port=self.settings.port,
+            health_check=self._health_check(),
             command=COMMAND,
         )
 
@@ -209,5 +213,8 @@ class Image:
             key=f"local-{secrets.token_hex(25)}",
             secret=f"local-{secrets.token_hex(16)}",
             required="".join(f"    {name}: ${{{name}:?}}\n" for name in names),
-            services="".join(COMPOSE_SERVICE.format(number=number) for number in (1, 2, 3)),
+            services="".join(
+                COMPOSE_SERVICE.format(number=number, port=self.settings.port)
+                for number in (1, 2, 3)
+            ),
         )

@@ -20,6 +20,16 @@ def test_a_project_without_a_dockerfile_gets_one(site):
     assert [service["hostname"] for service in services.values()] == ["n1", "n2", "n3"]
 
 
+def test_the_files_use_the_port_in_the_settings(site):
+    site.add_settings('RAFTDJANGO = {"DEPLOY": {"PORT": 8080}}')
+    site.init(*CONTAINER)
+    dockerfile = (site.root / "Dockerfile").read_text()
+    assert "EXPOSE 8080\n" in dockerfile
+    assert "127.0.0.1:${PORT:-8080}/raft/health" in dockerfile
+    services = yaml.safe_load((site.root / "compose.yaml").read_text())["services"]
+    assert services["n1"]["ports"] == ["127.0.0.1:8001:8080"]
+
+
 def test_existing_files_are_left_to_their_owner(site):
     (site.root / "docker").mkdir()
     files = {"docker/Dockerfile": "FROM python\nRUN pip install .\n", "docker-compose.yml": "{}\n"}

@@ -17,7 +17,7 @@ def dockerfile(directory, lock_name, lock, pyproject):
     (directory / lock_name).write_text(lock)
     (directory / "pyproject.toml").write_text(pyproject)
     image = Image(
-        settings=SimpleNamespace(module="settings", apps=[]),
+        settings=SimpleNamespace(module="settings", apps=[], port=8000),
         required_variables=[],
         project_directory=directory,
         requirements=directory / lock_name,

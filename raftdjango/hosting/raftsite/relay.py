@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.conf import replicated_aliases
@@ -93,7 +93,19 @@ def run_raftctl(
         while isinstance(outcome, str):
             reply = _reply(session.console, json.loads(outcome), events or {})
             outcome = machine.call(commands.reply, json.dumps(reply))
-    return output.finish(outcome)
+    return _correct_start_advice(session, machine.node, output.finish(outcome))
+
+
+def _correct_start_advice(session: Session, node: str, result: Result) -> Result:
+    """Follow a machine's advice to start it with the advice for a site that was stopped."""
+    if node != session.stopped_node or COMPUTER.command("start", node=node) not in result.error:
+        return result
+    advice = (
+        f"However, {node} was stopped on purpose, and that command would let the visitors back "
+        "in. To use the databases while the site stays stopped, "
+        f"{COMPUTER.instruction('start', '--raftnodes-only')} instead."
+    )
+    return replace(result, error=f"{result.error}\n{advice}")
 
 
 def _reply(console: Console, call: list[Any], events: EventHandlers) -> dict[str, Any]:

@@ -49,6 +49,8 @@ class Session:
         self.failures: dict[str, str] = {}
         """The error of each machine that is no longer used."""
         self.warns_of_failures = True
+        self.stopped_node: str | None = None
+        """The node that `choose()` has returned although the operator has stopped it."""
         self._cleanup = cleanup
         self._trust_new_hosts = trust_new_hosts
         self._machines: dict[str, Machine] = {}
@@ -96,6 +98,7 @@ class Session:
             raise OperationAborted(NO_MACHINE)
         best = max(ranks, key=ranks.__getitem__)
         if best in stopped:
+            self.stopped_node = best.node
             # The machine itself would advise a start that lets the visitors back in.
             self.console.warn(
                 f"Using {best.node}, although that machine is stopped. To use the databases while "

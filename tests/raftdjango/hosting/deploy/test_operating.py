@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 
 from raftdjango.hosting.deploy.remote import commands, cutover, installed, lifecycle, resuming
+from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.wire.relay import MESSAGE_PREFIX
 from tests.raftdjango.cli.script import raftdjango
@@ -358,6 +359,20 @@ class TestRestore:
     def test_a_command_advises_a_start_that_keeps_the_site_stopped(self, fleet, raftctl):
         succeed(fleet, "stop --yes")
         follow_advice(fleet, run(fleet, "restore latest --dry-run").stderr)
+        self.assert_no_code_runs(fleet)
+
+    @pytest.mark.parametrize("line", ["restore latest", "restore latest --dry-run"])
+    def test_an_error_does_not_end_with_the_advice_to_start_one_machine(
+        self, fleet, raftctl, monkeypatch, line
+    ):
+        def fail(host, arguments):
+            advice = f"start it with '{COMPUTER.command('start', node=host.node)}'"
+            host.handle_output("stderr", f"CommandError: If the raftnode is not running, {advice}.")
+            return 1
+
+        monkeypatch.setattr(raftctl, "start", fail)
+        succeed(fleet, "stop --yes")
+        follow_advice(fleet, run(fleet, line).stderr)
         self.assert_no_code_runs(fleet)
 
     @pytest.mark.parametrize("failing_alias", [None, "files", "default"])

@@ -6,6 +6,7 @@ import pytest
 
 from raftdjango.entries import Command, KeyLease, encode_command
 from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S
 from tests.raftdjango.write_lock.faults import deliver, elect, hold_back, is_lock_message, overhear
 from tests.raftdjango.write_lock.workers import MOMENT_S, applied, is_idle, locks
 from tests.support.node.nodes import insert, lock
@@ -22,10 +23,10 @@ def holder(cluster):
     return client
 
 
-def commit(cluster, client) -> None:
+def commit(cluster, client, token: bytes = b"t", key: int = 1) -> None:
     expires_at_ms = client.cluster_time_ms() + 60_000
-    body = insert(cluster.version, 1, "a note")
-    client.propose(b"t", encode_command(Command(b"t", expires_at_ms, body)), timeout_s=60)
+    body = insert(cluster.version, key, "a note")
+    client.propose(token, encode_command(Command(token, expires_at_ms, body)), timeout_s=60)
     cluster.pass_time(MOMENT_S)
 
 
@@ -46,6 +47,22 @@ def test_row_that_is_reported_after_the_commit_does_not_stay_locked(cluster):
     cluster.network.heal()
     deliver(cluster, late)
     assert late
+    assert is_idle(cluster)
+
+
+def test_row_that_is_reported_after_two_commits_is_released_before_it_expires(cluster):
+    # The leader remembers only the last commit, so it has to ask the node about this row.
+    client = cluster.client("n2")
+    assert lock(client, b"t").granted
+    late = hold_back(cluster, lambda sender, to, item: is_lock_message(item, LockMessage.RECLAIM))
+    assert lock(client, b"t", 1).granted
+    commit(cluster, client)
+    assert lock(client, b"u").granted
+    commit(cluster, client, b"u", 2)
+    cluster.network.heal()
+    deliver(cluster, late)
+    assert not is_idle(cluster)
+    cluster.pass_time(2 * SILENCE_TIMEOUT_S)
     assert is_idle(cluster)
 
 

@@ -74,6 +74,11 @@ class Schedule:
         return self.turn_s * self.machine_count
 
     @property
+    def recovery_delay_s(self) -> float:
+        """For how long a condition must be absent before its end is reported."""
+        return min(self.alert_after_s, RECOVERY_DELAY_MAX_S)
+
+    @property
     def poll_interval_s(self) -> float:
         return self.turn_s / 4
 
@@ -105,10 +110,15 @@ class ObservationHistory:
 
     If two machines disagree permanently, this limits them to one alert and recovery per day.
     """
+    healthy_for_s: float = 0.0
+    """For how long the cluster was healthy before it last became unhealthy."""
 
     def after_observing(self, observation: Observation, now: float) -> ObservationHistory:
         present = observation.conditions
         absent = set(Condition) - present
+        healthy_for_s = self.healthy_for_s
+        if Condition.UNHEALTHY in self.absent_since:
+            healthy_for_s = now - self.absent_since[Condition.UNHEALTHY]
         return ObservationHistory(
             present_since={key: self.present_since.get(key, now) for key in present},
             absent_since={key: self.absent_since.get(key, now) for key in absent},
@@ -118,6 +128,7 @@ class ObservationHistory:
             problem_since={key: self.problem_since.get(key, now) for key in observation.problems},
             can_publish=observation.can_publish,
             already_sent=self.already_sent & present,
+            healthy_for_s=healthy_for_s,
         )
 
     def after_sending_alert(self) -> ObservationHistory:
@@ -151,6 +162,8 @@ def decide(
     """Return what this machine must do now, given the conditions that were already reported."""
     if not schedule.may_act(wall_time):
         return None
+    if _may_have_missed_recovery(history, schedule, report_age_s=wall_time - reported_at, now=now):
+        reported -= {Condition.UNHEALTHY, Condition.NO_WRITES}
     # A machine that cannot publish acts only on what was already due a full round ago, when the
     # others had yet to take a turn.
     delay_s = 0 if history.can_publish else schedule.round_s + schedule.turn_s
@@ -172,14 +185,28 @@ def decide(
     return _decide_on_recovery(history, reported, schedule, now)
 
 
+def _may_have_missed_recovery(
+    history: ObservationHistory, schedule: Schedule, *, report_age_s: float, now: float
+) -> bool:
+    """Return whether a recovery may have been announced between the last report and this failure.
+
+    A machine that fails just after it has sent the email about a recovery cannot update the set.
+    """
+    since = history.present_since.get(Condition.UNHEALTHY)
+    # Another machine can notice and report the present failure up to a turn earlier.
+    if since is None or report_age_s <= now - since + schedule.turn_s:
+        return False
+    # The machines poll at different times, so this one may have observed a shorter recovery.
+    return history.healthy_for_s >= schedule.recovery_delay_s / 2
+
+
 def _decide_on_recovery(
     history: ObservationHistory, reported: frozenset[Condition], schedule: Schedule, now: float
 ) -> Decision | None:
-    recovery_delay_s = min(schedule.alert_after_s, RECOVERY_DELAY_MAX_S)
     resolved = {
         condition
         for condition in reported.difference(history.present_since)
-        if now - history.absent_since[condition] >= recovery_delay_s
+        if now - history.absent_since[condition] >= schedule.recovery_delay_s
     }
     if not resolved:
         return None

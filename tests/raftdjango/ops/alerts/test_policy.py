@@ -141,6 +141,30 @@ def test_each_change_is_reported_once_although_the_sender_is_replaced(simulation
         assert site.run(LONG_S) == [RECOVERED]
 
 
+def test_machine_that_fails_before_it_has_recorded_a_recovery_is_reported(simulations):
+    for site in simulations:
+        site.raftnodes_down = {site.random.choice(NAMES)}
+        assert site.run(LONG_S) == [DEGRADED]
+        site.raftnodes_down = set()
+        while not site.run(1):
+            pass
+        site.raftnodes_down = {site.senders[-1]}
+        site.services_down = {site.senders[-1]}
+        assert site.run(2 * LONG_S) == [DEGRADED]
+        site.raftnodes_down = set()
+        assert site.run(LONG_S) == [RECOVERED]
+
+
+def test_brief_recovery_causes_no_further_alert(simulations):
+    for site in simulations:
+        site.raftnodes_down = {"n3"}
+        assert site.run(LONG_S) == [DEGRADED]
+        site.raftnodes_down = set()
+        assert site.run(15) == []
+        site.raftnodes_down = {"n3"}
+        assert site.run(LONG_S) == []
+
+
 def test_one_machine_repeats_an_alert_each_day(simulations):
     for site in simulations:
         site.raftnodes_down = {site.random.choice(NAMES)}

@@ -218,6 +218,8 @@ SIMULATED = (
         9,
         "answers of an earlier term are believed",
         (("state/node.py", "        return term == self.current_term\n", "        return True\n"),),
+        # The simulator's default seeds do not detect this mutant.
+        ("protocol/test_paper_terms.py",),
     ),
     Mutant(
         9,

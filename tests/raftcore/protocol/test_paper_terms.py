@@ -70,6 +70,17 @@ def test_messages_of_an_earlier_term_change_nothing(make, message):
         assert not getattr(answer, "granted", False)
 
 
+def test_an_acknowledgment_of_an_earlier_term_commits_nothing():
+    # The follower acknowledged a different entry at this index, which has since been replaced.
+    node = leader(term=4, settled=False)
+    session = next(sent.session for sent in node.take() if isinstance(sent, AppendEntries))
+    index = node.core.last_index
+    node.receive(AppendEntriesResponse(3, "b", session, success=True, match_index=index))
+    assert node.core.commit_index < index
+    node.receive(AppendEntriesResponse(5, "b", session, success=True, match_index=index))
+    assert node.core.commit_index == index
+
+
 def test_a_stale_leader_is_told_of_the_later_term_by_append_and_by_heartbeat():
     # "Reply false if term < currentTerm" (Figure 2, AppendEntries 1). Without a response, a node
     # that reached a later term while partitioned could neither follow nor lead.

@@ -75,15 +75,11 @@ jobs:
           path: artifacts/logs
 
   mutants:
-    name: make mutants, batch ${{ matrix.batch }}
+    name: make mutants
     runs-on: ubuntu-24.04
     timeout-minutes: 300
-    strategy:
-      fail-fast: false
-      matrix:
-        batch: [1/6, 2/6, 3/6, 4/6, 5/6, 6/6]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: make mutants ARGS=--batch=${{ matrix.batch }}
+      - run: make mutants

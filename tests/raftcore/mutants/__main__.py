@@ -24,15 +24,8 @@ def main(arguments: list[str] | None = None) -> int:
         action="store_true",
         help="count all tests and seeds that detect each mutant, which takes minutes for each",
     )
-    parser.add_argument(
-        "--batch",
-        type=parse_batch,
-        default="1/1",
-        metavar="K/N",
-        help="divide the mutants into N batches, and run only batch K",
-    )
     chosen = parser.parse_args(arguments)
-    mutants = [mutant for mutant in MUTANTS if _fits(mutant, chosen.part)][chosen.batch]
+    mutants = [mutant for mutant in MUTANTS if _fits(mutant, chosen.part)]
     if failure := _failure_without_mutation(mutants, chosen.seeds):
         parser.error(f"{failure} fails without any mistake: nothing can be learnt")
     examine = _count_detections if chosen.count else _show_first_detection
@@ -46,14 +39,6 @@ def main(arguments: list[str] | None = None) -> int:
     for name in unnoticed:
         _tell(f"  NOT NOTICED: {name}")
     return 1 if unnoticed else 0
-
-
-def parse_batch(text: str) -> slice:
-    """Return the slice for `K/N`. It takes every Nth mutant, because slow mutants are adjacent."""
-    number, count = map(int, text.split("/"))
-    if not 1 <= number <= count:
-        raise argparse.ArgumentTypeError(f"The batch must be between 1 and {count}.")
-    return slice(number - 1, None, count)
 
 
 def _fits(mutant: Mutant, parts: list[str]) -> bool:

@@ -9,18 +9,12 @@ import pytest
 import yaml
 
 from tests import ROOT
-from tests.raftcore.mutants.__main__ import parse_batch
-from tests.raftcore.mutants.catalogue import MUTANTS
 from tests.support import stages
 from tests.support.needs import find
 from tests.system.hosts.scenarios import SCENARIOS
 
 WORKFLOWS = sorted((ROOT / ".github/workflows").glob("*.yml"))
 WEEKLY = ROOT / ".github/workflows/release-checks.yml"
-
-
-def weekly_matrix(job: str) -> dict[str, list[str]]:
-    return yaml.safe_load(WEEKLY.read_text())["jobs"][job]["strategy"]["matrix"]
 
 
 def test_workflow_calls_only_existing_make_targets() -> None:
@@ -33,13 +27,8 @@ def test_weekly_workflow_runs_every_release_stage_except_kubernetes() -> None:
     names = {name for lane in stages.release(1) for name in lane} - {"hosts", "kubernetes"}
     expected = [f"test-release STAGES={name}" for name in names]
     expected += [f"test-hosts ARGS=--scenario={name}" for name in SCENARIOS]
-    assert sorted(weekly_matrix("release")["make"]) == sorted(expected)
-
-
-def test_weekly_workflow_runs_every_mutant_once() -> None:
-    batches = map(parse_batch, weekly_matrix("mutants")["batch"])
-    names = [mutant.name for batch in batches for mutant in MUTANTS[batch]]
-    assert sorted(names) == sorted(mutant.name for mutant in MUTANTS)
+    matrix = yaml.safe_load(WEEKLY.read_text())["jobs"]["release"]["strategy"]["matrix"]
+    assert sorted(matrix["make"]) == sorted(expected)
 
 
 @pytest.mark.needs("actionlint")

@@ -136,7 +136,7 @@ class Site(ABC):
         """Wait until all units run, the cluster is healthy, and all machines are in rotation."""
         for host in self.hosts:
             wait_while(lambda host=host: _inactive_units(host), f"the units of {host}")
-        script = "output=$(mysite-manage raftctl status --check 2>&1) || echo Unhealthy: $output"
+        script = 'output=$(mysite-manage raftctl status --check 2>&1) || echo "Unhealthy: $output"'
         wait_while(lambda: self.hosts[0].run(script), "a healthy cluster")
         self.route_to(self.hosts)
 

@@ -43,6 +43,7 @@ def test_lost_writes_are_recovered(site: ManualSite) -> None:
     second.run("systemctl start mysite-raftnode")
     wait_for_status(first, "Degraded")
     site.add_order()
+    site.wait_until_archived()
     first.run(STOP_UNITS)
     second.run(f"{STOP_UNITS}; cd {DATA}; rm -r {files}; tar -xf /root/snapshot.tar; {START_UNITS}")
     third.run(START_UNITS)
@@ -57,6 +58,8 @@ def test_lost_writes_are_recovered(site: ManualSite) -> None:
     restore = printed(section, "--missing-rows").replace("FILE", saved)
     run_for(site, first, restore.replace("TABLE ...", "shop_order shop_line"))
     site.type(first, printed(section, "mv ").replace("FILE", saved))
+    timeline = wait_for_status(first, r"(?<=--dismiss )[\w-]+")
+    site.type(None, printed(section, "--dismiss").replace("TIMELINE", timeline))
 
 
 def test_split_brain_after_a_recovery_without_the_log_is_resolved(site: ManualSite) -> None:

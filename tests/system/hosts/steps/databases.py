@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
-
-from tests import ROOT
 from tests.system.hosts.deployment import Site
+from tests.system.hosts.procedures import printed
 from tests.system.hosts.waiting import wait_until
 
+MOVE_DATA = printed("ref/hosting#Move data", "mv -T")
 AUDIT_DATABASE = """
 DATABASES["audit"] = DATABASES["default"] | {"NAME": "/srv/mysite/data/audit.sqlite3"}
 RAFTDJANGO["DEPLOY"]["MIGRATE"] = ["default", "audit"]
@@ -52,11 +51,9 @@ def test_databases_are_added_in_one_deploy_and_removed_in_another(site: Site) ->
 
 
 def test_data_directory_is_moved_as_the_manual_describes(site: Site) -> None:
-    manual = (ROOT / "docs/ref/hosting.md").read_text().partition("### Move data")[2]
-    commands = re.search(r"(?m)(^    .*\n)+", manual)[0]
     for host in site.hosts:
         host.run("mkdir /mnt/disk")
-        host.run(commands)
+        site.type(None, MOVE_DATA.replace("n1", host.name).replace("10.0.0.1", host.address))
         site.wait_until_healthy()
     site.checkout.replace(
         "mysite/production.py", "ssh_user=", 'data_dir="/mnt/disk/mysite", ssh_user='

@@ -154,8 +154,12 @@ class WorldWithReplicas(World):
 
     # -- invariants
 
-    def _contend_for_lock(self) -> None:
-        super()._contend_for_lock()
+    def _check(self) -> None:
+        # This phase must be the last, because it ends at different times in the two runs.
+        self._in_a_thread(self._wait_for_replicas, CALM_S)
+        super()._check()
+
+    def _wait_for_replicas(self) -> None:
         if not self._count:
             sleep(self._ends_s - self.loop.now_s)
             return

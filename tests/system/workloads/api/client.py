@@ -31,6 +31,8 @@ READERS = (*PROTOCOLS, *BACKGROUND_READERS)
 FAILED_WAITS_HEADER = "Failed-Waits"
 STALE = "its wait has failed"
 """The error of a request whose response may be stale."""
+UNCONFIRMED = "the absence of its file could not be confirmed"
+"""The error of a request that has read the uploads after a failed wait, and got status 503."""
 ABSENT = (HTTPStatus.UNAUTHORIZED, HTTPStatus.NOT_FOUND)
 """The statuses which say that a token or another object does not exist."""
 
@@ -146,6 +148,9 @@ class Client:
             values = {key: response.data[name] for key, name in fields.items()}
         elif response.status in ABSENT:
             values = dict.fromkeys(fields)
+        elif self._is_unconfirmed_miss(response):
+            self._recorder.end(self.name, number, Outcome.FAIL, error=UNCONFIRMED)
+            raise Interrupted
         else:
             raise self._record_failure(number, response)
         error = STALE if self._may_be_stale(response) else ""
@@ -181,6 +186,14 @@ class Client:
     def _may_be_stale(self, response: Response) -> bool:
         """Return whether the wait for the flow's database has failed. Other waits excuse nothing."""
         return self._database in response.failed_waits
+
+    def _is_unconfirmed_miss(self, response: Response) -> bool:
+        """Return whether the storage has refused to call a file missing without current data."""
+        return (
+            self._database == "files"
+            and self._may_be_stale(response)
+            and response.status == HTTPStatus.SERVICE_UNAVAILABLE
+        )
 
     def _record_failure(self, number: int, response: Response) -> Interrupted:
         error = f"{response.status} {response.data}"

@@ -19,6 +19,7 @@ from tests.system.workloads.api.client import (
     BACKGROUND_READERS,
     PROTOCOLS,
     STALE,
+    UNCONFIRMED,
     Balancer,
     Client,
     Request,
@@ -99,7 +100,7 @@ class Report:
             for fault in self.faults
             if fault.name in FAILOVERS
             for operation in fault.failed_requests(self.operations)
-            if operation.node != fault.leader
+            if operation.node != fault.leader and operation.error != UNCONFIRMED
         ]
 
     @property

@@ -229,3 +229,18 @@ def test_outage_leaves_the_site_readable_and_nothing_stale_is_saved(
         assert (response.data["title"], response.data["text"]) == ("new", "old")
     for web in document.servers:
         assert send(web, document.request("PATCH", {"text": "sent again"})).status == 200
+
+
+def test_outage_leaves_uploads_readable_but_calls_none_missing(site: Site) -> None:
+    machine = follower(site)
+    name = f"upload-{next(_numbers)}"
+    token = sign_up(site, name)
+    web = site.processes[machine].web["wsgi"]
+    existing, missing = (Request("GET", f"/files/{n}", token=token) for n in (name, f"no-{name}"))
+    assert send(web, Request("PUT", existing.path, {"value": "text"}, token)).status == 200
+    with killed(site, [other for other in site.names if other != machine]):
+        response = send(web, existing)
+        assert (response.status, response.data) == (200, {"value": "text"})
+        assert send(web, missing).status == 503
+    wait_until(lambda: not send(web, existing).failed_waits, "current reads", pause_s_min=0.2)
+    assert send(web, missing).status == 404

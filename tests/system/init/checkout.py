@@ -58,8 +58,11 @@ class Checkout:
         return self.run("-m", "raftdjango", "init", "--yes", *arguments)
 
     def count_python_lines(self) -> int:
+        """Return the number of lines that are neither blank nor comments."""
         texts = [path.read_text() for path in self.root.rglob("*.py")]
-        return sum(bool(line) for text in texts for line in text.splitlines())
+        return sum(
+            line.strip()[:1] not in ("", "#") for text in texts for line in text.splitlines()
+        )
 
     def close(self) -> None:
         stop_raftnode(self.root)

@@ -12,6 +12,7 @@ from django.db import connection, transaction
 from django.db.models import F
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.consistency import local
 from raftdjango.locks import HeldLock, lock
 from raftdjango.models import LockPlace
 from raftdjango.transaction import transaction_mode
@@ -26,6 +27,12 @@ def enter(mode: str = "", timeout: float | None = None) -> None:
     if mode:
         _open.enter_context(transaction_mode(mode, timeout=timeout))
     _open.enter_context(transaction.atomic())
+
+
+def enter_without_waiting() -> None:
+    """Begin a transaction that does not wait for current data."""
+    _open.enter_context(local())
+    enter()
 
 
 def leave() -> None:

@@ -86,10 +86,10 @@ def test_read_only_transactions_need_no_lock(site: Site, case: str, lost: str) -
         site.cluster.kill(*others if lost == "majority" else [name])
     readers.append(site.new_worker(name, "IMMEDIATE", commit_timeout_s=NEVER_S))
     for reader in readers:
-        reader.call("enter")
+        # A plain transaction or a POST request would wait for current data as long as a write.
+        reader.call("enter_without_waiting")
         assert reader.call("balance", case) == 0
         reader.call("leave")
-        # A POST request would first wait for the latest data, for as long as a write waits.
         assert reader.call("shown", "GET", case) == 0
 
 

@@ -11,17 +11,19 @@ API therefore stays readable in an outage, but a client cannot make unlimited at
 
 from __future__ import annotations
 
-import threading
 from typing import TYPE_CHECKING
 
 from django.core.cache.backends.locmem import LocMemCache
 from rest_framework import throttling
 
+from raftdjango.fileio.forks import fork_barrier
+
 __all__ = ["AnonRateThrottle", "ScopedRateThrottle", "SimpleRateThrottle", "UserRateThrottle"]
 
 _unsaved = LocMemCache(__name__, {"OPTIONS": {"MAX_ENTRIES": 10_000}})
 """For each key, the times of the requests that this process could not add to the shared history."""
-_unsaved_lock = threading.Lock()
+_unsaved_lock = fork_barrier()
+"""A barrier, because a child would inherit the lock inside `_unsaved` too."""
 
 
 class SimpleRateThrottle(throttling.SimpleRateThrottle):

@@ -32,6 +32,7 @@ def describe_code(survey: Survey, features: set[str]) -> list[str]:
     searches = {
         describe_path_uses: "uploads" in features,
         _describe_media_root_uses: "uploads" in features or is_first_run,
+        _describe_media_routes: "uploads" in features,
         _describe_redis_uses: bool(features & {"cache", "celery", "channels"}),
         _describe_replicators: is_first_run,
     }
@@ -65,6 +66,18 @@ def _describe_media_root_uses(survey: Survey) -> str | None:
         "A file that they write stays on one machine and is not backed up, and they cannot read "
         "the uploads in the cluster. Change them to use the save() and open() methods of Django's "
         "default_storage, unless all machines will mount that directory."
+    )
+
+
+def _describe_media_routes(survey: Survey) -> str | None:
+    """Return a warning about the URL patterns that serve `MEDIA_ROOT`, if there are any."""
+    listing = _list_lines(survey, _serves_media_root)
+    if not listing:
+        return None
+    return (
+        f"These URL patterns appear to serve MEDIA_ROOT: {listing}. They will keep serving the old "
+        "files there, even private or deleted ones, but will find no new uploads. Remove them, "
+        f"and serve your uploads from the cluster. {see_help('guides/files')}"
     )
 
 
@@ -119,6 +132,20 @@ def _uses_local_directory(node: ast.AST) -> bool:
     return False
 
 
+def _serves_media_root(node: ast.AST) -> bool:
+    return isinstance(node, ast.Call) and any(
+        _is_document_root(argument) and any(map(_uses_local_directory, ast.walk(argument)))
+        for argument in ast.iter_child_nodes(node)
+    )
+
+
+def _is_document_root(node: ast.AST) -> bool:
+    match node:
+        case ast.keyword("document_root") | ast.Dict([ast.Constant("document_root"), *_]):
+            return True
+    return False
+
+
 def _imports_redis(node: ast.AST) -> bool:
     match node:
         case ast.Import(names=aliases):
@@ -145,15 +172,13 @@ def _list_lines(
 
 
 def _walk(tree: ast.AST) -> Iterator[ast.AST]:
-    """Yield all nodes, except for the usual URL patterns that serve `MEDIA_ROOT` in development."""
+    """Yield all nodes, except for the argument that gives a URL pattern its directory."""
     pending = [tree]
     while pending:
         node = pending.pop()
-        match node:
-            case ast.keyword("document_root") | ast.Dict([ast.Constant("document_root"), *_]):
-                continue
-        yield node
-        pending += ast.iter_child_nodes(node)
+        if not _is_document_root(node):
+            yield node
+            pending += ast.iter_child_nodes(node)
 
 
 def application_files(root: Path) -> list[Path]:

@@ -371,6 +371,12 @@ def _notes_about_other_data(plan: Plan) -> list[str]:
             f"'git rm --cached {name}' before you commit. Pulling that commit deletes the file, so "
             "first make a copy in every other checkout."
         )
+    if (uploads := plan.features.upload_directory) and is_tracked(uploads):
+        name = plan.survey.project.relative(uploads)
+        notes.append(
+            f"Git tracks files in {name}, so init does not add that directory to .gitignore. "
+            "Unless you add it yourself, your next commit may include private uploads."
+        )
     return notes + _notes_about_aliases(plan)
 
 

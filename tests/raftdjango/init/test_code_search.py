@@ -45,10 +45,13 @@ def test_code_that_bypasses_the_storage_is_named(site):
         'Path(getattr(settings, "MEDIA_ROOT"))',
         "static(settings.MEDIA_URL, document_root=settings.MEDIA_ROOT)",
         're_path("media/(?P<path>.*)", serve, {"document_root": settings.MEDIA_ROOT})',
+        "static(settings.STATIC_URL, document_root=settings.STATIC_ROOT)",
     )
     site.append("deploy/litestream.yml", "dbs: [{path: $DATABASE}]")
     site.append("Procfile", "web: litefs mount")
     site.append("run.sh", "gunicorn mysite.wsgi")
     output = site.plan()
     assert "directly: mysite/views.py:1, mysite/views.py:2, mysite/views.py:4. " in output
+    assert "serve MEDIA_ROOT: mysite/views.py:5, mysite/views.py:6. " in output
+    assert "serve MEDIA_ROOT" not in site.plan("--no-uploads")
     assert "Litestream or LiteFS: Procfile, deploy/litestream.yml. " in output

@@ -282,6 +282,16 @@ def test_database_in_version_control_gets_a_note(site):
     assert "Git tracks" not in site.plan()
 
 
+def test_uploads_that_would_be_committed_get_a_note(site):
+    site.add_settings('MEDIA_ROOT = BASE_DIR / "media"')
+    site.append("media/logo.png")
+    site.append("media/invoice.pdf")
+    subprocess.check_call(["git", "init", "--quiet"])
+    assert "Git tracks" not in site.plan("--no-public-uploads")
+    subprocess.check_call(["git", "add", "media/logo.png"])
+    assert "Git tracks files in media, " in site.plan("--no-public-uploads")
+
+
 def test_uploads_of_mezzanine_stay_in_their_directory(site):
     site.append("filebrowser_safe/__init__.py")
     site.add_settings('INSTALLED_APPS = ["filebrowser_safe"]')

@@ -87,8 +87,8 @@ class Takeover(NamedTuple):
 
 
 def own_domain() -> str:
-    """Return the domain by which this site is recognized."""
-    return str(settings.ALLOWED_HOSTS[0])
+    """Return the domain by which this site is recognized. A development site may have none."""
+    return str(next(iter(settings.ALLOWED_HOSTS), ""))
 
 
 def is_recent(marked_at: float, now: float) -> bool:

@@ -33,6 +33,7 @@ from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
     from raftdjango.archive.markers import Takeover
+    from raftdjango.ops.subcommands.site_restore_text import SiteOptions
 
 RESTORE_LOCAL = "restore-local"
 
@@ -141,6 +142,11 @@ class RestoreLocal(RestoreSite):
             "only if it is no longer running. Continue?"
         )
 
+    @property
+    def site_options(self) -> SiteOptions:
+        can_pause = deploy_settings().container or is_deployed_machine()
+        return super().site_options._replace(can_pause=can_pause)
+
     def _may_be_copy(self) -> bool:
         # Staging and production share an image, so the name of the settings may not tell.
         return super()._may_be_copy() or bool(self.options.archive or self.options.same_site)
@@ -195,7 +201,8 @@ def _check_can_pause(skipped: list[str]) -> None:
         raise UsageError(
             "Nothing was changed, because only a site under 'raftdjango run' can be paused from "
             "here. Stop the web servers and workers on all machines, but not the raftnodes. Then "
-            f"{OWN_TOOLS.instruction('raftctl', 'restore', '--all')}, and start them again."
+            f"{OWN_TOOLS.instruction('restore', 'TIME')}, and start them again. To restore a "
+            f"backup instead, {OWN_TOOLS.instruction('import', 'DIRECTORY', '--replace')}."
         )
     if invalid := set(skipped) - (settings.nodes.keys() - {settings.node_id}):
         raise UsageError(f"--skip names {min(invalid)}, which is not one of the other nodes.")

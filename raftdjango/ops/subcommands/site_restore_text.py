@@ -40,6 +40,8 @@ class SiteOptions(NamedTuple):
     is_before_deploy: bool = False
     may_be_copy: bool = False
     """Whether this may be a site like staging that is getting another site's data."""
+    can_pause: bool = True
+    """Whether `raftdjango restore` can pause this site, which its option `--undo` requires."""
 
 
 class SiteRestorePrinter(RestorePrinter):
@@ -156,6 +158,9 @@ class SiteRestorePrinter(RestorePrinter):
         self._aliases_without_undo.append(alias)
 
     def undo_point_archived(self, alias: str, undo: ArchiveUndo) -> None:
+        if not self._options.can_pause:
+            super().undo_point_archived(alias, undo)
+            return
         if not undo.is_archived:
             self._dialog.warn(
                 f"The undo point of database {alias} has not been archived yet. For details, "
@@ -164,6 +169,9 @@ class SiteRestorePrinter(RestorePrinter):
         self._undo_points.append(site_sources.format_archive_undo(alias, undo))
 
     def undo_backup_saved(self, alias: str, file: Path, index: int) -> None:
+        if not self._options.can_pause:
+            super().undo_backup_saved(alias, file, index)
+            return
         self._dialog.say(f"The previous data is kept on {get_settings().node_id}, in {file}.")
         self._undo_points.append(site_sources.format_backup_undo(alias, file))
         self._has_undo_backup = True

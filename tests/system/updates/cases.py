@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import resource
 import shlex
 import sys
@@ -14,6 +15,7 @@ from django.core.files.base import ContentFile
 from django.core.management import CommandError
 from django.db import connection, transaction
 from django.db.models import F
+from django.test import override_settings
 
 from raftdjango.archive import ArchiveError
 from raftdjango.ops.missing_rows import writing
@@ -116,6 +118,20 @@ def two_updates_are_undone_from_the_last_to_the_first():
     assert amounts() == [0] * 5
     run(first, "--include-rewritten")
     assert amounts() == [1, 2, 3, 4, 5]
+
+
+@override_settings(ALLOWED_HOSTS=[])
+def the_advice_works_in_development():
+    words = shlex.split(empty_the_stock())[3:]
+    output = raftctl("restore-local", *words, "--yes", "--timeout=60")
+    assert amounts() == [1, 2, 3, 4, 5]
+    run(re.search(r"To undo .*run:\n(.*)", output)[1])
+    assert amounts() == [0] * 5
+
+    with pytest.raises(CommandError, match="can be paused") as rejected:
+        raftctl("restore-local", "--as-of=latest", "--yes")
+    advice = re.search(r"run '([^']* TIME)'", str(rejected.value))[1]
+    assert "dry run" in run(advice.replace("TIME", "latest"), "--dry-run")
 
 
 def a_trigger_does_not_count_twice():

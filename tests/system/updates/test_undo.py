@@ -37,6 +37,7 @@ def python(tmp_path_factory):
         "an_interrupted_undo_can_be_repeated",
         "an_interrupted_undo_reports_the_writes_that_it_has_replaced",
         "two_updates_are_undone_from_the_last_to_the_first",
+        "the_advice_works_in_development",
         "a_trigger_does_not_count_twice",
         "unusual_names_and_values_return_exactly",
         "a_conflict_changes_nothing_unless_it_is_skipped",

@@ -83,6 +83,9 @@ METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 STATUS_TIMEOUT_S = 2.0
 """Time after which the raftnode is not asked for the status of any further database."""
 CATCH_UP_TIMEOUT_S = 1.0
+START_TIMEOUT_S = 1.0
+"""How long a check waits until the site's only raftnode can serve reads."""
+START_POLL_INTERVAL_S = 0.05
 RETIREMENT_CACHE_S = 1.0
 """How long pages are served without checking again. The backend checks every write."""
 
@@ -109,7 +112,7 @@ class HealthCheckMiddleware(Middleware):
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         super().__init__(get_response)
         self._peers = PeerProbes()
-        self._statuses = PerProcess(lambda: SharedResult(lambda: _local_statuses(_aliases())))
+        self._statuses = PerProcess(lambda: SharedResult(_settled_statuses))
         self._has_logged_urlconf_error = False
         self._release = retirement.current_release()
         self._next_retirement_check_at = 0.0
@@ -199,7 +202,7 @@ class HealthCheckMiddleware(Middleware):
             return MachineStatus.NOT_READY
         if statuses is None:
             return self._status_without_raftnode(_aliases())
-        if not all(status.get("may_serve_reads") for status in statuses):
+        if not _can_read(statuses):
             return MachineStatus.NOT_READY
         if self._peers.any_peer_passes("ready", get_settings()):
             return MachineStatus.NOT_READY
@@ -247,6 +250,25 @@ def _can_write(statuses: list[Status] | None) -> bool:
         # Without `NODES`, the next write starts a raftnode on demand.
         return not raw_settings().get("NODES")
     return all(status.get("ready") for status in statuses)
+
+
+def _can_read(statuses: list[Status]) -> bool:
+    return all(status.get("may_serve_reads") for status in statuses)
+
+
+def _settled_statuses() -> list[Status] | None:
+    """Return `_local_statuses()`, but give the site's only raftnode time to start.
+
+    It is restarted when one container takes a volume over from another. Requests wait for it, but
+    one failed check could make the proxy reject all visitors until its next check.
+    """
+    timeout_s = START_TIMEOUT_S if len(get_settings().nodes) == 1 else 0
+    deadline = time.monotonic() + timeout_s
+    while True:
+        statuses = _local_statuses(_aliases())
+        if statuses is None or _can_read(statuses) or time.monotonic() >= deadline:
+            return statuses
+        time.sleep(START_POLL_INTERVAL_S)
 
 
 def _local_statuses(aliases: list[str]) -> list[Status] | None:

@@ -6,7 +6,7 @@ import logging
 import socket
 import subprocess
 import sys
-from concurrent.futures import as_completed
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import ExitStack
 from unittest import mock
 
@@ -129,6 +129,31 @@ def test_strict_check_requires_writes_and_probes_no_peer(settings, monkeypatch, 
     with mock.patch.object(peer_probes.PeerProbes, "any_peer_passes") as probe:
         assert check(path=WRITABLE) == expected
     probe.assert_not_called()
+
+
+def test_the_only_machine_stays_in_service_while_its_raftnode_restarts(
+    nodes, settings, monkeypatch
+):
+    local, _ = nodes
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"NODES": {"n1": local.settings.url}}
+    monkeypatch.setattr(health, "START_TIMEOUT_S", TIMEOUT_S)
+    with ThreadPoolExecutor(1) as threads:
+        for _ in range(10):
+            local.kill()
+            start = threads.submit(local.start)
+            while (result := check()) != OK:
+                assert result == READ_ONLY
+            start.result()
+
+
+@pytest.mark.parametrize(("node_count", "timeout_s"), [(1, 0.1), (3, 900)])
+def test_a_raftnode_that_cannot_serve_reads_fails(settings, monkeypatch, node_count, timeout_s):
+    nodes = {f"n{n + 1}": f"http://127.0.0.1:{7001 + n}" for n in range(node_count)}
+    settings.RAFTDJANGO = {"NODE_ID": "n1", "NODES": nodes}
+    monkeypatch.setattr(health, "START_TIMEOUT_S", timeout_s)
+    with mock.patch.object(health, "_local_statuses", return_value=[DIVERGED]) as local_statuses:
+        assert check() == NOT_READY
+    assert node_count == 1 or local_statuses.call_count == 1
 
 
 def test_draining_is_reported_only_by_a_working_machine(test_mode, settings, tmp_path, monkeypatch):

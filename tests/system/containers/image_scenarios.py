@@ -47,9 +47,9 @@ def test_a_build_copies_the_files_that_git_keeps(scratch, tmp_path):
         with tarfile.open(archive) as tar:
             copied = {member.name for member in tar if member.isfile()}
         kept = kept_by_git(context)
-        if engine.IS_DOCKER:
-            # In version 20.10, no exception reaches into a directory whose name needs escapes.
-            copied |= {name for name in kept if "c++" in name}
+        # In Docker 20.10 and podman 4.3, no exception reaches into an excluded directory whose
+        # name needs escapes.
+        copied |= {name for name in kept if "c++" in name}
         assert copied - {".dockerignore"} == kept - {".dockerignore"}, seed
 
 

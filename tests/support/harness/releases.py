@@ -22,6 +22,7 @@ COMMITS = {
     "0.6": "68ea55cb",
     "0.7": "c82efa49",
     "0.8": "39d25c04",
+    "0.9": "7d070b54",
 }
 SUPPORTED = [
     release

@@ -29,7 +29,7 @@ from tests.system.releases.stored import (
     pack,
 )
 
-LEVELS = {"0.1": 1, "0.2": 7, "0.3": 9, "0.4": 9, "0.5": 9, "0.6": 9, "0.7": 9, "0.8": 9}
+LEVELS = {"0.1": 1, "0.2": 7} | dict.fromkeys(["0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9"], 9)
 RACES = ("update", "locked read", "query", "deleted row", "row count", "keys", "keys alone")
 FEW_ROWS = {
     "0.1": {},
@@ -40,6 +40,7 @@ FEW_ROWS = {
     "0.6": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
     "0.7": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
     "0.8": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
+    "0.9": {"CHUNK_ROWS": "10", "ROWS_MIN": "20", "RUN_LENGTH_MIN": "20", "DELETED_ROWS_MIN": "20"},
 }
 """Lowered thresholds for the encodings of large writes. Their names differ between releases."""
 EARLY_COMPACTION = {"LOG_COMPACT_BYTES": "4096", "FIRST_SEGMENT_BYTES": "8192"}

@@ -35,6 +35,7 @@ CONFLICTS = {
     "0.6": set(),
     "0.7": set(),
     "0.8": set(),
+    "0.9": set(),
 }
 """The reasons for which each release rejected entries. Current code triggers few of them."""
 

@@ -4,4 +4,4 @@ PYTEST_DONT_REWRITE: pytest would otherwise warn if this package is imported bef
 because the distribution includes a plugin.
 """
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"

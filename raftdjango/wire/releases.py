@@ -15,19 +15,19 @@ import re
 
 from raftdjango import __version__
 
-OLDEST_SUPPORTED = "0.8"
+OLDEST_SUPPORTED = "0.9"
 """The oldest release that can run alongside this release.
 
 This limit does not apply to stored data, which remains readable regardless of the release that
 wrote it.
 """
-_UPGRADE_STEPS = ("0.5", "0.7", "0.8")
+_UPGRADE_STEPS = ("0.5", "0.7", "0.8", "0.9")
 """The releases that a rolling upgrade from 0.4 cannot skip. The last is `OLDEST_SUPPORTED`."""
 UNANNOUNCED = "0.4 or older"
 """The name used in messages for the release of a process that does not announce it."""
 
 
-def _major_minor(release: str) -> tuple[int, int]:
+def major_minor(release: str) -> tuple[int, int]:
     """Return the major and minor version of a release, or (0, 0) if it cannot be parsed."""
     match = re.match(r"(\d{1,9})\.(\d{1,9})", release)
     return (int(match[1]), int(match[2])) if match else (0, 0)
@@ -35,7 +35,7 @@ def _major_minor(release: str) -> tuple[int, int]:
 
 def is_at_least(release: str, oldest: str) -> bool:
     """Return whether `release` is `oldest` or later. Return False if it cannot be parsed."""
-    return _major_minor(release) >= _major_minor(oldest)
+    return major_minor(release) >= major_minor(oldest)
 
 
 def is_supported(release: str) -> bool:

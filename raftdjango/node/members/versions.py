@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import django
 
 from raftdjango import __version__
+from raftdjango.wire.releases import major_minor
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -61,7 +62,6 @@ def mixed_releases_warning(members: Iterable[Mapping[str, Any]]) -> str | None:
             names_by_release.setdefault(release, []).append(member["id"])
     if len(names_by_release) < 2:
         return None
-    summary = "; ".join(
-        f"{release} on {', '.join(names)}" for release, names in sorted(names_by_release.items())
-    )
+    releases = sorted(names_by_release, key=lambda release: (major_minor(release), release))
+    summary = "; ".join(f"{item} on {', '.join(names_by_release[item])}" for item in releases)
     return f"The members run different releases of {PACKAGE}: {summary}. {UPGRADE_ADVICE}"

@@ -14,7 +14,7 @@ from raftdjango.archive import open_archive
 from raftdjango.node.problems import ProblemKind
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.harness import Cluster, applied_index
-from tests.support.harness.releases import unpack
+from tests.support.harness.releases import SUPPORTED, unpack
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.health.site import DEPLOY, TOKEN, Site
 
@@ -195,7 +195,7 @@ def test_replacing_the_dead_leader_hides_nothing_and_a_full_restore_ends_the_pro
 @pytest.mark.needs("git")
 def test_members_of_the_previous_release_show_the_problem_too(tmp_path):
     (tmp_path / "old").mkdir()
-    old = unpack("0.8", tmp_path / "old")
+    old = unpack(SUPPORTED[0], tmp_path / "old")
     with make_cluster(tmp_path, 3) as cluster:
         cluster.roots |= {"n1": old, "n2": old}
         lose_writes_of_three(cluster)

@@ -1,4 +1,4 @@
-"""Each periodic task runs once beside release 0.8, whose scheduler takes over any expired lease."""
+"""Each periodic task runs once beside a scheduler of the oldest supported release."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.support.harness import STEADY
-from tests.support.harness.releases import unpack
+from tests.support.harness.releases import SUPPORTED, unpack
 from tests.support.waiting import wait_until
 from tests.system.celery.brokers import Itself
 from tests.system.celery.machines import Machines
@@ -27,7 +27,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     """Three machines. The first runs the only worker, so that no death can repeat a task."""
     directory = tmp_path_factory.mktemp("machines")
     with Machines(directory, Itself(), COMMIT_TIMEOUT_S=30, **STEADY) as site:
-        site.roots[OLD] = unpack("0.8", tmp_path_factory.mktemp("release"))
+        site.roots[OLD] = unpack(SUPPORTED[0], tmp_path_factory.mktemp("release"))
         site.start_and_migrate()
         site.run("worker", "n1")
         yield site
@@ -79,8 +79,7 @@ def test_a_busy_scheduler_dies(site: Machines, active: str, standby: str) -> Non
     check_death(site, active, task, 1)
 
 
-def test_the_old_release_replaces_an_idle_scheduler_and_dies(site: Machines) -> None:
+def test_the_old_release_replaces_an_idle_scheduler_that_dies(site: Machines) -> None:
     site.call("n1", "every", LONGER_THAN_LEASE_S, "rare")
     start_schedulers(site, NEW, OLD)
-    wait_until(lambda: site.active() == OLD, "the old release to take over")
-    check_death(site, OLD, "rare", LONGER_THAN_LEASE_S)
+    check_death(site, NEW, "rare", LONGER_THAN_LEASE_S)

@@ -102,8 +102,11 @@ def assert_keeps_selling(cluster: Cluster) -> None:
 @pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_a_crash_after_the_upgrade_loses_nothing(tmp_path, previous, size):
     with exposed_site(tmp_path, previous, size) as cluster:
+        for name in cluster.names:  # Only an offline upgrade works from release 0.8.
+            cluster.stop(name)
+        cluster.roots = dict.fromkeys(cluster.names, ROOT)
+        cluster.start()
         for name in cluster.names:
-            cluster.restart_with(name, ROOT)
             # Emptying the file is the raftnode's first job, but any reader can delay it.
             wait_until(lambda name=name: not has_invalid_wal(cluster, name), "an empty -wal file")
         crash_and_upgrade(cluster)

@@ -212,7 +212,7 @@ def rejection_message(worker: Worker, *script: object) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("release", "advice"), [("0.1", stop_all), ("0.7", go_through_the_oldest_supported_release)]
+    ("release", "advice"), [("0.1", stop_all), ("0.8", go_through_the_oldest_supported_release)]
 )
 @pytest.mark.parametrize("previous", [OLDEST_SUPPORTED], indirect=True)
 def test_older_releases_are_rejected_and_the_advice_works(

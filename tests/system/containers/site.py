@@ -124,9 +124,6 @@ def _use_previous_release(context: Path, directory: Path) -> None:
         for path in (*root.glob("raftcore/**/*"), *root.glob("raftdjango/**/*")):
             if path.is_file() and "__pycache__" not in path.parts:
                 previous.write(path, path.relative_to(root))
-    # A release rejects the `defaults` of a later release.
-    settings = context / "mysite/production.py"
-    settings.write_text(re.sub(r'defaults="[\d.]+"', 'defaults="0.7"', settings.read_text()))
 
 
 def _change_code(app: Path, variant: str) -> None:

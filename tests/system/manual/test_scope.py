@@ -7,7 +7,7 @@ import pytest
 from raftdjango import __version__
 from raftdjango.manual.pages import page_files
 from tests import ROOT
-from tests.support.harness.releases import SUPPORTED
+from tests.support.harness.releases import COMMITS
 
 PAGES = {"README": ROOT / "README.md", **page_files()}
 LINK_TARGET = re.compile(r"\]\([^)]*\)")
@@ -34,8 +34,9 @@ def test_pages_describe_only_the_current_version(name):
         r"(?:(?<!-)[Rr]elease|[Vv]ersion|raftdjango|[Ss]ince|runs?) (0\.\d+)\b(?! m?s)", text
     )
     earlier = {version for version in named if not __version__.startswith(version)}
-    # The figures name the version that was measured, which may be the last release.
-    assert earlier <= set(SUPPORTED if name == "ref/benchmarks" else ())
+    # The figures name the version that was measured, which may be the last release, and the
+    # release that they compare it with.
+    assert earlier <= set(list(COMMITS)[-2:] if name == "ref/benchmarks" else ())
 
 
 def test_the_index_lists_every_page():

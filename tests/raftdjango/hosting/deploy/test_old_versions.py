@@ -22,8 +22,15 @@ RECORDED_KEYS = {
     "0.6.0": ["files", "paths", "layout", "tools", "release"],
     "0.7.0": ["files", "paths", "layout", "tools", "release", "warnings", "fingerprint"],
 }
-RECORDED_KEYS["0.8.0"] = RECORDED_KEYS["0.7.0"]  # The key that 0.8 has added is optional.
-each_old_version = pytest.mark.parametrize("version", ["0.5.0", "0.6.0", "0.7.0"])
+# The keys that later versions have added are optional.
+RECORDED_KEYS |= dict.fromkeys(["0.8.0", "0.9.0"], RECORDED_KEYS["0.7.0"])
+ADVISED_VERSIONS = {
+    "0.5.0": ["0.7", "0.8", "0.9"],
+    "0.6.0": ["0.7", "0.8", "0.9"],
+    "0.7.0": ["0.8", "0.9"],
+    "0.8.0": ["0.9"],
+}
+each_old_version = pytest.mark.parametrize("version", ADVISED_VERSIONS)
 
 
 def backdate(hosts, release_id, version):
@@ -53,14 +60,14 @@ def test_old_machines_are_named(new_fleet, version, options):
     backdate([fleet.hosts["n1"], fleet.hosts["n3"]], release_id, version)
     error = rejection(fleet, **options)
     assert error.startswith(f"n1, n3: This machine runs raftdjango {version}, but")
-    first, later = ("0.8", "") if version == "0.7.0" else ("0.7", "0.8, followed by ")
+    first, *later = *ADVISED_VERSIONS[version], __version__
     assert f"pin raftdjango {first} " in error
-    assert f"do the same with {later}{__version__}." in error
+    assert f"do the same with {', followed by '.join(later)}." in error
     assert "pin" in Manual().find(error.split()[-1].strip("'.")).markdown
 
 
 @pytest.mark.needs("git")
-@pytest.mark.parametrize("release", ["0.4", "0.5", "0.6", "0.7"])
+@pytest.mark.parametrize("release", ["0.4", "0.5", "0.6", "0.7", "0.8"])
 def test_each_advised_version_accepts_the_version_before_it(release):
     path = [release, *upgrade_path(release)]
     assert is_supported(path[-1])
@@ -77,7 +84,7 @@ def test_site_that_has_followed_the_advice_can_be_upgraded(new_fleet, version):
     fleet = new_fleet()
     old, supported = (fleet.deploy(number)["release"] for number in (1, 2))
     backdate(fleet.hosts.values(), old, version)
-    backdate(fleet.hosts.values(), supported, "0.8.0")
+    backdate(fleet.hosts.values(), supported, "0.9.0")
     error = rejection(fleet, release="previous")
     assert f"Release {old} runs raftdjango {version}, but" in error
     fleet.deploy(3, schema=1)
@@ -96,7 +103,7 @@ def test_an_old_machine_can_be_skipped_only_while_it_is_down(fleet):
 
 
 def test_rollback_to_a_supported_version_works(fleet):
-    backdate(fleet.hosts.values(), fleet.hosts["n1"].site.current_link.readlink().name, "0.8.0")
+    backdate(fleet.hosts.values(), fleet.hosts["n1"].site.current_link.readlink().name, "0.9.0")
     fleet.deploy(2)
     fleet.deploy(2, release="previous")
     fleet.assert_runs(1)

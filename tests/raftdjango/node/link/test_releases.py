@@ -27,12 +27,12 @@ def test_a_node_states_its_release():
     assert request_from(Signer("default", "n2", "secret")).sender.release == __version__
 
 
-@pytest.mark.parametrize("release", [f"{releases.OLDEST_SUPPORTED}.1", "0.10.0", "7.0.0rc1"])
+@pytest.mark.parametrize("release", [f"{releases.OLDEST_SUPPORTED}.1", "0.11.0", "7.0.0rc1"])
 def test_supported_and_newer_releases_are_accepted(release):
     assert request_from(signer_of(release)).sender.release == release
 
 
-@pytest.mark.parametrize(("release", "named"), [("", "0.4 or older"), ("0.7.2", "0.7.2")])
+@pytest.mark.parametrize(("release", "named"), [("", "0.4 or older"), ("0.8.2", "0.8.2")])
 def test_releases_before_oldest_supported_are_rejected(release, named):
-    with pytest.raises(InvalidSignature, match=f"'n2' runs raftdjango {named}, .* 0.8 or later"):
+    with pytest.raises(InvalidSignature, match=f"'n2' runs raftdjango {named}, .* 0.9 or later"):
         request_from(signer_of(release))

@@ -135,7 +135,7 @@ def test_raftnode_never_outlives_a_rollback_to_another_raftdjango(fleet):
     fleet.deploy(2, restart_raftnodes=True)
     for host in fleet.hosts.values():
         build = releases.find_build(host.site, first)
-        build |= {"packages": "raftdjango==0.8.0\n", "fingerprint": UNKNOWN_FINGERPRINT}
+        build |= {"packages": "raftdjango==0.9.0\n", "fingerprint": UNKNOWN_FINGERPRINT}
         (host.site.records / f"{first}.json").write_text(json.dumps(build))
     fleet.deploy(2, release="previous", keep_raftnodes=True)
     assert raftnode_starts(fleet) == [3, 3, 3]

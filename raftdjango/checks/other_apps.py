@@ -196,7 +196,7 @@ def _find_replicators_of(database: Path) -> Iterator[str]:
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text(errors="replace")
+        return path.read_text("utf-8-sig", "surrogateescape")
     except OSError:
         return ""
 

@@ -101,7 +101,7 @@ def _check_environment(manage_py: Path, production: str) -> None:
         return
     # Editors and direnv export the development settings, which say nothing about the site.
     default = rf"""setdefault\(\s*["']DJANGO_SETTINGS_MODULE["'],\s*["']{re.escape(module)}["']"""
-    if not re.search(default, manage_py.read_text(encoding="utf-8", errors="replace")):
+    if not re.search(default.encode(), manage_py.read_bytes()):
         raise UsageError(
             f"DJANGO_SETTINGS_MODULE is {module}, but production uses {production}. Select the "
             f"site with '--site {PRODUCTION}' or '--site {module}', or unset the variable."

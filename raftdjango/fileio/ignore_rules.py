@@ -122,9 +122,15 @@ def _old_docker_matches(rules: list[Rule], name: str) -> bool:
 # -- Git -------------------------------------------------------------------------------------------
 
 
+def split_lines(text: str) -> list[str]:
+    """Split only where Git and Docker do. `str.splitlines()` also splits at other characters."""
+    return re.split(r"\r?\n", text.removesuffix("\n").removesuffix("\r")) if text else []
+
+
 def read_lines(path: Path) -> list[str]:
+    """Return the lines as Git reads them. Bytes that are not UTF-8 match those in a file's name."""
     with suppress(OSError):
-        return path.read_bytes().decode("utf-8-sig", "replace").replace("\r\n", "\n").split("\n")
+        return split_lines(path.read_bytes().decode("utf-8-sig", "surrogateescape"))
     return []
 
 

@@ -18,7 +18,7 @@ from raftdjango.init.project import Project
 from raftdjango.init.rehearsal import make_rehearsed_plan
 from raftdjango.init.requirements import RequirementsError
 from raftdjango.init.survey import survey_project
-from raftdjango.ops.errors import UsageError
+from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.site_record import PRODUCTION, read_sites
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ def _run(options: Namespace) -> None:
             return
         if execution.steps and not dialog.confirm("Apply this plan?", "--yes", default=True):
             raise InitError("The plan was not confirmed.")
-    except (InitError, RequirementsError, UsageError, OSError) as error:
+    except (InitError, RequirementsError, OperationAborted, UsageError, OSError) as error:
         raise InitError(f"{error}\n\nNothing was changed.") from None
     execution.run()
     if execution.steps:

@@ -16,7 +16,8 @@ WIDTH = 88
 
 def say(text: str = "") -> None:
     """Print a line immediately, so that it appears before the output of a child process."""
-    sys.stdout.write(f"{text}\n")
+    # A quoted line or a file's name may contain bytes that are not UTF-8.
+    sys.stdout.write(f"{text}\n".encode(errors="backslashreplace").decode())
     sys.stdout.flush()
 
 

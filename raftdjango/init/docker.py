@@ -16,6 +16,7 @@ from raftdjango.init.dockerignore import GitBlock
 from raftdjango.init.local_data import COMMENT, escape
 from raftdjango.init.repository import is_tracked
 from raftdjango.init.text import Edit
+from raftdjango.ops.user_files import decode_for_git_or_docker
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -85,7 +86,7 @@ class DockerFiles:
 
     def _copied_names(self) -> Iterator[str]:
         for path in self.dockerfiles:
-            for sources in COPY.findall(path.read_text("utf-8", "replace")):
+            for sources in COPY.findall(decode_for_git_or_docker(path.read_bytes(), path)):
                 names = (word.strip('[",/') for word in sources.split())
                 yield from filter(re.compile(r"[\w.][\w./-]*").fullmatch, names)
 

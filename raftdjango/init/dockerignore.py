@@ -8,6 +8,7 @@ difference gets a line of its own. A container names the files that still slip t
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -25,13 +26,13 @@ from raftdjango.fileio.ignore_rules import (
     old_docker_excludes,
     parse_docker,
 )
+from raftdjango.init.text import Edit
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from raftdjango.hosting.deploy.used_files import Use
     from raftdjango.init.repository import Repository
-    from raftdjango.init.text import Edit
 
 BEGIN = "# The files that Git ignores. Run 'raftdjango init' again after you change those rules."
 BUILT_COMMENT = "# It also keeps the built files that the site uses:"
@@ -69,7 +70,9 @@ class GitBlock:
         """The patterns of the ignored files that the image keeps."""
 
     def _read(self, path: Path) -> list[str]:
-        return self._edits[path].lines() if path in self._edits else ignore_rules.read_lines(path)
+        with suppress(OSError):  # Git skips such a file too.
+            return (self._edits.get(path) or Edit.of(path)).lines()
+        return []
 
     def _read_outer_rules(self, repository: Repository) -> Iterator[Rule]:
         files = [(path, repository.root) for path in repository.personal_ignore_files()]

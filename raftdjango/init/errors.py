@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from django.core.management import CommandError
 
-from raftdjango.ops.errors import UsageError
+from raftdjango.ops.errors import OperationAborted, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -34,7 +34,7 @@ class Obstacles:
         """Record the error of a block and continue after it. The block must ask no questions."""
         try:
             yield
-        except (InitError, CommandError, UsageError) as error:  # Includes `RequirementsError`.
+        except (InitError, CommandError, OperationAborted, UsageError) as error:
             self.add(str(error))
 
     def describe(self) -> str:

@@ -34,7 +34,7 @@ class GitignoreEditor:
         # The data may be outside the directory of manage.py, but still in the repository.
         if len(data.patterns(project_root)) == len(data.patterns(root)):
             root = project_root
-        existing = {line.strip(" /") for line in Edit.of(root / FILE_NAME).lines()}
+        existing = {line.rstrip(" ").strip("/") for line in Edit.of(root / FILE_NAME).lines()}
         if missing := [item for item in data.patterns(root) if item.strip("/") not in existing]:
             self._patterns[root] = missing
 
@@ -63,6 +63,7 @@ class GitignoreEditor:
         edits = []
         for directory in sorted({*self._patterns, *self._exceptions}):
             edit = Edit.of(directory / FILE_NAME)
+            edit.lines()  # This rejects a file that Git cannot read.
             if edit.old is None:
                 self.keep_files([edit.path])
             if patterns := self._patterns.get(directory):

@@ -21,6 +21,7 @@ from raftdjango.ops.packages.uv_projects import (
     read_toml,
     sync_options,
 )
+from raftdjango.ops.user_files import decode_for_git_or_docker
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -126,6 +127,8 @@ class Image:
 
     def edits(self) -> Iterator[Edit]:
         """Yield the new files. An existing file is never changed."""
+        if self.dockerfile.exists():
+            self._read_dockerfile()  # This rejects a file that Docker cannot read.
         for path, text in ((self.dockerfile, self._dockerfile), (self.compose_file, self._compose)):
             if not path.exists():
                 yield Edit(path, None, text().encode())
@@ -137,13 +140,16 @@ class Image:
         lines = [self._variables(), *self._build(), *self._health_check().splitlines()]
         variables = {"DJANGO_SETTINGS_MODULE": self.settings.module, **self._placeholders()}
         return [
-            *describe_edits(self.dockerfile.read_text("utf-8", "replace"), variables),
+            *describe_edits(self._read_dockerfile(), variables),
             "Make its last stage end with these lines, in the directory of manage.py:",
             *(f"    {line}" for line in (*lines, "ENTRYPOINT []", COMMAND)),
             "Replace any line 'USER NAME' with 'ENV RAFTDJANGO_USER=NAME'. The container then",
             "takes over its volume before it switches to that user.",
             "Remove any VOLUME line, and any step that migrates or waits for a database.",
         ]
+
+    def _read_dockerfile(self) -> str:
+        return decode_for_git_or_docker(self.dockerfile.read_bytes(), self.dockerfile)
 
     def _relative(self, path: Path) -> str:
         return Path(os.path.relpath(path, self.context)).as_posix()

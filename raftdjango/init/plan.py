@@ -30,6 +30,7 @@ from raftdjango.init.settings_edits import SettingsEditor
 from raftdjango.init.switches import describe_switch
 from raftdjango.init.text import Edit, read_if_exists
 from raftdjango.init.written_paths import describe_written_directories
+from raftdjango.ops.packages.requirements_files import RequirementsFile
 from raftdjango.ops.site_record import FILE_NAME, PRODUCTION, read_sites, site_lines
 
 if TYPE_CHECKING:
@@ -307,7 +308,7 @@ def _plan_image(
         required_variables=variables,
         project_directory=plan.survey.project.working_directory,
         requirements=plan.deploy_file,
-        requirements_text=(content or b"").decode(errors="replace"),
+        requirements_text=RequirementsFile(plan.deploy_file, content or b"").text,
         context=context,
         build_commands=plan.settings.build_commands,
         own_dockerfiles=docker.dockerfiles,

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 import difflib
-import io
 import json
-import tokenize
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
+
+from raftdjango.fileio.ignore_rules import split_lines
+from raftdjango.ops.user_files import declared_encoding, decode_for_git_or_docker
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -52,13 +52,6 @@ class Edit:
         old = read_if_exists(path)
         return cls(path, old, old or b"")
 
-    @property
-    def _encoding(self) -> str:
-        if self.path.suffix != ".py":
-            return "utf-8"
-        encoding, _ = tokenize.detect_encoding(io.BytesIO(self.new).readline)
-        return encoding.removesuffix("-sig")  # Don't write a second byte order mark.
-
     def append(self, lines: Sequence[str]) -> Edit:
         """Return this edit with more lines, in the file's encoding and with its line endings."""
         text = "".join(f"{line}\n" for line in lines)
@@ -66,11 +59,16 @@ class Edit:
             text = ("\n" if self.new.endswith(b"\n") else "\n\n") + text
         if b"\r\n" in self.new:
             text = text.replace("\n", "\r\n")
-        # Unencodable characters occur only in strings, where an escape is equivalent.
-        return replace(self, new=self.new + text.encode(self._encoding, "backslashreplace"))
+        if self.path.suffix == ".py":
+            # Unencodable characters occur only in strings, where an escape is equivalent.
+            added = text.encode(declared_encoding(self.new), "backslashreplace")
+        else:
+            added = text.encode(errors="surrogateescape")
+        return replace(self, new=self.new + added)
 
     def lines(self) -> list[str]:
-        return self._lines(self.new.removeprefix(codecs.BOM_UTF8))
+        """Return the lines of an ignore file. Raise `OperationAborted` if its tool cannot."""
+        return split_lines(decode_for_git_or_docker(self.new, self.path))
 
     def added_text(self) -> str:
         """Return the appended lines."""
@@ -83,6 +81,4 @@ class Edit:
         return "\n".join(difflib.unified_diff(old, new, old_name, name, n=0, lineterm=""))
 
     def _lines(self, content: bytes) -> list[str]:
-        # PowerShell's `pip freeze > requirements.txt` writes UTF-16.
-        is_utf16 = content.startswith((b"\xff\xfe", b"\xfe\xff"))
-        return content.decode("utf-16" if is_utf16 else self._encoding, "replace").splitlines()
+        return content.decode(declared_encoding(self.new), "surrogateescape").splitlines()

@@ -70,6 +70,7 @@ OPS_LAYERS = [
     "archive_claim inert",
     "certificates conversion health media packages text",
     "arguments cron dialog local_node parallel repeated_options site_databases site_record",
+    "user_files",
     "errors",
 ]
 HOSTING_LAYERS = [

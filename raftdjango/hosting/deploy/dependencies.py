@@ -35,6 +35,7 @@ from raftdjango.ops.packages.uv_projects import (
     read_toml,
     sync_options,
 )
+from raftdjango.ops.user_files import read_text
 from raftdjango.settings import minimums
 
 if TYPE_CHECKING:
@@ -149,7 +150,7 @@ def _python_version(checkout: Checkout, warn: Callable[[str], None]) -> str:
     running = f"{sys.version_info.major}.{sys.version_info.minor}"
     paths = [path / ".python-version" for path in _directories_up_to(checkout.root, checkout)]
     path = next(filter(Path.is_file, paths), None)
-    match = PYTHON_VERSION.search(path.read_text("utf-8-sig", "replace")) if path else None
+    match = PYTHON_VERSION.search(read_text(path)) if path else None
     # The file may be outdated, or name one of pyenv's virtual environments.
     if not match or int(match[1]) < PYTHON_MINOR_MIN:
         return running

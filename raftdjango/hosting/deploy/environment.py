@@ -20,6 +20,7 @@ from raftdjango.hosting.deploy import dotenv_files
 from raftdjango.hosting.deploy.config import SECRET_VARIABLE
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.text.systemd_quoting import format_assignment
+from raftdjango.ops.user_files import read_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -82,10 +83,7 @@ def read_saved(
     """Return the variables for `--env-file`, which may also be a copy of a machine's own file."""
     if path is None:
         return {}
-    try:
-        text = Path(path).read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeError) as error:
-        raise OperationAborted(f"{path} cannot be read ({error}). Correct --env-file.") from None
+    text = read_text(Path(path))
     ignored = {*PUBLIC_VARIABLES, *removed}
     # A machine's own file was never meant for python-dotenv.
     is_saved = text.startswith(HEADER)
@@ -123,7 +121,7 @@ def is_saved_for(path: str | None, config: Config) -> bool:
     """Return whether a file has this site's saved secrets, or is a copy of its machines' file."""
     if path is None:
         return False
-    lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
+    lines = read_text(Path(path)).splitlines()
     module_line = format_assignment(ENVIRONMENT_VARIABLE, os.environ[ENVIRONMENT_VARIABLE])
     return saved_header(config) in lines or {HEADER, module_line} <= set(lines)
 

@@ -209,7 +209,8 @@ def _static_directories() -> Iterator[tuple[str, Path]]:
 
 def _references(templates: list[Use]) -> Iterator[tuple[str, str]]:
     for path in filter(Path.is_file, (template.path for template in templates)):
-        text = TEMPLATE_COMMENT.sub("", path.read_text("utf-8", "replace"))
+        # A directory of templates may also contain binary files, such as the images of an email.
+        text = TEMPLATE_COMMENT.sub("", path.read_text("utf-8", "surrogateescape"))
         for name in STATIC_REFERENCE.findall(text):
             yield name.lstrip("/"), path.name
         if re.search(r"\{%\s*tailwind_css\b", text) and apps.is_installed("tailwind"):

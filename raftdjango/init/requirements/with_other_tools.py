@@ -15,6 +15,7 @@ from raftdjango.init.requirements.with_pip import is_complete
 from raftdjango.init.requirements.with_poetry import PYTHON_OPTION
 from raftdjango.ops.packages.requirements_files import read_with_includes
 from raftdjango.ops.packages.uv_projects import read_toml
+from raftdjango.ops.user_files import read_text
 
 
 @dataclass(frozen=True)
@@ -91,7 +92,7 @@ def _keeping_versions(needs: Needs) -> Needs:
 
 
 def _is_locked(needs: Needs, path: Path) -> bool:
-    text = path.read_text("utf-8", "replace")
+    text = read_text(path)
     # The pattern matches a package's entry in TOML and in JSON.
     locked = set(re.findall(r'(?m)^(?:name = | +)"([\w-]+)"(?:$|: \{)', text))
     names = {package.name for package in environment.dependencies("raftdjango", needs.extras)}

@@ -1,6 +1,5 @@
 """Read and edit pip's requirements files, preserving their encoding, line endings and comments."""
 
-import codecs
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,14 +8,9 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.user_files import declared_encoding, decode
 
-# `pip freeze > requirements.txt` writes UTF-16 in Windows PowerShell.
-ENCODINGS = {
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-    codecs.BOM_UTF8: "utf-8",
-    b"": "utf-8",
-}
+BOM = "\ufeff"
 LOGICAL_LINE = re.compile(r"[ \t]*#[^\n]*\n?|(?:\\\r?\n|[^\n])+\n?|\n")
 LINE_ENDING = re.compile(r"(?:(?:^|\s+)#[^\n]*|\s+--[a-z].*)?\s*\Z", re.DOTALL)
 """The comment or the options that follow a requirement, and the line break."""
@@ -58,9 +52,11 @@ class Line:
 class RequirementsFile:
     def __init__(self, path: Path, content: bytes) -> None:
         self.path = path
-        self._original = content
-        self._bom = next(bom for bom in ENCODINGS if content.startswith(bom))
-        text = content.removeprefix(self._bom).decode(ENCODINGS[self._bom], "surrogateescape")
+        self._encoding = declared_encoding(content)
+        text = decode(content, path, self._encoding)
+        self._bom = BOM if text.startswith(BOM) else ""
+        text = re.sub(r"\r(?!\n)", "\n", text.removeprefix(BOM))
+        self._original = text
         self._newline = "\r\n" if "\r\n" in text else "\n"
         self.has_hashes = bool(re.search(r"(?m)^[^#\n]*--(hash|require-hashes)\b", text))
         self.is_generated = bool(GENERATED.search(text))
@@ -74,13 +70,16 @@ class RequirementsFile:
             self.lines[-1].ending += self._newline
         self.lines.append(Line(text, self._newline))
 
+    @property
+    def text(self) -> str:
+        return "".join(line.content + line.ending for line in self.lines)
+
     def encode(self) -> bytes:
-        text = "".join(line.content + line.ending for line in self.lines)
-        return self._bom + text.encode(ENCODINGS[self._bom], "surrogateescape")
+        return (self._bom + self.text).encode(self._encoding)
 
     @property
     def is_changed(self) -> bool:
-        return self.encode() != self._original
+        return self.text != self._original
 
     def includes(self) -> list[Path]:
         names = [match[1] for line in self.lines if (match := INCLUDE.fullmatch(line.text))]
@@ -97,7 +96,7 @@ def read_with_includes(path: Path) -> list[RequirementsFile]:
             continue
         try:
             files[path] = RequirementsFile(path, path.read_bytes())
-        except (OSError, UnicodeError) as error:
+        except OSError as error:
             raise OperationAborted(
                 f"Could not read the requirements in {path}: {error}. Fix the file or the line "
                 "that includes it, and run this command again."

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.user_files import read_text
 
 LOCK_FILE = "uv.lock"
 UV_NOT_FOUND = "The project has a uv.lock, but uv was not found. Install uv, or add it to PATH."
@@ -28,8 +29,8 @@ def find_uv() -> str | None:
 def read_toml(path: Path) -> dict[str, Any]:
     """Return the contents of a file such as `pyproject.toml` or `uv.lock`."""
     try:
-        return tomllib.loads(path.read_text("utf-8-sig"))
-    except (OSError, ValueError) as error:
+        return tomllib.loads(read_text(path))
+    except ValueError as error:
         raise OperationAborted(
             f"Could not read {path}: {error}. Fix the file, and run this command again."
         ) from None

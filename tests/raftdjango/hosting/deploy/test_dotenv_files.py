@@ -49,3 +49,14 @@ def test_saved_file_causes_no_warning(tmp_path):
 @given(VALUES)
 def test_saved_secret_is_restored_exactly(value):
     assert dotenv_files.parse(format_env_file({"A": value}), ".env", print) == {"A": value}
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [(b"A=1\nB=\xe9\n", "Line 2 of .* is not valid UTF-8"), ("A=1".encode("utf-16"), "UTF-16")],
+)
+def test_file_in_another_encoding_is_rejected(tmp_path, content, reason):
+    path = tmp_path / ".env"
+    path.write_bytes(content)
+    with pytest.raises(OperationAborted, match=reason):
+        read_saved(str(path), (), pytest.fail)

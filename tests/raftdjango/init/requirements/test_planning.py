@@ -50,7 +50,8 @@ def edit(root, extras=(), packages=()):
 @pytest.mark.parametrize(
     ("bom", "encoding"),
     [
-        (b"", "latin-1"),
+        (b"", "utf-8"),
+        (b"# coding: latin-1\n", "latin-1"),
         (codecs.BOM_UTF8, "utf-8"),
         (codecs.BOM_UTF16_LE, "utf-16-le"),
         (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -63,6 +64,19 @@ def test_encoding_and_line_endings_are_kept(project, bom, encoding, newline):
     original = "Django \\\n  >=5.2\n\n# café\n--prefer-binary\npillow  # images"
     write(project, {"requirements.txt": encode(original)})
     assert list(edit(project).edits.values()) == [encode(f"{original}\n{WHEEL}\n")]
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [
+        (b"django\n# caf\xe9\n", r"Line 2 of .*requirements\.txt is not valid UTF-8"),
+        (b"django\n" + "pillow\r\n".encode("utf-16-le"), r"requirements\.txt .* UTF-16"),
+    ],
+)
+def test_file_that_pip_cannot_read_is_rejected(project, content, reason):
+    write(project, {"requirements.txt": content})
+    with pytest.raises(RequirementsError, match=reason):
+        edit(project)
 
 
 @pytest.mark.parametrize(

@@ -21,22 +21,16 @@ from django.contrib.staticfiles import finders
 from django.db.migrations.loader import MigrationLoader
 from django.template.autoreload import get_template_directories
 
-from raftdjango.settings.aliases import FORMER_DATABASES
-
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
 CLUTTER = (
     *(".*", "*~", "#*#", "*.bak", "*.orig", "*.rej", "Thumbs.db", "desktop.ini"),
     *("*.log", "*.log.*", "*.map", "*.pyc", "*.sqlite3*"),
     *("__pycache__", "node_modules", "site-packages"),
 )
-OUTPUT_SETTINGS = {
-    *("CACHES", "DATABASES", FORMER_DATABASES, "LOGGING", "RAFTDJANGO", "STORAGES"),
-    *("COMPRESS_ROOT", "EMAIL_FILE_PATH", "MEDIA_ROOT", "SESSION_FILE_PATH", "STATIC_ROOT"),
-}
-"""The settings whose paths the site writes to."""
-MANIFEST_KEY = re.compile(r"STATS_FILE|manifest_path|DJANGO_VITE_MANIFEST_PATH")
+MANIFEST_KEYS = {"WEBPACK_LOADER": "STATS_FILE", "DJANGO_VITE": "manifest_path"}
+"""Maps a bundler's setting to the key of the manifest in each of its configurations."""
 STATIC_REFERENCE = re.compile(r"""(?:\{%\s*static\s+|\bstatic\()["']([^"'{?#\n]+\.\w+)["'?#]""")
 TEMPLATE_COMMENT = re.compile(r"\{#[^\n]*?#\}|\{%\s*comment\b.*?endcomment\s*%\}", re.DOTALL)
 
@@ -79,11 +73,10 @@ class UsedFiles:
         yield from self._migrations()
         yield from self._translations()
         yield from self._modules()
-        for name in sorted(set(filter(str.isupper, dir(settings))) - OUTPUT_SETTINGS):
-            yield from self._named_by(name)
+        yield from _manifests(lambda name: getattr(settings, name, None))
 
     def _walk(self, root: Path) -> Iterator[Path]:
-        # A setting such as BASE_DIR does not mean that the site uses everything there.
+        # Templates may be loaded from BASE_DIR, but the site does not use everything there.
         has_code = root == self._root or any(
             Path(app.path).is_relative_to(root) for app in self._apps
         )
@@ -158,21 +151,6 @@ class UsedFiles:
             if isinstance(file, str) and "site-packages" not in file and Path(file).is_file():
                 yield Use(Path(file), "an imported module", is_required=False)
 
-    def _named_by(self, setting: str) -> Iterator[Use]:
-        if setting in {"STATICFILES_DIRS", "TEMPLATES"}:
-            return
-        purpose = f"named by {setting}"
-        # `settings` itself would warn about deprecated names, and reject an empty secret key.
-        value = getattr(vars(settings)["_wrapped"], setting)
-        for key, path in _paths_in(setting, value):
-            if MANIFEST_KEY.fullmatch(key):
-                yield Use(path, purpose)
-            elif os.path.isfile(path) and _is_content(path.name):  # noqa: PTH113
-                yield Use(path, purpose, is_required=False)
-            elif path.is_absolute():
-                for file in self._walk(path):
-                    yield Use(file, purpose, is_required=False, source=path)
-
 
 def named_build_output(values: Mapping[str, Any]) -> Iterator[Use]:
     """Yield the static files, directories and manifests in the settings, without loading apps."""
@@ -183,10 +161,17 @@ def named_build_output(values: Mapping[str, Any]) -> Iterator[Use]:
     for engine in values.get("TEMPLATES", ()):
         for directory in map(Path, engine.get("DIRS", ())):
             yield Use(directory, "templates", source=directory)
-    for setting in filter(str.isupper, values):
-        for key, path in _paths_in(setting, values[setting]):
-            if MANIFEST_KEY.fullmatch(key):
-                yield Use(path, f"named by {setting}")
+    yield from _manifests(values.get)
+
+
+def _manifests(get_setting: Callable[[str], Any]) -> Iterator[Use]:
+    """Yield the manifests of django-webpack-loader and django-vite."""
+    for name, key in MANIFEST_KEYS.items():
+        for configuration in (get_setting(name) or {}).values():
+            if isinstance(configuration, dict) and configuration.get(key):
+                yield Use(Path(configuration[key]), f"named by {name}")
+    if path := get_setting("DJANGO_VITE_MANIFEST_PATH"):
+        yield Use(Path(path), "named by DJANGO_VITE_MANIFEST_PATH")
 
 
 def _list_directory(root: Path) -> Iterator[Path]:
@@ -215,16 +200,3 @@ def _references(templates: list[Use]) -> Iterator[tuple[str, str]]:
             yield name.lstrip("/"), path.name
         if re.search(r"\{%\s*tailwind_css\b", text) and apps.is_installed("tailwind"):
             yield getattr(settings, "TAILWIND_CSS_PATH", "css/dist/styles.css"), path.name
-
-
-def _paths_in(key: str, value: Any) -> Iterator[tuple[str, Path]]:
-    """Yield each part of a setting that could be a path, with its innermost key."""
-    kind = type(value)  # `isinstance()` would evaluate a lazy object.
-    if issubclass(kind, dict):
-        for name, item in value.items():
-            yield from _paths_in(str(name), item)
-    elif issubclass(kind, list | tuple):
-        for item in value:
-            yield from _paths_in(key, item)
-    elif issubclass(kind, str | Path) and value and str(value).isprintable():
-        yield key, Path(value)

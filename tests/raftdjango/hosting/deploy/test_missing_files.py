@@ -68,24 +68,26 @@ def test_ignored_file_is_named_and_the_advice_works(project, file, directory):
     assert not project.find(optional_files=[name])
 
 
-def test_modules_and_files_in_settings_may_be_omitted_on_purpose(project, settings, tmp_path):
+def test_modules_may_be_omitted_on_purpose(project):
     project.write("kiosk/generated.py")
     project.write("kiosk_generated.py")
-    project.write("dist/cities.mmdb")
     importlib.invalidate_caches()
     importlib.import_module("kiosk_generated")
-    settings.GEOIP_PATH = tmp_path / "dist"
-    assert project.find() == {
-        "kiosk/generated.py": False,
-        "kiosk_generated.py": False,
-        "dist": False,
-    }
+    assert project.find() == {"kiosk/generated.py": False, "kiosk_generated.py": False}
 
 
-def test_development_database_is_not_missed(project, settings, tmp_path):
+def test_development_data_is_not_missed(project, settings, tmp_path):
     project.write("generated.sqlite")
+    project.write("env/raft/default/log")
     settings.FORMER_DATABASES = {"default": {"NAME": tmp_path / "generated.sqlite"}}
+    settings.DATA_DIR = tmp_path / "env"
     assert not project.find()
+
+
+def test_manifests_of_vite_are_required(project, settings, tmp_path):
+    settings.DJANGO_VITE = {"default": {"manifest_path": tmp_path / "dist/a.json"}, "other": {}}
+    settings.DJANGO_VITE_MANIFEST_PATH = str(tmp_path / "dist/b.json")
+    assert project.find() == {"dist/a.json": True, "dist/b.json": True}
 
 
 def test_fresh_clone(project, settings, tmp_path):
@@ -126,9 +128,6 @@ def test_no_noise(project, settings, tmp_path):
     project.write("dist/shop.whl")
     project.write("templates/base.html", "{% static 'dist/a.css' %}{% static 'site.css' %}")
     settings.STATICFILES_DIRS += [tmp_path / package]
-    settings.LOG_DIR = tmp_path / "logs"
-    settings.SASS_PROCESSOR_ROOT = settings.STATIC_ROOT
-    settings.LONG_TEXT = "/" + "x" * 5000
     assert not project.find()
 
 

@@ -13,7 +13,6 @@ be after the edits.
 * `switches.py` explains how to replace a module that chooses between environments.
 * `engine.py` replaces an engine that extends Django's SQLite backend.
 * `features.py` and `production.py` choose the arguments of the two calls.
-* `code_search.py` and `written_paths.py` find code that depends on local files or on Redis.
 * `compressor.py` declares the build commands for django-compressor.
 * `settings_edits.py` decides which modules get the calls, and verifies the result.
 * `text.py` formats the calls and appends them to a file's contents.

@@ -10,7 +10,6 @@ import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.init.code_search import describe_code, describe_path_uses
 from raftdjango.init.errors import InitError
 
 if TYPE_CHECKING:
@@ -61,7 +60,6 @@ class Features:
 def choose_features(survey: Survey, options: Namespace, dialog: Dialog) -> Features:
     """Return the features to add, asking the user where necessary."""
     names = {name for name in QUESTIONS if _is_chosen(name, survey, options, dialog)}
-    dialog.notes += describe_code(survey, names)
     if "celery" in names:
         _confirm_empty_broker(survey, options, dialog)
         if survey.site.sends_celery_events:
@@ -138,9 +136,6 @@ def _offer(name: str, survey: Survey, dialog: Dialog) -> bool:
         return True  # A script that was written for release 0.6 has no option for this question.
     flag = name.replace("_", "-")
     flags = f"--{flag} or --no-{flag}"
-    if name == "uploads" and (warning := describe_path_uses(survey)):
-        # The search can be wrong, so it must not stop a script that passes `--yes`.
-        return dialog.confirm(f"{warning} {QUESTIONS[name]}", flags, default=True)
     return dialog.confirm(QUESTIONS[name], flags, default=True)
 
 
@@ -202,7 +197,7 @@ def _find_uploads_obstacle(survey: Survey) -> str | None:
 
 
 def _find_directory_obstacle(directory: Path, survey: Survey) -> str | None:
-    if survey.site.file_fields and _contains_project(directory, survey):
+    if survey.site.has_file_fields and _contains_project(directory, survey):
         return (
             "The uploads cannot move to the cluster, because they are stored among the project's "
             "source files. Move them to their own directory, set MEDIA_ROOT to that directory, "
@@ -238,7 +233,7 @@ def _choose_public_uploads(
 ) -> tuple[str, ...]:
     if options.public_uploads is not None:
         return tuple(options.public_uploads)
-    if directory is None and not survey.site.file_fields:
+    if directory is None and not survey.site.has_file_fields:
         return ()
     question = (
         "Which upload directories may anyone download without logging in? The URLs of all other "

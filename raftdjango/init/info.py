@@ -116,7 +116,7 @@ class SiteInfo:
     needs_adopting: bool
     pending_migrations: tuple[tuple[str, str], ...]
     """The app label and the name of each unapplied migration."""
-    file_fields: frozenset[str]
+    has_file_fields: bool
     """The names of the file fields of all models."""
     upload_prefixes: frozenset[str]
     """The fixed top directories of the file fields, each with a final slash."""

@@ -29,7 +29,6 @@ from raftdjango.init.requirements.drivers import (
 from raftdjango.init.settings_edits import SettingsEditor
 from raftdjango.init.switches import describe_switch
 from raftdjango.init.text import Edit, read_if_exists
-from raftdjango.init.written_paths import describe_written_directories
 from raftdjango.ops.packages.requirements_files import RequirementsFile
 from raftdjango.ops.site_record import FILE_NAME, PRODUCTION, read_sites, site_lines
 
@@ -183,12 +182,9 @@ def _add_other_files(plan: Plan, options: Namespace, dialog: Dialog, *, is_compl
 
 
 def _add_notes(plan: Plan, dialog: Dialog) -> Plan:
-    survey = plan.survey
     dialog.notes += plan.requirements.notes + plan.settings.notes + _notes_about_other_data(plan)
     dialog.notes += _notes_about_packages(plan)
-    if plan.production or plan.container_settings or not survey.is_set_up:
-        dialog.notes += describe_written_directories(survey)
-    if not survey.is_set_up:
+    if not plan.survey.is_set_up:
         dialog.notes.append(WINDOWS_NOTE)
     return plan
 

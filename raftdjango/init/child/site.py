@@ -44,7 +44,7 @@ def describe(*, database: Path | None) -> SiteInfo:
         has_tables=bool(tables),
         needs_adopting=bool(database and adoption_instructions(database)),
         pending_migrations=tuple(sorted(loader.graph.nodes.keys() - loader.applied_migrations)),
-        file_fields=frozenset(field.name for field in file_fields),
+        has_file_fields=bool(file_fields),
         upload_prefixes=_top_directories(_upload_directories(file_fields)),
         thumbnail_prefixes=_top_directories(_thumbnail_directories()),
         uses_celery=_uses_celery(),

@@ -5,6 +5,8 @@ fire late or too often without running a job twice.
 
 When the clocks go forward, a skipped time of day is due an hour later. When they go back, a
 repeated time of day is due only the first time. A job that runs every hour is not affected.
+croniter and cronsim move a skipped 02:30 to 03:00 instead. All machines must agree on a due time,
+even during an upgrade, or they would each run the job.
 """
 
 from __future__ import annotations

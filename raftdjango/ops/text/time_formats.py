@@ -2,8 +2,8 @@
 
 Choosing the wrong interpretation could restore a database to the wrong day. This parser therefore
 rejects input that contains an unknown word, and returns all interpretations of ambiguous input. The
-parsers in dateutil and `email.utils` are unsuitable because they silently pick a single
-interpretation.
+parsers in dateparser, dateutil and `email.utils` silently pick a single interpretation. The first
+two read "03.04.2026" as March 4, and reject "14:02 Europe/Berlin" and the times in access logs.
 """
 
 from __future__ import annotations

@@ -29,6 +29,8 @@ _SECONDS_BY_UNIT = {
 }
 _AMOUNT = r"(\d+(?:\.\d+)?|an?\b) ?([a-z]+) ?"
 _RELATIVE_TIME = re.compile(rf"(?:{_AMOUNT})+ ago", re.ASCII)
+_CAPITAL_M = re.compile(r"M(?![A-Za-z])")
+"""As a unit, "M" is a month in systemd and a minute elsewhere, so it is not accepted."""
 _UNIX_TIME = re.compile(r"@\d{1,12}(?:\.\d{1,9})?", re.ASCII)
 _OFFSET = re.compile(r"(?:utc|gmt)?([+-])(\d\d|\d(?!\d))(?::?([0-5]\d))?", re.ASCII | re.IGNORECASE)
 _SYSTEM_LOG_TIME = re.compile(
@@ -138,7 +140,7 @@ def _parse(text: str, now_ms: int) -> int:
         return now_ms
     if _UNIX_TIME.fullmatch(text):
         return int(Decimal(text[1:]) * 1000)
-    seconds_ago = _parse_seconds_ago(text.lower())
+    seconds_ago = _parse_seconds_ago(text)
     if seconds_ago is not None:
         return now_ms - round(1000 * seconds_ago)
     zones = [_project_zone()]
@@ -154,6 +156,9 @@ def _parse(text: str, now_ms: int) -> int:
 
 def _parse_seconds_ago(text: str) -> float | None:
     """Convert a relative time such as "1h 30m ago" to seconds. Return None for other input."""
+    if _CAPITAL_M.search(text):
+        return None
+    text = text.lower()
     if not _RELATIVE_TIME.fullmatch(text):
         return None
     amounts = re.findall(_AMOUNT, text.removesuffix(" ago"))

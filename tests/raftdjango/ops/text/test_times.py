@@ -62,6 +62,7 @@ def berlin(settings, monkeypatch) -> None:
         ("2026-10-25 02:30 CET", "2026-10-25 02:30:00+01:00"),
         ("10 minutes ago", "2026-12-26 14:50:00+01:00"),
         ("1h 30m ago", "2026-12-26 13:30:00+01:00"),
+        ("10 MINUTES AGO", "2026-12-26 14:50:00+01:00"),
         ("an hour ago", "2026-12-26 14:00:00+01:00"),
         ("1.5 days ago", "2026-12-25 03:00:00+01:00"),
         ("9am", "2026-12-26 09:00:00+01:00"),
@@ -108,6 +109,7 @@ def test_time_is_parsed_and_its_formatted_form_round_trips(typed: str, understoo
                 *["Min 04 Jan 2026 09:05:00  CET", "14:02-14:05", "yesterday 09:05-09:15"],
                 *["14:02 XYZ", "14:02 CEST", "14:02 Mars/Base", "14:02 ../x", "14:02+99:00"],
                 *["3 months ago", "10 minutes", "99999999999 weeks ago", "0001-01-01", "-5"],
+                *["1M ago", "1 M ago", "1M2d ago"],
             ]
         ],
     ],

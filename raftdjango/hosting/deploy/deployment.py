@@ -121,9 +121,7 @@ class _Deployment:
         self._config = read_config()
         console.show_domains(self._config.domains)
         self._nodes = _select_nodes(self._config.nodes, request.skipped_nodes)
-        self._copied = environment.read_saved(
-            request.env_file, request.removed_variables, console.warn
-        )
+        self._copied = environment.read_saved(request.env_file, request.removed_variables)
         self._copied |= environment.copy_variables(request.copied_variables)
         self._copied[SERVICE_VARIABLE] = f"{self._config.name}-raftnode"
         self._has_static_files = has_static_files()

@@ -1,20 +1,17 @@
 """Read the file for `--env-file`, which is a machine's own file or a handwritten `.env` file.
 
-Values are quoted as in the machines' files, so that saved secrets are restored exactly. In
-addition, the reader accepts the syntax that python-dotenv allows around a value. It warns wherever
-python-dotenv would return another value, and never includes a value in a message.
+Values are quoted as in the machines' files, so that saved secrets are restored exactly. A value
+that shells and dotenv libraries read differently is an error. No message includes a value.
+
+python-dotenv cannot be a dependency, because it hides the module of django-dotenv, which a
+project's manage.py may import. It also keeps the backslash with which a saved secret escapes `$`.
 """
 
 from __future__ import annotations
 
-import codecs
 import re
-from typing import TYPE_CHECKING
 
 from raftdjango.ops.errors import OperationAborted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 LINE = re.compile(
     r"""
@@ -31,10 +28,12 @@ LINE = re.compile(
     """,
     re.VERBOSE,
 )
-REFERENCE = re.compile(r"\$\{[^}:]*(:-[^}]*)?\}")
+REFERENCE = re.compile(r"\$\{[^}]*\}")
+SHELL_ESCAPE = re.compile(r'\\(["\\`$])')
+DOTENV_ESCAPE = re.compile(r"\\['abfnrtv]")
 
 
-def parse(text: str, path: str, warn: Callable[[str], None]) -> dict[str, str]:
+def parse(text: str, path: str) -> dict[str, str]:
     """Return the variables in the text of a file."""
     variables = {}
     position = 0
@@ -47,31 +46,28 @@ def parse(text: str, path: str, warn: Callable[[str], None]) -> dict[str, str]:
             )
         position = match.end()
         if name := match["name"]:
-            variables[name], dotenv_value = _values(match)
-            if REFERENCE.search(variables[name]):
-                warn(
-                    f"{name} in {path} contains ${{...}}, which python-dotenv would expand, but "
-                    "the deploy does not. If you meant another variable, write out its value."
-                )
-            elif variables[name] != dotenv_value:
-                warn(
-                    f"{name} in {path} contains a backslash, which the deploy reads as a shell "
-                    "does, and python-dotenv would read differently. Instead of an escape such as "
-                    "\\n, write the character itself between the quotes."
-                )
+            variables[name] = _value(match)
+            _reject_ambiguous_value(match, f"{name} in {path}")
     return variables
 
 
-def _values(match: re.Match[str]) -> tuple[str, str | None]:
-    """Return an assignment's value, and python-dotenv's value before it expands variables."""
-    if (text := match["escaped"]) is not None:
-        return re.sub(r'\\(["\\`$])', r"\1", text), re.sub(r"""\\[\\'"abfnrtv]""", _decode, text)
-    if (text := match["quoted"]) is not None:
-        # For python-dotenv, a backslash at the end would escape the closing quote.
-        return text, None if text.endswith("\\") else text.replace("\\\\", "\\")
-    text = re.sub(r"\s#.*", "", match["plain"]).strip()
-    return text, text
+def _value(match: re.Match[str]) -> str:
+    if match["escaped"] is not None:
+        return SHELL_ESCAPE.sub(r"\1", match["escaped"])
+    if match["quoted"] is not None:
+        return match["quoted"]
+    return re.sub(r"\s#.*", "", match["plain"]).strip()
 
 
-def _decode(escape: re.Match[str]) -> str:
-    return codecs.decode(escape[0], "unicode-escape")
+def _reject_ambiguous_value(match: re.Match[str], subject: str) -> None:
+    unescaped = SHELL_ESCAPE.sub(" ", match["escaped"] or "")
+    if REFERENCE.search(unescaped or _value(match)):
+        raise OperationAborted(
+            f"{subject} contains ${{...}}, which the deploy does not expand. If you meant another "
+            "variable, write out its value. Otherwise, use double quotes, and write $ as \\$."
+        )
+    if DOTENV_ESCAPE.search(unescaped) or "\\\\" in (match["quoted"] or ""):
+        raise OperationAborted(
+            f"{subject} contains a backslash that may or may not be an escape. Put the value in "
+            "double quotes. Write a backslash as \\\\, and start a new line instead of writing \\n."
+        )

@@ -23,7 +23,7 @@ from raftdjango.ops.text.systemd_quoting import format_assignment
 from raftdjango.ops.user_files import read_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from raftdjango.hosting.deploy.config import Config
 
@@ -70,24 +70,21 @@ def parse_env_file(text: str, path: str) -> dict[str, str]:
                 f'Line {line_number} of {path} is not of the form NAME="value". Correct that line.'
             )
         if match["escaped"] is not None:
-            variables[match["name"]] = re.sub(r'\\(["\\`$])', r"\1", match["escaped"])
+            variables[match["name"]] = dotenv_files.SHELL_ESCAPE.sub(r"\1", match["escaped"])
         elif match["name"]:
             variables[match["name"]] = match["quoted"] or match["plain"] or ""
         position = match.end()
     return variables
 
 
-def read_saved(
-    path: str | None, removed: Collection[str], warn: Callable[[str], None]
-) -> dict[str, str]:
+def read_saved(path: str | None, removed: Collection[str]) -> dict[str, str]:
     """Return the variables for `--env-file`, which may also be a copy of a machine's own file."""
     if path is None:
         return {}
     text = read_text(Path(path))
     ignored = {*PUBLIC_VARIABLES, *removed}
-    # A machine's own file was never meant for python-dotenv.
-    is_saved = text.startswith(HEADER)
-    variables = dotenv_files.parse(text, path, (lambda message: None) if is_saved else warn)
+    parse = parse_env_file if text.startswith(HEADER) else dotenv_files.parse
+    variables = parse(text, path)
     return {name: value for name, value in variables.items() if name not in ignored}
 
 

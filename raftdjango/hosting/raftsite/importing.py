@@ -99,7 +99,7 @@ def import_backup(
                 )
             return
     _warn_about_schedules(files, session.console)
-    copied = environment.read_saved(deploy.env_file, (), lambda warning: None)
+    copied = environment.read_saved(deploy.env_file, ())
     copied |= environment.copy_variables(deploy.copied_variables)
     sessions = read_from_all(files, secret_key.read_sessions)
     secret_key.confirm_for_new_site(sessions, copied, _installed_values(session), session.console)

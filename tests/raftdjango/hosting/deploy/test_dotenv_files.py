@@ -23,32 +23,40 @@ from tests.raftdjango.hosting.deploy.variable_values import VALUES
 def test_reads_the_same_value_as_python_dotenv(tmp_path, text, value):
     path = tmp_path / ".env"
     path.write_bytes(text.encode())
-    assert read_saved(str(path), (), pytest.fail) == {"A": value}
+    assert read_saved(str(path), ()) == {"A": value}
 
 
-@pytest.mark.parametrize("value", ["${B}/hunter2", r'"hunter2\n"', r"'hunter2\\x'"])
-def test_warns_if_python_dotenv_would_read_another_value(value):
-    warnings = []
-    assert dotenv_files.parse(f"A={value}", ".env", warnings.append) == {"A": value.strip("'\"")}
-    assert warnings[0].startswith("A in .env")
-    assert "hunter2" not in warnings[0]
+@pytest.mark.parametrize(
+    ("ambiguous", "as_advised", "value"),
+    [
+        ("${B}/hunter2", r'"\${B}/hunter2"', "${B}/hunter2"),
+        ('"${B:-hunter2}"', r'"\${B:-hunter2}"', "${B:-hunter2}"),
+        (r'"hunter2\n"', '"hunter2\n"', "hunter2\n"),
+        (r"'hunter2\\n'", r'"hunter2\\n"', r"hunter2\n"),
+    ],
+)
+def test_ambiguous_value_is_rejected_and_the_advice_works(ambiguous, as_advised, value):
+    with pytest.raises(OperationAborted, match=r"^A in \.env") as error:
+        dotenv_files.parse(f"A={ambiguous}", ".env")
+    assert "hunter2" not in str(error.value)
+    assert dotenv_files.parse(f"A={as_advised}", ".env") == {"A": value}
 
 
 @pytest.mark.parametrize("line", ["A", 'A= "1', "A='1' 2", "A-B=1", "A=\0"])
 def test_malformed_line_is_rejected(line):
     with pytest.raises(OperationAborted, match="Line 2"):
-        dotenv_files.parse(f"B=1\n{line}\n", ".env", pytest.fail)
+        dotenv_files.parse(f"B=1\n{line}\n", ".env")
 
 
-def test_saved_file_causes_no_warning(tmp_path):
+def test_file_of_a_machine_is_read_as_systemd_reads_it(tmp_path):
     path = tmp_path / "saved.env"
-    path.write_text(format_env_file({"A": "${B}"}))
-    assert read_saved(str(path), (), pytest.fail) == {"A": "${B}"}
+    path.write_text(format_env_file({"A": "${B}"}) + "C=${B}\n")
+    assert read_saved(str(path), ()) == {"A": "${B}", "C": "${B}"}
 
 
 @given(VALUES)
 def test_saved_secret_is_restored_exactly(value):
-    assert dotenv_files.parse(format_env_file({"A": value}), ".env", print) == {"A": value}
+    assert dotenv_files.parse(format_env_file({"A": value}), ".env") == {"A": value}
 
 
 @pytest.mark.parametrize(
@@ -59,4 +67,4 @@ def test_file_in_another_encoding_is_rejected(tmp_path, content, reason):
     path = tmp_path / ".env"
     path.write_bytes(content)
     with pytest.raises(OperationAborted, match=reason):
-        read_saved(str(path), (), pytest.fail)
+        read_saved(str(path), ())

@@ -71,7 +71,7 @@ def test_saved_secrets_are_given_to_new_machines(hosts, tmp_path):
         run("secrets", file)
     run("secrets", file, "--node=n2")
     assert file.stat().st_mode & 0o777 == 0o600
-    assert environment.read_saved(str(file), (), print) == secrets
+    assert environment.read_saved(str(file), ()) == secrets
 
 
 def test_default_locations_are_private_and_keep_earlier_secrets(hosts, tmp_path, monkeypatch):
@@ -85,7 +85,7 @@ def test_default_locations_are_private_and_keep_earlier_secrets(hosts, tmp_path,
 
     current = downloads.default_secrets_path(config)
     directory = current.parent
-    keys = [environment.read_saved(str(path), (), print) for path in directory.glob("*.env")]
+    keys = [environment.read_saved(str(path), ()) for path in directory.glob("*.env")]
     assert sorted(item["SECRET_KEY"] for item in keys) == ["second", "third", "top-secret"]
     assert "third" in current.read_text()
     assert list(directory.glob("backup-*/default.sqlite3"))

@@ -8,7 +8,7 @@ file, which is removed at the next start.
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
@@ -16,6 +16,7 @@ from raftdjango.data_dir.database_lock import DatabaseLock
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.on_demand_files import FileLock, claim
 from raftdjango.fileio import durable, unsynced
+from raftdjango.fileio.unix import lock_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -42,25 +43,20 @@ class DataDirLock:
 
     def acquire(self) -> None:
         """Acquire the lock, or raise `DataDirInUse` if another process holds it."""
-        # Import locally, because the admin imports this module on Windows, which has no fcntl.
-        import fcntl
-
         durable.make_directory(self._path.parent, parents=True)
-        descriptor = unsynced.open_descriptor(self._path)
-        try:
+        with ExitStack() as cleanup:
+            descriptor = unsynced.open_descriptor(self._path)
+            cleanup.callback(self.release)
+            cleanup.callback(os.close, descriptor)
             self._claim_lock = claim(self._path.parent) if self._takes_over else None
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            holder_pid = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
-            os.close(descriptor)
-            self.release()
-            if not isinstance(error, BlockingIOError):
-                raise
-            process = f" (process {holder_pid})" if holder_pid else ""
-            raise DataDirInUse(
-                f"Another raftnode{process} is already using the data directory "
-                f"{self._path.parent}. Stop that raftnode first, or use a different DATA_DIR."
-            ) from None
+            if not lock_file(descriptor):
+                holder_pid = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
+                process = f" (process {holder_pid})" if holder_pid else ""
+                raise DataDirInUse(
+                    f"Another raftnode{process} is already using the data directory "
+                    f"{self._path.parent}. Stop that raftnode first, or use a different DATA_DIR."
+                )
+            cleanup.pop_all()
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
         self._descriptor = descriptor

@@ -15,12 +15,13 @@ from __future__ import annotations
 import json
 import os
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
 from raftdjango.fileio import unsynced
+from raftdjango.fileio.unix import lock_file, unlock_file
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -58,37 +59,27 @@ class FileLock:
 
         Return None if another process holds the lock or is testing it with `is_locked()`.
         """
-        import fcntl  # Imported locally because fcntl is not available on Windows.
-
-        descriptor = unsynced.open_descriptor(path)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            os.close(descriptor)
-            if isinstance(error, BlockingIOError):
+        with ExitStack() as cleanup:
+            descriptor = unsynced.open_descriptor(path)
+            cleanup.callback(os.close, descriptor)
+            if not lock_file(descriptor):
                 return None
-            raise
+            cleanup.pop_all()
         return cls(descriptor)
 
     def release(self) -> None:
         """Release the lock, even if a forked child process has inherited the descriptor."""
-        import fcntl
-
-        fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+        unlock_file(self.descriptor)
         os.close(self.descriptor)
 
 
 def is_locked(path: Path) -> bool:
     """Return whether a `FileLock` is held on this file."""
-    import fcntl
-
     try:
         descriptor = os.open(path, os.O_RDONLY)
     except FileNotFoundError:
         return False
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
+    if not lock_file(descriptor, shared=True):
         os.close(descriptor)
         return True
     FileLock(descriptor).release()

@@ -21,6 +21,7 @@ from raftdjango.data_dir.on_demand_files import (
     is_locked,
     read_report,
 )
+from raftdjango.fileio.unix import lock_file
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,14 +32,12 @@ _held_locks: list[tuple[Path, int]] = []
 
 def register(data_dir: Path) -> None:
     """Count this process as a user. Do nothing if no node was ever started on demand."""
-    import fcntl  # Imported locally because fcntl is not available on Windows.
-
     if any(_is_current(data_dir, descriptor) for _, descriptor in _held_locks):
         return
     with suppress(OSError):
         descriptor = os.open(data_dir / layout.ON_DEMAND_USERS, os.O_RDONLY)
         _held_locks.append((data_dir, descriptor))
-        fcntl.flock(descriptor, fcntl.LOCK_SH)
+        lock_file(descriptor, shared=True, wait=True)
 
 
 def leave() -> None:
@@ -58,13 +57,11 @@ def leave() -> None:
 
 def has_users(data_dir: Path) -> bool:
     """Return whether any process is registered. If that cannot be determined, return True."""
-    import fcntl
-
     with suppress(OSError):
         # Callers take turns, because they would mistake each other's test locks for users.
         turn = FileLock(os.open(data_dir, os.O_RDONLY))
         try:
-            fcntl.flock(turn.descriptor, fcntl.LOCK_EX)
+            lock_file(turn.descriptor, wait=True)
             if lock := FileLock.try_acquire(data_dir / layout.ON_DEMAND_USERS):
                 lock.release()
                 return False

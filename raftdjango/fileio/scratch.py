@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from raftdjango.fileio import temporary, unsynced
-from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.fileio.unix import IS_UNIX, lock_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -76,8 +76,7 @@ def _remove_if_abandoned(directory: Path) -> None:
 @contextmanager
 def _locking(directory: Path) -> Iterator[None]:
     """Hold a scratch directory's lock, or raise `OSError` if the lock is not available."""
-    import fcntl  # Imported locally because fcntl is not available on Windows.
-
     with unsynced.open_file(directory / LOCK_NAME, "ab") as file:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if not lock_file(file.fileno()):
+            raise BlockingIOError(f"{directory} is in use.")
         yield

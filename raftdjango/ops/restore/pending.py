@@ -28,6 +28,7 @@ from raftdjango.entries import RESTORE_FORMAT_VERSION, Command, Restore, encode_
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.transfer import CHUNKS_IN_FLIGHT_MAX, digest_of
+from raftdjango.fileio.unix import lock_file
 from raftdjango.messages.advice import instruction
 from raftdjango.node.database.uploads import finalize_upload
 from raftdjango.node.link.calls import Upload
@@ -177,22 +178,16 @@ def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
     directory = get_settings().group_dir(group_of(alias)) / layout.UPLOADS_DIR
     # If no raftnode is running, fail with `Unreachable` before doing any work.
     get_status(alias, timeout_s=timeout_s, may_start=True)
-    # Import `fcntl` lazily. It is not available on Windows, where raftctl and the Celery tasks
-    # still import this module.
-    import fcntl
-
     durable.make_directory(directory)
     path = directory / layout.PREPARED_RESTORE
     descriptor = unsynced.open_descriptor(directory / layout.RESTORE_LOCK)
     try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
+        if not lock_file(descriptor):
             raise OperationAborted(
                 gettext(
                     "Another restore or adoption is running on this machine. Wait for it to finish."
                 )
-            ) from error
+            )
         try:
             restore = PendingRestore(alias, path, timeout_s)
             with closing(restore.check):

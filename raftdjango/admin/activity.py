@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.admin.plots import draw_plots, format_duration
+from raftdjango.admin.plots import draw_plots, format_timing
 from raftdjango.ops.health.activity import get_activity
 from raftdjango.ops.health.lock_advice import advise
 
@@ -35,7 +35,7 @@ def context_from_activity(activity: Activity) -> dict[str, Any]:
     other_callers = [caller for caller in callers if not caller["advice"]]
     return {
         "source": activity.source,
-        "period": format_duration(activity.seconds),
+        "period": format_timing(activity.seconds),
         "drawing": draw_plots(activity),
         "holder": _transaction_context(activity.holder) if activity.holder else None,
         "waiters": [_transaction_context(waiter) for waiter in activity.waiters[:WAITERS_MAX]],
@@ -45,7 +45,7 @@ def context_from_activity(activity: Activity) -> dict[str, Any]:
 
 
 def _transaction_context(transaction: LockingTransaction) -> dict[str, Any]:
-    return transaction._asdict() | {"time": format_duration(transaction.seconds)}
+    return transaction._asdict() | {"time": format_timing(transaction.seconds)}
 
 
 def _caller_context(name: str, tally: Tally, period_s: float) -> dict[str, Any]:
@@ -55,13 +55,13 @@ def _caller_context(name: str, tally: Tally, period_s: float) -> dict[str, Any]:
     return {
         "name": name,
         "holds": tally.holds,
-        "longest": format_duration(tally.longest_s),
-        "held": format_duration(tally.held_s),
-        "waited": format_duration(tally.waited_s),
+        "longest": format_timing(tally.longest_s),
+        "held": format_timing(tally.held_s),
+        "waited": format_timing(tally.waited_s),
         "lost": count_events("lost_"),
         "conflicts": count_events("conflict_"),
         "idle_lines": [
-            {"location": location, "time": format_duration(seconds)}
+            {"location": location, "time": format_timing(seconds)}
             for location, seconds in sorted(tally.idle_lines.items(), key=lambda item: -item[1])
         ],
         "advice": advise(name, tally, period_s),

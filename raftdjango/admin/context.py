@@ -20,6 +20,7 @@ from raftdjango.admin.diagram import draw_diagram
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.messages.advice import CONTAINER, instruction, reader
+from raftdjango.messages.wording import format_duration
 from raftdjango.ops.health.archive_status import describe_archive
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.health.checks import check_site
@@ -171,7 +172,7 @@ def _database_row(overview: Overview, now: datetime) -> dict[str, Any]:
         "leader": status.get("leader"),
         "size": overview.size,
         "last_backup": _event_context(status.get("last_backup"), now),
-        "archive_lag": _format_age(archive["lag_s"]) if archive else None,
+        "archive_lag": format_duration(archive["lag_s"]) if archive else None,
     }
 
 
@@ -208,8 +209,8 @@ def _member_context(machine: Machine, actions: Sequence[Action], now: datetime) 
         "leads": machine.leads,
         "is_local": row["id"] == get_settings().node_id,
         "since": since,
-        "time_in_state": None if since is None else _format_age((now - since).total_seconds()),
-        "uptime": None if uptime_s is None else _format_age(uptime_s),
+        "time_in_state": None if since is None else format_duration((now - since).total_seconds()),
+        "uptime": None if uptime_s is None else format_duration(uptime_s),
         "actions": _actions_for(row["id"], actions),
     }
 
@@ -260,22 +261,10 @@ def _event_context(event: EventStatus | None, now: datetime) -> dict[str, Any] |
     time = _to_datetime(event["time"])
     if time is None:
         return None
-    return {**event, "time": time, "age": _format_age((now - time).total_seconds())}
+    return {**event, "time": time, "age": format_duration((now - time).total_seconds())}
 
 
 def _to_datetime(unix_time: float | None) -> datetime | None:
     if unix_time is None:
         return None
     return datetime.fromtimestamp(unix_time, timezone.get_current_timezone())
-
-
-def _format_age(seconds: float) -> str:
-    """Format a duration in the largest unit for which the value is at least 2, e.g. "90 min"."""
-    seconds = max(seconds, 0)  # Clock skew between machines can make the value negative.
-    if seconds < 120:
-        return gettext("%d s") % seconds
-    if seconds < 2 * 3600:
-        return gettext("%d min") % (seconds / 60)
-    if seconds < 2 * 86400:
-        return gettext("%d h") % (seconds / 3600)
-    return gettext("%d days") % (seconds / 86400)

@@ -135,8 +135,8 @@ class _Canvas(NamedTuple):
         summary = gettext("no data yet")
         if means:
             summary = gettext("latest %(latest)s, peak %(peak)s") % {
-                "latest": format_duration(means[-1] / 1e6),
-                "peak": format_duration(peak_us / 1e6),
+                "latest": format_timing(means[-1] / 1e6),
+                "peak": format_timing(peak_us / 1e6),
             }
 
         def normalize(value: float) -> float:
@@ -144,7 +144,7 @@ class _Canvas(NamedTuple):
             return (exponent - min_exponent) / (max_exponent - min_exponent)
 
         ticks = [
-            format_duration(10**exponent / 1e6)
+            format_timing(10**exponent / 1e6)
             for exponent in range(max_exponent, min_exponent - 1, -1)
         ]
         return Plot(
@@ -181,8 +181,8 @@ def format_amount(value: float) -> str:
     return number_format(int(rounded) if rounded % 1 == 0 else rounded, force_grouping=True)
 
 
-def format_duration(seconds: float) -> str:
-    """Format a duration, for example as "0.4 ms", "12 ms", "3.5 s" or "20 min"."""
+def format_timing(seconds: float) -> str:
+    """Format a measured time, for example as "0.4 ms", "12 ms", "3.5 s" or "20 min"."""
     if seconds < 0.9995:
         return f"{format_amount(1000 * seconds)}\xa0ms"
     if seconds < 120:

@@ -22,8 +22,9 @@ from django.utils.translation import ngettext
 
 from raftdjango.celery.broker import broker_alias, cancelling, queues
 from raftdjango.celery.models import Message, QueuedTask
+from raftdjango.messages.wording import format_duration
 from raftdjango.models import LockPlace
-from raftdjango.ops.health.queues import Queue, count_tasks, format_age, queued_tasks, sum_counts
+from raftdjango.ops.health.queues import Queue, count_tasks, queued_tasks, sum_counts
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet
@@ -101,7 +102,7 @@ class SummaryRow(NamedTuple):
     @property
     def age(self) -> str:
         """The formatted waiting time of the oldest due task, or "" if no task is due."""
-        return format_age(self.counts.age_s) if self.counts.depth else ""
+        return format_duration(self.counts.age_s) if self.counts.depth else ""
 
 
 @admin.register(QueuedTask)

@@ -30,3 +30,20 @@ def with_reason(statement: str, reason: str) -> str:
 def describe_not_ready(machine: str, reason: str) -> str:
     """Return the message that a machine is not ready, followed by the reason."""
     return with_reason(f"{machine} is not ready.", reason)
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in its two largest units, for example "3 h 5 min".
+
+    A negative duration, which clock skew between machines can cause, counts as zero.
+    """
+    minutes, seconds = divmod(max(int(seconds), 0), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days} d {hours} h"
+    if hours:
+        return f"{hours} h {minutes} min"
+    if minutes:
+        return f"{minutes} min {seconds} s"
+    return f"{seconds} s"

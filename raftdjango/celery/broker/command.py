@@ -14,6 +14,7 @@ import click
 from django.db import Error, connections
 
 from raftdjango.celery.broker import PREFIX
+from raftdjango.messages.wording import format_duration
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -77,7 +78,7 @@ def _print_counts(rows: QuerySet[QueuedTask], extra_queues: list[str]) -> None:
 
     The queues in `extra_queues` are listed even if they are empty.
     """
-    from raftdjango.ops.health.queues import count_tasks, format_age
+    from raftdjango.ops.health.queues import count_tasks
     from raftdjango.ops.text.escaping import escape_unprintable
 
     tasks_by_queue = count_tasks(rows)
@@ -87,7 +88,7 @@ def _print_counts(rows: QuerySet[QueuedTask], extra_queues: list[str]) -> None:
             f"{escape_unprintable(name)}: {sum(task.depth + task.scheduled for task in tasks)}"
         )
         for task in tasks:
-            age = f" (longest wait: {format_age(task.age_s)})" if task.depth else ""
+            age = f" (longest wait: {format_duration(task.age_s)})" if task.depth else ""
             click.echo(
                 f"  {escape_unprintable(task.name) or '(no name)'}: {task.depth} due{age}, "
                 f"{task.scheduled} scheduled, {task.running} running, "

@@ -55,20 +55,6 @@ class Queue:
         return max(0.0, (timezone.now() - self.oldest).total_seconds())
 
 
-def format_age(seconds: float) -> str:
-    """Format a duration using its two largest units, for example "3 h 5 min"."""
-    minutes, seconds = divmod(int(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    days, hours = divmod(hours, 24)
-    if days:
-        return f"{days} d {hours} h"
-    if hours:
-        return f"{hours} h {minutes} min"
-    if minutes:
-        return f"{minutes} min {seconds} s"
-    return f"{seconds} s"
-
-
 def queued_tasks(using: str) -> QuerySet[Any]:
     """Return the broker's tasks, excluding the `rpc://` results that are in the same table."""
     rows: QuerySet[Any] = apps.get_model("raftdjango_celery", "QueuedTask").objects.using(using)

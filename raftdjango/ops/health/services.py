@@ -23,13 +23,14 @@ from raftdjango.hosting.deploy.remote.site import UNIT_DIRECTORY, ownership_line
 from raftdjango.locks import LEASE_S, RENEWALS_PER_LEASE, lock_database_alias
 from raftdjango.machine.wall_clock import wall_time
 from raftdjango.messages.advice import instruction
+from raftdjango.messages.wording import format_duration
 from raftdjango.models import JobRun
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status import site_checks
 from raftdjango.node.status.summary import join_names
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, is_locked, lock_name
 from raftdjango.ops.health.activity import get_activity
-from raftdjango.ops.health.queues import count_dead_letters, count_queues, format_age
+from raftdjango.ops.health.queues import count_dead_letters, count_queues
 from raftdjango.ops.health.release_fit import find_release_problems
 from raftdjango.ops.health.untaken_tasks import find_untaken_tasks
 from raftdjango.settings.deploy import deploy_settings
@@ -276,7 +277,7 @@ def is_deploying() -> bool:
 def _describe_queue(queue: Queue) -> Problem:
     detail = (
         f"No worker takes the tasks in the queue {queue.name!r} ({queue.depth} due, longest wait: "
-        f"{format_age(queue.age_s)})."
+        f"{format_duration(queue.age_s)})."
     )
     return replace(Problem.create(ProblemKind.UNTAKEN_TASKS, detail), subject=queue.name)
 
@@ -284,7 +285,7 @@ def _describe_queue(queue: Queue) -> Problem:
 def _describe_delay(queue: Queue) -> Problem:
     detail = (
         f"The workers are not keeping up with the queue {queue.name!r} ({queue.depth} due, longest "
-        f"wait: {format_age(queue.age_s)})."
+        f"wait: {format_duration(queue.age_s)})."
     )
     return replace(Problem.create(ProblemKind.DELAYED_TASKS, detail), subject=queue.name)
 

@@ -16,6 +16,7 @@ from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.exceptions import ReplicationError
 from raftdjango.messages.advice import HERE, command, instruction
+from raftdjango.messages.wording import format_duration
 from raftdjango.node.members.versions import mixed_releases_warning
 from raftdjango.node.problems import Problem, ProblemKind, with_reason
 from raftdjango.ops.errors import OperationAborted
@@ -220,14 +221,9 @@ def describe_overload(load: LoadStatus | None) -> str | None:
 
 
 def format_time_ago(milliseconds: int | None) -> str:
-    """Format an elapsed time, for example as "4 seconds ago". Return "" if the time is None."""
+    """Format an elapsed time, for example as "4 s ago". Return "" if the time is None."""
     if milliseconds is None:
         return ""
     if milliseconds < 1000:
         return gettext("%(count)d ms ago") % {"count": milliseconds}
-    seconds = milliseconds // 1000
-    if seconds < 120:
-        text = ngettext("%(count)d second ago", "%(count)d seconds ago", seconds)
-        return text % {"count": seconds}
-    minutes = seconds // 60
-    return ngettext("%(count)d minute ago", "%(count)d minutes ago", minutes) % {"count": minutes}
+    return gettext("%(age)s ago") % {"age": format_duration(milliseconds / 1000)}

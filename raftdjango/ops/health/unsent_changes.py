@@ -15,9 +15,9 @@ from django.db import connections
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import get_settings
 from raftdjango.events.sources import local_database
+from raftdjango.messages.wording import format_duration
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health import services
-from raftdjango.ops.health.queues import format_age
 from raftdjango.sql.schema import fetch_all, find_table_or_view
 from raftdjango.system_tables.events import LEASE_MS, WATCHERS, read_subscriptions
 from raftdjango.system_tables.schema import EVENT
@@ -96,7 +96,7 @@ def _describe(backlog: Backlog) -> Problem:
     detail = (
         f"No scheduler sends the changes of the table {backlog.table} to the @on_change task "
         f"{backlog.task!r}. Unless a scheduler knows that task, they will be discarded in "
-        f"{format_age(backlog.expires_in_ms / 1000)}."
+        f"{format_duration(backlog.expires_in_ms / 1000)}."
     )
     problem = Problem.create(ProblemKind.UNSENT_CHANGES, detail, peer=repr(backlog.task))
     return replace(problem, subject=backlog.task)

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.archive.reader import describe_timelines
 from raftdjango.messages.advice import HERE, follow_up_command, is_for_console_script
+from raftdjango.messages.wording import format_duration
 from raftdjango.ops.backups.runs.names import now_ms
 from raftdjango.ops.backups.runs.selection import format_backup_time
-from raftdjango.ops.health.queues import format_age
 from raftdjango.ops.subcommands.formatting import format_number, format_table
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import format_time, local_time
@@ -46,7 +46,7 @@ def format_backup(name: str, time_ms: int, *, is_known: bool) -> str:
 
 def format_backup_age(time_ms: int, *, is_known: bool) -> str:
     """Format the age of a backup, such as "3 h 5 min" or "at least 2 d 1 h"."""
-    age = format_age(max(now_ms() - time_ms, 0) / 1000)
+    age = format_duration((now_ms() - time_ms) / 1000)
     return age if is_known else f"at least {age}"
 
 

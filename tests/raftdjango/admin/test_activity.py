@@ -11,7 +11,7 @@ from django.template.loader import render_to_string
 from django.utils import translation
 
 from raftdjango.admin.activity import activity_context, context_from_activity
-from raftdjango.admin.plots import draw_plots, format_duration
+from raftdjango.admin.plots import draw_plots, format_timing
 from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES, Tally
 from raftdjango.ops.health import lock_advice as advice
 from raftdjango.ops.health.activity import LockingTransaction, Point
@@ -63,7 +63,7 @@ def test_plots_have_expected_lines_and_ticks() -> None:
 
 
 def test_durations_are_formatted_with_units() -> None:
-    said = [format_duration(seconds) for seconds in (0, 0.00042, 0.0124, 0.9999, 3.54, 3600)]
+    said = [format_timing(seconds) for seconds in (0, 0.00042, 0.0124, 0.9999, 3.54, 3600)]
     assert " ".join(said).replace("\xa0", "") == "0ms 0.4ms 12ms 1s 3.5s 60min"
 
 

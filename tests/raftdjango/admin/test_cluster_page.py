@@ -59,12 +59,12 @@ class PageTests(OperatorTestCase):
 
     def test_page_shows_member_details(self) -> None:
         sizes = {"database_bytes": 5 << 20, "log_bytes": 32 << 20, "free_bytes": 0}
-        since = time.time() - 600  # noqa: TID251
+        since = time.time() - 5400  # noqa: TID251
         row = member("n2", lag=170, round_trip_ms=0.4, uptime_s=3 * 86400, since=since, **sizes)
         text = text_of(self.page(status(row)))
         assert (
-            "in sync for 10 min Lag 170 entries Round trip 0.4 ms Uptime 3 days Data 5.0 MB "
-            "Log 32.0 MB Free space 0 bytes"
+            "in sync for 1 h 30 min Lag 170 entries Round trip 0.4 ms Uptime 3 d 0 h "
+            "Data 5.0 MB Log 32.0 MB Free space 0 bytes"
         ) in text
         assert re.search(r"Lag 0 entries Round trip \W Uptime \W Data \W Log \W ", text)
         assert "Terms and indexes Term 7 Commit index 123456" in text

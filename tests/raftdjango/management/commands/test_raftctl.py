@@ -92,7 +92,7 @@ def test_status_shows_problems_log_and_members() -> None:
     assert first[-2:] == ["in", "sync"]
     assert second[2:5] == ["follower", "120,000", "3,456"]
     assert second[-1] == "behind"
-    assert "65 seconds ago" in " ".join(third)
+    assert "1 min 5 s ago" in " ".join(third)
     assert third[-1] == "down"
 
 
@@ -381,9 +381,9 @@ def test_columns_line_up() -> None:
         (None, ""),
         (0, "0 ms ago"),
         (999, "999 ms ago"),
-        (1000, "1 second ago"),
-        (119_999, "119 seconds ago"),
-        (120_000, "2 minutes ago"),
+        (1000, "1 s ago"),
+        (119_999, "1 min 59 s ago"),
+        (90_000_000, "1 d 1 h ago"),
     ],
 )
 def test_ages_are_shown_in_words(milliseconds: int | None, words: str) -> None:

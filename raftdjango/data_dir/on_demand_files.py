@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import json
 import os
-import time
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING
 from raftdjango.data_dir import layout
 from raftdjango.fileio import unsynced
 from raftdjango.fileio.unix import lock_file, unlock_file
+from raftdjango.machine.polling import polling
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -92,17 +92,14 @@ def claim(data_dir: Path) -> FileLock | None:
     No on-demand raftnode is started while the returned lock is held. Return None if another process
     has already claimed the directory.
     """
-    deadline = time.monotonic() + EXIT_TIMEOUT_S
     lock = None
-    while True:
+    for _ in polling(EXIT_TIMEOUT_S, POLL_INTERVAL_S):
         if lock is None:
             lock = FileLock.try_acquire(data_dir / layout.CLAIM)
         is_claimed = lock is not None or is_locked(data_dir / layout.CLAIM)
         if is_claimed and not is_locked(data_dir / layout.ON_DEMAND):
-            return lock
-        if time.monotonic() > deadline:
-            return lock
-        time.sleep(POLL_INTERVAL_S)
+            break
+    return lock
 
 
 def write_report(lock: FileLock, report: OnDemandReport) -> None:

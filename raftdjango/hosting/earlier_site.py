@@ -13,11 +13,12 @@ from raftdjango.archive.reader import has_data
 from raftdjango.conf import backed_up_aliases, database_path, get_settings, group_of, main_alias
 from raftdjango.fileio.locations import LocationError, is_alias
 from raftdjango.hosting.deploy.cluster import restore_advice
+from raftdjango.machine.polling import polling
 from raftdjango.messages.advice import command
 from raftdjango.ops.backups.runs.catalog import Catalog
 from raftdjango.ops.backups.site_origin import migration_times
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.status import Unreachable, get_status, polling
+from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.timelines.local_cluster import cluster_state
 
 STATUS_TIMEOUT_S = 10.0

@@ -1,1 +1,1 @@
-"""The memory, processors and wall clock of the machine on which this process runs."""
+"""The memory, processors and clocks of the machine on which this process runs."""

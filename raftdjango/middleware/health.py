@@ -62,6 +62,7 @@ from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.data_dir.known_addresses import clone_reason
 from raftdjango.fileio import unsynced
 from raftdjango.fileio.forks import PerProcess
+from raftdjango.machine.polling import polling
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.maintenance_page import MAINTENANCE_HEADERS, MAINTENANCE_PAGE
 from raftdjango.middleware.shared_result import SharedResult
@@ -263,12 +264,11 @@ def _settled_statuses() -> list[Status] | None:
     one failed check could make the proxy reject all visitors until its next check.
     """
     timeout_s = START_TIMEOUT_S if len(get_settings().nodes) == 1 else 0
-    deadline = time.monotonic() + timeout_s
-    while True:
+    for _ in polling(timeout_s, START_POLL_INTERVAL_S):
         statuses = _local_statuses(_aliases())
-        if statuses is None or _can_read(statuses) or time.monotonic() >= deadline:
-            return statuses
-        time.sleep(START_POLL_INTERVAL_S)
+        if statuses is None or _can_read(statuses):
+            break
+    return statuses
 
 
 def _local_statuses(aliases: list[str]) -> list[Status] | None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import activation, databases, releases
+from raftdjango.machine.polling import polling
 from raftdjango.manual import help_command
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
@@ -38,11 +38,10 @@ def wait_until(
     find_problem: Callable[[], str | None], advice: str, timeout_s: int = RECOVERY_TIMEOUT_S
 ) -> None:
     """Wait until `find_problem()` returns None, or raise `OperationAborted` with the advice."""
-    deadline = time.monotonic() + timeout_s
-    while problem := find_problem():
-        if time.monotonic() > deadline:
-            raise OperationAborted(f"{problem}\n{advice}")
-        time.sleep(POLL_INTERVAL_S)
+    for _ in polling(timeout_s, POLL_INTERVAL_S):
+        if not (problem := find_problem()):
+            return
+    raise OperationAborted(f"{problem}\n{advice}")
 
 
 @dataclass

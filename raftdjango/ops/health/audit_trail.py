@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, group_of
 from raftdjango.data_dir.replica_marker import is_replica
+from raftdjango.machine.polling import polling
 from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
 from raftdjango.node.status.audit_trail.rehearsals import last_completed_rehearsal
-from raftdjango.ops.health.status import polling
 
 if TYPE_CHECKING:
     from raftdjango.node.status.audit_trail.files import Event

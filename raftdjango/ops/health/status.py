@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -15,6 +14,7 @@ from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.exceptions import ReplicationError
+from raftdjango.machine.polling import polling as polling
 from raftdjango.messages.advice import HERE, command, instruction
 from raftdjango.messages.wording import format_duration
 from raftdjango.node.members.versions import mixed_releases_warning
@@ -24,12 +24,9 @@ from raftdjango.ops.health.replicas import replica_problem, with_cluster_status
 from raftdjango.ops.local_node import node_client
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from raftdjango.client.interface import NodeClient
     from raftdjango.wire.status import LoadStatus, Status
 
-POLL_INTERVAL_S = 0.1
 MEMBER_TIMEOUT_S = 2.0
 """Maximum time that a replica waits for a member's status."""
 START_COMMAND = re.compile(
@@ -93,15 +90,6 @@ def _describe_unreachable(error: Exception) -> str:
         reason, has_remedy = failure_reason(error)
         text = with_reason(gettext("The raftnode on this machine did not return a status."), reason)
     return text if has_remedy else f"{text} {start_advice}"
-
-
-def polling(seconds: float, interval_s: float = POLL_INTERVAL_S) -> Iterator[None]:
-    """Yield immediately, and then every `interval_s` seconds until `seconds` have elapsed."""
-    deadline = time.monotonic() + seconds
-    yield
-    while time.monotonic() < deadline:
-        time.sleep(interval_s)
-        yield
 
 
 def is_open(status: Status) -> bool:

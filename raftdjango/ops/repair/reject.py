@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import database_arguments, get_settings, group_of
+from raftdjango.machine.polling import polling
 from raftdjango.messages.advice import instruction
 from raftdjango.node.link.calls import RejectEntry
 from raftdjango.node.link.remote import Caller
@@ -17,7 +18,7 @@ from raftdjango.node.problems import sentence
 from raftdjango.node.raft.stuck.rejection import PROMISE_DURATION_MS, REPORT_AGE_S_MAX
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
-from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
+from raftdjango.ops.health.status import Unreachable, get_status, is_open, wait_for_leader
 from raftdjango.wire.peer_pb2 import StuckEntry
 
 if TYPE_CHECKING:

@@ -9,11 +9,12 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.archive.missing_writes import Records, pass_on
 from raftdjango.conf import backed_up_aliases, get_settings, group_of
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
+from raftdjango.machine.polling import polling
 from raftdjango.messages.advice import command
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
-from raftdjango.ops.health.status import Unreachable, get_status, polling
+from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.timelines.local_cluster import archive_status, cluster_state
 
 if TYPE_CHECKING:

@@ -20,13 +20,14 @@ from raftdjango.entries import (
     TransferLeadership,
     member_id,
 )
+from raftdjango.machine.polling import polling
 from raftdjango.messages.advice import command, instruction
 from raftdjango.node.status.reports import silence_timeout_s
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
 from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
-from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
+from raftdjango.ops.health.status import Unreachable, get_status, is_open, wait_for_leader
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.subcommands.operation import (
     ALL_BY_DEFAULT,

@@ -26,7 +26,6 @@ from raftdjango.hosting.deploy import (
     missing_files,
     preflight,
     restarts,
-    rollout_context,
     source,
     ssh,
 )
@@ -69,6 +68,7 @@ from raftdjango.hosting.deploy.remote import (
 )
 from raftdjango.hosting.deploy.remote.site import Site, ownership_line
 from raftdjango.hosting.raftsite import session
+from raftdjango.machine import polling
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.hosting.deploy.proxy_model import PROXY, SOCKET, STANDBY, Caddy, Network
@@ -986,7 +986,7 @@ class Fleet:
                 "get_page": get_page,
             },
             restarts: {"time": clock},
-            rollout_context: {"time": clock},
+            polling: {"time": clock},
             raftnode: {
                 "time": clock,
                 "_findings": {},

@@ -8,12 +8,13 @@ because renaming needs no free space and does not read any bad sectors.
 from __future__ import annotations
 
 import os
+import shutil
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import remove_database
 from raftdjango.fileio import unsynced
-from raftdjango.fileio.durable import link_or_copy, sync_directory, sync_file
+from raftdjango.fileio.durable import link_or_copy, replacing, sync_directory, sync_file
 from raftdjango.fileio.modes import PRIVATE_MODE, copy_permissions
 
 if TYPE_CHECKING:
@@ -48,6 +49,25 @@ def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
     database = database.resolve()
     destination = _prepare_destination(database, label) if has_data(database) else None
     _move_files(database, destination)
+    return destination
+
+
+def copy_to_quarantine(database: Path, label: str) -> Path:
+    """Copy a closed database and its `-wal` file to quarantine, and return the quarantine path."""
+    destination = _prepare_destination(database, label)
+    partial_path = _add_suffix(database, f".{label}.part")
+    try:
+        # Copy the database last. Without its `-wal` file, it could be mistaken for a complete copy.
+        for suffix in ("-wal", ""):
+            with (
+                replacing(_add_suffix(destination, suffix), partial_path),
+                _add_suffix(database, suffix).open("rb") as file,
+                unsynced.open_file(partial_path, "wb") as copy,
+            ):
+                shutil.copyfileobj(file, copy)
+    except BaseException:
+        remove_database(destination)
+        raise
     return destination
 
 

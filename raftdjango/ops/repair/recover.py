@@ -112,8 +112,11 @@ def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -
     """
     settings = get_settings()
     database = database_path(alias)
-    with suppress(OSError):  # Reading the database reports any lasting error.
-        repair_invalid_wal(database, settings.group_dir(group_of(alias)))
+    try:
+        with suppress(OSError):  # Reading the database reports any lasting error.
+            repair_invalid_wal(database, settings.group_dir(group_of(alias)))
+    except StartupError as error:
+        raise OperationAborted(str(error)) from error
     state, other_members = _read_database(database, settings.node_id, progress)
     log_dir = settings.group_dir(group_of(alias)) / layout.LOG_DIR
     last_term = state.applied_term

@@ -26,6 +26,7 @@ from urllib.parse import urlsplit
 
 from django.db import OperationalError
 
+from raftdjango import __version__
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
 from raftdjango.entries import FORMAT_VERSION
@@ -48,6 +49,17 @@ The first election takes five seconds longer. A killed leader is replaced as qui
 """
 
 _naming_group = threading.Lock()
+
+
+class _ClientOfAnyRelease(SocketClient):
+    """Lets a test watch the nodes of an unsupported release, before it upgrades them offline."""
+
+    def _handshake(self, *args: Any, **kwargs: Any) -> None:
+        try:
+            super()._handshake(*args, **kwargs)
+        except OperationalError as error:
+            if f"raftdjango {__version__} works only with" not in str(error):
+                raise
 
 
 class Cluster:
@@ -354,7 +366,7 @@ class Cluster:
         database = self.directory / name / self.databases[alias]
         # Aliases other than the default are not in this process's `DATABASES`.
         with _naming_group, mock.patch("raftdjango.client.socket.group_of", return_value=alias):
-            return SocketClient(alias, settings=settings, database=database)
+            return _ClientOfAnyRelease(alias, settings=settings, database=database)
 
     def status(self, name: str, alias: str = "default") -> dict[str, Any]:
         """Return what `raftctl status --json` prints on a node, or {} if it does not answer."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+from raftdjango.wire.releases import OLDEST_SUPPORTED
 from tests.support.harness.forked import ROOT
 from tests.support.harness.releases import unpack
 
@@ -17,4 +18,10 @@ def unpack_with_current_tests(release: str, directory: Path) -> Path:
     root = unpack(release, directory)
     shutil.rmtree(root / "tests")
     (root / "tests").symlink_to(ROOT / "tests")
+    # These tests run only the application processes of the release. Today's raftnodes understand
+    # their requests, but would reject their version.
+    package = root / "raftdjango/__init__.py"
+    package.write_text(package.read_text().replace(f'"{release}.0"', f'"{OLDEST_SUPPORTED}.0"'))
+    # The shared cache is for the unchanged sources.
+    (package.parent / "__pycache__").unlink()
     return root

@@ -1,7 +1,6 @@
-"""A program that prints the settings, commands and routes of the importable raftdjango release.
+"""A program that prints the settings, commands, routes and metrics of raftdjango.
 
-Each line describes one feature that a project or a script can rely on. The program must also work
-with earlier releases.
+Each line describes one feature that a project or a script can rely on, if the manual shows it.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ import dataclasses
 import re
 import sys
 from collections.abc import Iterator
-from importlib.util import find_spec
 
 import django
 from django.conf import settings
@@ -26,7 +24,9 @@ Its other commands only extend Django's commands, whose options depend on the Dj
 
 def setting_lines() -> Iterator[str]:
     from raftdjango.conf import Settings
+    from raftdjango.settings.deploy import RULES
 
+    yield from (f"deploy-key {key}" for key in RULES)
     for field in dataclasses.fields(Settings):
         yield f"setting {field.name.upper()}"
         if isinstance(field.default, int | float | str):
@@ -61,8 +61,6 @@ def command_lines() -> Iterator[str]:
 
 
 def console_script_lines() -> Iterator[str]:
-    if not find_spec("raftdjango.cli"):  # Release 0.7 added this package.
-        return
     from raftdjango.cli.catalog import COMMANDS
     from raftdjango.cli.parser import Parser
 
@@ -81,9 +79,18 @@ def route_lines() -> Iterator[str]:
         yield from (f"route {method.upper()} /{path}" for method in methods)
 
 
+def metric_lines() -> Iterator[str]:
+    from raftdjango.api import metrics
+
+    for metric in (*metrics.METRICS, *metrics.DEPRECATED, *metrics.SITE, *metrics.QUEUES):
+        yield f"metric raftdjango_{metric.name}"
+    yield f"metric raftdjango_{metrics.CERTIFICATE.name}"
+
+
 if __name__ == "__main__":
     apps = ["django.contrib.auth", "django.contrib.contenttypes", "rest_framework", "raftdjango"]
     settings.configure(INSTALLED_APPS=apps)
     django.setup()
-    lines = {*setting_lines(), *command_lines(), *console_script_lines(), *route_lines()}
+    sources = (setting_lines, command_lines, console_script_lines, route_lines, metric_lines)
+    lines = {line for source in sources for line in source()}
     sys.stdout.writelines(f"{line}\n" for line in sorted(lines))

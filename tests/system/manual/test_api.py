@@ -1,14 +1,11 @@
-"""Tests that docs/ref/api.md matches the code, and that the released API still exists."""
+"""Tests that docs/ref/api.md matches the code, and that each break has an upgrade step."""
 
 from __future__ import annotations
 
 import ast
 import inspect
 import json
-import os
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,11 +13,20 @@ from typing import Any
 import pytest
 
 from tests import ROOT
+from tests.support.harness import releases
+from tests.system.manual.released import (
+    LISTS,
+    Names,
+    members_of,
+    mentions,
+    names_in,
+    output_of,
+    read_list,
+    read_page,
+    upgrade_steps,
+)
 
 pytestmark = pytest.mark.extended
-
-HERE = Path(__file__).resolve().parent
-SIGNATURE = re.compile(r"(\.?\w+)(\(.*\))?")
 
 PARTLY_PUBLIC = {
     *("ChannelLayer", "HeldLock", "Injection", "QueuedTask", "Retry", "Serializable"),
@@ -33,87 +39,15 @@ FOR_DJANGO = {
 }
 """Members that only Django uses."""
 
-Names = dict[str, str]
-"""Maps each "name" and "Class.member" of a module to its signature, or to "" if it has none."""
-
-
-def parse(spellings: list[str]) -> Names:
-    """Read names such as `Class(a, b=1)`, each followed by its `.attribute` and `.method(c)`."""
-    names = {}
-    owner = ""
-    for spelling in spellings:
-        match = SIGNATURE.fullmatch(spelling)
-        assert match, spelling
-        name, signature = match.groups(default="")
-        if name.startswith("."):
-            name = owner + name
-        else:
-            owner = name
-        names[name] = signature
-    return names
-
-
-def members_of(owner: str, names: Names) -> Names:
-    prefix = f"{owner}."
-    return {name.removeprefix(prefix): names[name] for name in names if name.startswith(prefix)}
-
-
-def read_page() -> dict[str, Names]:
-    """Return each module's documented names and their members.
-
-    The page's tables list the names in the first column, and the members in the second.
-    """
-    parts = re.split(r"^## `(.+)`$", (ROOT / "docs/ref/api.md").read_text(), flags=re.MULTILINE)
-    modules = {}
-    for module, text in zip(parts[1::2], parts[2::2], strict=True):
-        spellings: list[str] = []
-        for first, second in re.findall(r"^\|(.*?)\| (.+) \|$", text, re.MULTILINE):
-            spellings += re.findall(r"`([^`]+)`", first)
-            spellings += [
-                spelling for spelling in re.findall(r"`([^`]+)`", second) if spelling[0] == "."
-            ]
-            if protocol := re.match(r"(?:Implements|Extends) `(\w+)`", second):
-                inherited = members_of(protocol[1], parse(spellings))
-                spellings += [f".{name}{signature}" for name, signature in inherited.items()]
-        modules[module] = parse(spellings)
-    return modules
-
-
-def without_comments(file: str) -> str:
-    return re.sub(r"^#.*\n", "", (HERE / file).read_text(), flags=re.MULTILINE)
-
-
-def read_released() -> list[tuple[str, Names]]:
-    """Return pairs of a module and its released names.
-
-    A module appears once for each release that added names to it.
-    """
-    parts = re.split(r"^\[(.+)\]\n", without_comments("released_api.txt"), flags=re.MULTILINE)
-    return [
-        (module, parse(re.split(r"\n\s*| (?=\.)", text.strip())))
-        for module, text in zip(parts[1::2], parts[2::2], strict=True)
-    ]
-
-
-PAGE = read_page()
-RELEASED = read_released()
-
-
-def output_of(program: str, *arguments: str) -> str:
-    result = subprocess.run(
-        [sys.executable, HERE / program, *arguments],
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        text=True,
-    )
-    assert result.returncode == 0, result.stderr
-    return result.stdout
+PAGE = read_page(ROOT)
+STEPS = upgrade_steps((ROOT / "CHANGELOG.md").read_text())
+NEEDS_A_STEP = 'Keep these, or name them in backticks under "To upgrade" in the changelog.'
 
 
 @pytest.fixture(scope="module")
 def code() -> dict[str, dict[str, Any]]:
     """The output of describe.py for each name in the `__all__` of each public module."""
-    return json.loads(output_of("describe.py", *PAGE))
+    return json.loads(output_of(ROOT, "describe.py", *PAGE))
 
 
 def flattened(module: dict[str, Any]) -> Names:
@@ -196,25 +130,79 @@ def test_incompatible_signatures_are_recognised(new: str, broken: list[str]) -> 
     assert list(incompatibilities("(a, b=1, *, c=2)", new)) == broken
 
 
-@pytest.mark.parametrize(("module", "names"), RELEASED, ids=[module for module, _ in RELEASED])
-def test_released_code_still_runs(module: str, names: Names, code: dict[str, Any]) -> None:
+def broken_names(line: str, code: dict[str, Any]) -> list[str]:
+    """Return the module, the name or the arguments of a released line that no longer work."""
+    module, spelling = line.split(" ", 1)
+    name, parenthesis, arguments = spelling.partition("(")
+    if module not in code:
+        return [module]
+    owner, _, member = name.partition(".")
+    if owner not in code[module]:
+        return [owner]
     actual = flattened(code[module])
-    for name, signature in names.items():
-        assert name in actual
-        if signature:
-            assert actual[name], f"{name} was callable"
-            assert list(incompatibilities(signature, actual[name])) == [], name
+    if name not in actual or (arguments and not actual[name]):
+        return [member or owner]
+    return list(incompatibilities(parenthesis + arguments, actual[name])) if arguments else []
 
 
-def test_released_settings_commands_and_routes_still_exist() -> None:
-    released = set(without_comments("released_interface.txt").splitlines())
-    now = set(output_of("describe_interface.py").splitlines())
-    # This default let API clients lose updates, so it was a wrong result that has been corrected.
-    corrected = {"setting DEFAULT_CONSISTENCY defaults to 'local'"}
-    assert {line for line in released - now if not line.endswith(" is required")} == corrected
+def test_released_code_still_runs_or_has_an_upgrade_step(code: dict[str, Any]) -> None:
+    broken = {name for line in read_list("released_api.txt") for name in broken_names(line, code)}
+    assert {name for name in broken if not mentions(STEPS, name)} == set(), NEEDS_A_STEP
+
+
+def changed_names(released: set[str], now: set[str]) -> set[str]:
+    """Return the name of each setting, command, option, route or metric that has changed."""
     # An argument may become optional, but a released command must not gain a required argument.
-    required = [line for line in now - released if line.endswith(" is required")]
-    assert [line for line in required if line.rsplit(" ", 3)[0] in released] == []
+    lines = {line for line in released - now if not line.endswith(" is required")}
+    for line in now - released:
+        if line.endswith(" is required") and f"command {names_in(line)[1]}" in released:
+            lines.add(line)
+    remaining = {name for line in now for name in names_in(line)[:2]}
+    # A step for a whole command covers its options.
+    return {
+        next((name for name in names if name not in remaining), names[-1])
+        for names in map(names_in, lines)
+    }
+
+
+def test_released_interface_still_exists_or_has_an_upgrade_step() -> None:
+    released = set(read_list("released_interface.txt"))
+    changed = changed_names(released, set(output_of(ROOT, "describe_interface.py").splitlines()))
+    assert {name for name in changed if not mentions(STEPS, name)} == set(), NEEDS_A_STEP
+
+
+@pytest.mark.parametrize(
+    ("removed", "added", "names"),
+    [
+        ("setting A", "", {"A"}),
+        ("setting A defaults to 1", "setting A defaults to 2", {"A"}),
+        ("command tool", "", {"tool"}),
+        ("command tool run", "", {"tool run"}),
+        ("command tool run --fast", "", {"--fast"}),
+        ("command tool run ARGUMENT1 is required", "", set()),
+        ("no line", "command tool run --slow is required", {"--slow"}),
+        ("no line", "command tool walk ARGUMENT1 is required", set()),
+    ],
+)
+def test_changes_are_recognized(removed: str, added: str, names: set[str]) -> None:
+    released = {
+        *("setting A", "setting A defaults to 1", "command tool", "command tool run"),
+        *("command tool run --fast", "command tool run ARGUMENT1 is required"),
+    }
+    now = {line for line in [*released, added] if line and not line.startswith(removed)}
+    assert changed_names(released, now) == names
+
+
+def test_only_the_newest_upgrade_steps_count() -> None:
+    section = "## {0}\n\n`a{0}`\n\n**To upgrade**\n\nb `c{0}`\n\n**Other changes**\n\n`d{0}`\n"
+    assert upgrade_steps(f"# Changelog\n\n{section.format(2)}{section.format(1)}") == "c2"
+
+
+@pytest.mark.needs("git")
+def test_the_lists_hold_what_the_last_manual_shows(tmp_path: Path) -> None:
+    root = releases.unpack(list(releases.COMMITS)[-1], tmp_path)
+    for file, find_lines in LISTS.items():
+        assert set(find_lines(root)) - set(read_list(file)) == set(), file
 
 
 def test_the_manual_imports_only_public_names() -> None:

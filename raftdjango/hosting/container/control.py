@@ -25,9 +25,9 @@ from raftdjango.hosting.container import wakeups
 from raftdjango.hosting.container.process_one import STOP_SIGNALS
 from raftdjango.hosting.container.supervisor import Service, Supervisor, log
 from raftdjango.hosting.container.verdict import MARKER_OPTION, RUN, STOPPED_OPTION
+from raftdjango.machine.polling import polling
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.container import Phase, State, run_directory
-from raftdjango.ops.health.status import polling
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

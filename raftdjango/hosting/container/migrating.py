@@ -38,6 +38,7 @@ from raftdjango.hosting.cutover import records as cutover_records
 from raftdjango.hosting.deploy.gap_text import describe_gaps
 from raftdjango.hosting.deploy.plan_text import describe_steps, warn_about_change_tasks
 from raftdjango.hosting.deploy.remote.cutover_command import Fit
+from raftdjango.machine.polling import polling
 from raftdjango.management.migration_lease import migration_lock
 from raftdjango.messages.advice import CONTAINER
 from raftdjango.migration_analysis import pending
@@ -47,7 +48,7 @@ from raftdjango.migration_analysis.reports import abbreviate, to_set
 from raftdjango.migration_analysis.schema import managed_tables, tables_of
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import release_fit
-from raftdjango.ops.health.status import Unreachable, get_status, polling
+from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.restore.site_sources import format_backup_undo
 from raftdjango.settings.deploy import deploy_settings
 

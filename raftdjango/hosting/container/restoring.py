@@ -15,6 +15,7 @@ from raftdjango.hosting.container.machine import Machine
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.raftsite import secret_key
 from raftdjango.hosting.raftsite.import_files import find_files, read_from_all
+from raftdjango.machine.polling import polling
 from raftdjango.machine.wall_clock import wall_time
 from raftdjango.messages.advice import OWN_TOOLS, SERVER, is_deployed_machine
 from raftdjango.ops import archive_claim
@@ -22,7 +23,6 @@ from raftdjango.ops.arguments import REPLACE, Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.container import Phase, State
-from raftdjango.ops.health.status import polling
 from raftdjango.ops.inert import enabled_schedules
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.restore.options import selects_rows

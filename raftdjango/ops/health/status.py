@@ -14,7 +14,7 @@ from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.exceptions import ReplicationError
-from raftdjango.machine.polling import polling as polling
+from raftdjango.machine.polling import polling
 from raftdjango.messages.advice import HERE, command, instruction
 from raftdjango.messages.wording import format_duration
 from raftdjango.node.members.versions import mixed_releases_warning

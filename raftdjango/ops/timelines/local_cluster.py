@@ -29,8 +29,9 @@ from raftdjango.exceptions import ReplicationError
 from raftdjango.fileio.locations import open_location
 from raftdjango.fileio.socket_paths import socket_address
 from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.machine.polling import polling
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.status import Unreachable, get_status, polling, wait_until_open
+from raftdjango.ops.health.status import Unreachable, get_status, wait_until_open
 from raftdjango.ops.local_node import node_client
 
 if TYPE_CHECKING:

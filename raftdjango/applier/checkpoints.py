@@ -14,7 +14,7 @@ from __future__ import annotations
 import sqlite3
 import threading
 from contextlib import closing, contextmanager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import quote
 
 from raftdjango.applier.database import remove_database
@@ -32,6 +32,14 @@ LONG_MIGRATION_THRESHOLD_S = 0.5
 
 This prevents the checkpoint from delaying writers any further.
 """
+
+
+class CheckpointProgress(NamedTuple):
+    """How far a checkpoint got. It cannot copy frames that are newer than the oldest snapshot."""
+
+    is_busy: bool
+    frames: int
+    copied_frames: int
 
 
 class Checkpoints:
@@ -87,16 +95,22 @@ class Checkpoints:
             with suppress(sqlite3.Error):
                 checkpoint(self._connection, "PASSIVE")
 
-    def truncate(self) -> None:
-        """Truncate the write-ahead log, unless another thread or process is still using it."""
+    def truncate(self) -> CheckpointProgress | None:
+        """Truncate the write-ahead log, unless another thread or process is still using it.
+
+        Return how much of the log could be copied, or None if no checkpoint was possible.
+        """
         if self._is_running:
-            return
+            return None
         # Use the applier's own connection, because a truncation from any other connection would
         # look like a write by another program. Copy the pages with PASSIVE first, because the other
         # modes would hold SQLite's write lock while copying and block the application processes.
         with suppress(sqlite3.Error):
-            checkpoint(self._connection, "PASSIVE")
-            empty_wal(self._connection)
+            progress = checkpoint(self._connection, "PASSIVE")
+            if progress.copied_frames == progress.frames:
+                empty_wal(self._connection)
+            return None if progress.is_busy else progress
+        return None
 
     def wait(self) -> None:
         """Wait for the background checkpoint to finish, if one is running."""
@@ -104,8 +118,8 @@ class Checkpoints:
             self._thread.join()
 
 
-def checkpoint(connection: sqlite3.Connection, mode: str) -> bool:
-    """Run a checkpoint of a database that other processes may use. Return False if it was busy.
+def checkpoint(connection: sqlite3.Connection, mode: str) -> CheckpointProgress:
+    """Run a checkpoint of a database that other processes may use.
 
     A snapshot that includes pages from the log prevents a restart of the log. If all pages have
     already been copied, the snapshot prevents any write to the database file instead.
@@ -114,14 +128,14 @@ def checkpoint(connection: sqlite3.Connection, mode: str) -> bool:
     with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as reader:
         reader.execute("BEGIN")
         reader.execute("PRAGMA schema_version").fetchall()
-        [(is_busy, _, _)] = connection.execute(f"PRAGMA main.wal_checkpoint({mode})").fetchall()
-    return not is_busy
+        [row] = connection.execute(f"PRAGMA main.wal_checkpoint({mode})").fetchall()
+    return CheckpointProgress(*row)
 
 
 def empty_wal(connection: sqlite3.Connection) -> bool:
     """Copy and truncate the write-ahead log. Return False if another connection prevents that."""
     # A snapshot allows the truncation only if all pages were copied before the snapshot began.
-    return checkpoint(connection, "FULL") and checkpoint(connection, "TRUNCATE")
+    return not any(checkpoint(connection, mode).is_busy for mode in ("FULL", "TRUNCATE"))
 
 
 def start_checkpoint(

@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
     from pathlib import Path
 
+    from raftdjango.applier.checkpoints import CheckpointProgress
     from raftdjango.applier.log_entries import Applied, LogEntry
     from raftdjango.entries import Body, Command, WriteSet
 
@@ -308,9 +309,9 @@ class Applier:
         """Wait for any background checkpoint to finish and close its database connection."""
         self._checkpoints.wait()
 
-    def truncate_wal(self) -> None:
+    def truncate_wal(self) -> CheckpointProgress | None:
         """Truncate SQLite's write-ahead log, unless a checkpoint or another process is using it."""
-        self._checkpoints.truncate()
+        return self._checkpoints.truncate()
 
     @property
     def _may_have_committed(self) -> bool:

@@ -29,8 +29,13 @@ def current() -> str:
         return f"task {task.name}"
     caller = current_caller.get()
     if caller is None:
-        return f"program {program()}"
+        return unnamed()
     return caller if isinstance(caller, str) else _view_name(caller)
+
+
+def unnamed() -> str:
+    """Return the name of code that runs outside any view, task or command."""
+    return f"program {program()}"
 
 
 def program() -> str:

@@ -127,6 +127,8 @@ BOOT_MARKER = "boot"
 SYNC_FAILED = "sync-failed"
 # Exists once release 0.9 or later has emptied SQLite's log. See node/database/invalid_wal.py.
 WAL_EMPTIED = "wal-emptied"
+# Exists while the raftnode waits for readers to end. See data_dir/drain_request.py.
+DRAIN_REQUEST = "drain-readers"
 # Stores the software versions that built the indexes. See node/database/stale_indexes.py.
 INDEX_VERSIONS = "indexes-built-with.json"
 # Requests an integrity check of the database. See data_dir/corruption_report.py.

@@ -10,6 +10,7 @@ import errno
 import os
 import shutil
 import sqlite3
+from contextlib import suppress
 from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
@@ -25,6 +26,12 @@ TEST_WRITE_BYTES = 1 << 20
 DATABASE_COPIES = 5
 """A restore from the archive needs the most space, even if it restores only a few rows."""
 MARGIN_BYTES = 128 << 20
+RECOVERY_RESERVE_BYTES = 64 << 20
+RECOVERY_RESERVE_FRACTION_MAX = 0.125
+LOG_FRACTION_MAX = 0.25
+"""The share of the free space that a log may take before the node shrinks it."""
+LOG_BYTES_MIN = 8 << 20
+"""A log may always have this size. Without any readers, SQLite's log reaches about half of it."""
 
 
 def bytes_to_keep_free(database_bytes: int) -> int:
@@ -32,16 +39,21 @@ def bytes_to_keep_free(database_bytes: int) -> int:
     return DATABASE_COPIES * database_bytes + MARGIN_BYTES
 
 
-def bytes_needed_to_resume(command_bytes_max: int) -> int:
-    """Return the free space that a node needs in order to resume after its disk was full.
+def recovery_reserve_bytes(capacity: int) -> int:
+    """Return the free space at which a node stops applying entries, on a disk of this size.
 
-    There must be room for the next log segment, and for writing the largest possible entry to both
-    the log and the database.
+    This is half of the space that other files leave to the databases (see `temporary.py`).
     """
-    # Application processes import this module, and must not import raftcore.
-    from raftcore.storage.wal import SEGMENT_BYTES
+    return min(RECOVERY_RESERVE_BYTES, int(capacity * RECOVERY_RESERVE_FRACTION_MAX))
 
-    return SEGMENT_BYTES + 2 * command_bytes_max
+
+def allowed_log_bytes(directory: Path, limit_bytes: int) -> int:
+    """Return how large a log may grow: `limit_bytes`, or less on a small or nearly full disk."""
+    with suppress(OSError):
+        disk = shutil.disk_usage(directory)
+        if disk.total:  # Some network and in-memory file systems report a capacity of zero.
+            return min(limit_bytes, max(int(disk.free * LOG_FRACTION_MAX), LOG_BYTES_MIN))
+    return limit_bytes
 
 
 def bytes_needed_to_replace(database: Path, size: int) -> int:

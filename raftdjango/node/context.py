@@ -15,7 +15,7 @@ import asyncio
 import logging
 import os
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.removals import Removals
@@ -41,6 +41,13 @@ OUTAGE_ELECTION_TIMEOUTS = 4
 """Minimum time that a write waits for a leader, as a multiple of the election timeout."""
 
 
+class SpaceRetry(NamedTuple):
+    """The state in which a group was reopened after a full disk."""
+
+    applied_index: int
+    free_bytes: int
+
+
 class Process:
     """The state that all groups of a raftnode share."""
 
@@ -60,6 +67,8 @@ class Process:
         self.removals = Removals(exit_with=self.fail)
         self.database_files: dict[str, DatabaseFiles] = {}
         """The files of each group that has been opened, by group name."""
+        self.space_retries: dict[str, SpaceRetry] = {}
+        """The latest attempt of each group to resume after a full disk, by group name."""
         self.serving_machines: dict[str, Callable[[], set[str] | None]] = {}
         """Maps each group name to a callback, on members only. The callback returns the other
         machines that are serving the group, or None if the cluster has not formed yet."""
@@ -93,6 +102,8 @@ class Context:
         self.directory = self.settings.group_dir(name)
         self.directories = self.settings.data_dir, database.resolve().parent
         """The directories that the group writes to."""
+        self.database_bytes = 0
+        """The size of the database file after a complete checkpoint, as the applier last saw it."""
         self.problems = Problems(self.machine, name)
         self.tasks = Tasks()
         """The tasks that run until the database is closed."""

@@ -187,7 +187,7 @@ class Group:
         state.applied_index = batch.last_index
         state.applied_term = batch.last_term
         state.opened.watermarks.record_applied_index(batch.last_index)
-        self.database.syncer.request()
+        self.database.on_commit()
         self._reapplying.on_applied()
         if self._feed is not None:
             self._feed.on_applied(batch)

@@ -191,7 +191,7 @@ class LifeCycle(ABC, Generic[SnapshotT]):
         """Replace the database with the downloaded snapshot. This runs in a thread."""
 
     @abstractmethod
-    def _on_failure(self, error: Exception) -> Awaitable[None]:
+    def _on_failure(self, error: Exception) -> Awaitable[object]:
         """Return an awaitable that delays the next attempt to open the database.
 
         Re-raise the error if another attempt would not help.

@@ -50,7 +50,7 @@ from raftdjango.node.members.successor import Successor
 from raftdjango.node.problems import describe_not_ready, join_sentences, with_reason
 from raftdjango.node.process import Node
 from raftdjango.node.raft import watermarks
-from raftdjango.node.raft.faults import describe_full_disk, wait_for_space
+from raftdjango.node.raft.full_disk import describe_full_disk, wait_for_space
 from raftdjango.node.raft.leadership_transfer import balance_leaders
 from raftdjango.node.raft.opening import open_group
 from raftdjango.node.raft.state import GroupState
@@ -349,7 +349,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         self._must_resync = False
         self._retry_index_min = 0
 
-    def _on_failure(self, error: Exception) -> Awaitable[None]:
+    def _on_failure(self, error: Exception) -> Awaitable[object]:
         context = self.context
         full_directories = [path for path in context.directories if is_full(error, path)]
         if not full_directories:

@@ -33,6 +33,7 @@ def yield_lock(using: str | None = None) -> None:
         if replication and connection.connection and using in (None, connection.alias):
             with connection.wrap_database_errors:
                 replication.transaction.yields.on_request()
+                replication.transaction.offer_snapshot()
 
 
 def yield_before_waiting() -> list[Any]:

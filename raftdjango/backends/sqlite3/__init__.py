@@ -34,6 +34,7 @@ lookups.py            confirms under the write lock that `get_or_create()` still
 row_locks.py          `select_for_update()`
 row_requests.py       splits large requests for row locks, and explains why a request failed
 row_lease.py          the thread that renews row locks, and reports their loss
+long_readers.py       ends or delays long snapshots while the raftnode waits to empty SQLite's log
 consistent_reads.py   delays reads until the local file is recent enough
 read_waits.py         delays a read until it sees the writes that came before its code
 

@@ -234,6 +234,8 @@ class ReplicatedDatabaseWrapperMixin:
             for pragma in self._init_pragmas():
                 connection.execute(pragma)
         cursor: ChunkedCursor = connection.cursor(factory=ChunkedCursor)
+        cursor.alias = self.replication.django.alias
+        cursor.database = self.replication.django.path
         cursor.pool = self._iterator_pool
         cursor.pool.in_use.add(cursor)
         return cursor

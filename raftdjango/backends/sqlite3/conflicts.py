@@ -59,6 +59,12 @@ MISSED_ROW_LOCK_ADVICE = (
     "yield_lock() found that another transaction had locked this transaction's rows. If many "
     "transactions queue for the same rows, increase COMMIT_TIMEOUT_S, which limits that wait."
 )
+RELEASED_SNAPSHOT_ADVICE = (
+    "This transaction had called yield_lock() or locked rows, so it released its snapshot when "
+    "SQLite's -wal file grew too large. Read the rows that others may change with "
+    "select_for_update(), or before the transaction. A transaction that only reads needs neither "
+    'call, and keeps its snapshot inside raftdjango.transaction.transaction_mode("DEFERRED").'
+)
 ADVICE_BY_YIELD = {
     VoluntaryYield.REQUESTED: (
         "This transaction called yield_lock(). To keep other transactions from changing the rows "
@@ -91,6 +97,8 @@ def add_advice(conflict: TransactionConflict, state: TransactionState, log_index
 
 
 def _advice(state: TransactionState) -> str:
+    if state.has_released_snapshot and not state.history.has_writes:
+        return RELEASED_SNAPSHOT_ADVICE
     if state.had_outage:
         return OUTAGE_ADVICE
     if state.voluntary_yield is not None:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from django.db import OperationalError
 
-from raftdjango.backends.sqlite3 import conflicts, size_checks
+from raftdjango.backends.sqlite3 import conflicts, long_readers, size_checks
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.capture.packing import Packer, PackingFailed
 from raftdjango.backends.sqlite3.cursor import BlindResult
@@ -264,10 +264,10 @@ class Executor:
 
         With `KEEP_LOCK`, only an outage lets the transaction continue, as in the IMMEDIATE mode.
         """
+        # The grant waits for the applier, which may be waiting for this snapshot to end.
+        self.close_local()
         try:
-            if self.lock.acquire(self.state.mode, optional=optional):
-                self.close_local()
-            else:
+            if not self.lock.acquire(self.state.mode, optional=optional):
                 self.state.record_outage()
         except ClusterUnavailable as error:
             if not optional or self.state.mode.keeps_lock:
@@ -347,6 +347,7 @@ class Executor:
                 raise _row_locked_error(unavailable_rows[0])
             if wait_policy is WaitPolicy.WAIT:
                 self.yield_lock()
+                self.close_local()  # The statement will run again, so its snapshot is useless.
                 lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True, is_required=is_required)
                 return None
         if log_index and not is_writing and log_index > self.local.snapshot().index:
@@ -358,8 +359,26 @@ class Executor:
 
     def close_local(self) -> None:
         """Roll back the local transaction. A later replay can restore the transaction's state."""
+        self._record_slow_reader()
         self.state.suspend()
         self.local.close()
+
+    @property
+    def can_release_snapshot(self) -> bool:
+        """Whether the transaction expects a replay anyway, and needs no snapshot until then."""
+        state = self.state
+        expects_replay = state.has_called_yield_lock or bool(self.lock.locked_rows)
+        return expects_replay and state.history.is_complete and not state.history.has_writes
+
+    def _record_slow_reader(self) -> None:
+        """Note how long a snapshot has lasted while other transactions could commit."""
+        local = self.local
+        if local.state is not LocalState.READING or self.lock.hold is not None:
+            return
+        duration_s = time.monotonic() - local.began_at
+        is_slow = duration_s > long_readers.SLOW_READER_S and self.state.history.count
+        if is_slow and not self.can_release_snapshot:
+            long_readers.record_slow_reader(self.lock.alias, duration_s)
 
     def catch_up(self, *, writes: bool) -> None:
         """Open a new local transaction, and replay the statements executed so far.
@@ -455,6 +474,7 @@ class Executor:
     def roll_back_and_unlock(self) -> None:
         """Roll back locally and release all locks. The transaction must be ending or aborted."""
         try:
+            self._record_slow_reader()
             self.local.close()
         finally:
             self.lock.release_all()

@@ -5,21 +5,28 @@ partially read SELECT keeps its connection on an old snapshot. Inside a transact
 come from that transaction, so the cursor reads all of them and spills them to a temporary file. The
 same approach is used if the application has registered functions or collations, because a separate
 connection would not have them.
+
+A streaming iterator may keep its snapshot for hours, for example while its loop saves each row. If
+SQLite's write-ahead log grows too large in the meantime, `long_readers.py` makes the iterator spill
+its remaining rows too. The application receives the same rows either way.
 """
 
 from __future__ import annotations
 
 import sqlite3
+from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
+from raftdjango.backends.sqlite3 import long_readers
 from raftdjango.backends.sqlite3.parameters import SpillBuffer
 from raftdjango.backends.sqlite3.reuse import ProxyCursor
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from typing import Self
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
@@ -27,6 +34,8 @@ if TYPE_CHECKING:
 
 IDLE_CONNECTIONS_MAX = 2
 """Maximum number of idle connections in an `IteratorConnectionPool`."""
+SPILL_FACTOR = 4
+"""An iterator spills at most this multiple of the size of the log that it keeps from shrinking."""
 
 
 class IteratorConnectionPool:
@@ -52,6 +61,16 @@ class ChunkedCursor(SQLiteCursorWrapper):
     pool: IteratorConnectionPool | None = None
     closes_connection = False
     """Whether `close()` closes the connection instead of returning it to the pool."""
+    alias: str
+    database: str
+    """The path of the database file. The database wrapper sets this attribute and `alias`."""
+    _chunk_size = 0
+    """The size of the application's chunks, or 0 if no further rows can be spilled."""
+    _spill: SpillBuffer | None = None
+    _spilled_rows: Iterator[Any] = iter(())
+    _spilled_bytes = 0
+    _spill_error: Exception | None = None
+    """The error that the query has raised after the spilled rows."""
 
     def execute(self, query: str, params: Any = None) -> Self:
         return self._execute_guarded(super().execute, query, params)
@@ -62,6 +81,7 @@ class ChunkedCursor(SQLiteCursorWrapper):
     def _execute_guarded(self, execute: Callable[[str, Any], Any], query: str, params: Any) -> Self:
         guard: Any = self.connection.guard
         guard.reset()
+        self._forget_result()
         try:
             execute(query, params)
         except sqlite3.Error as error:
@@ -70,8 +90,70 @@ class ChunkedCursor(SQLiteCursorWrapper):
             raise
         return self
 
+    def fetchmany(self, size: int | None = None) -> list[Any]:
+        size = self.arraysize if size is None else size
+        with self.connection.lock:
+            if self._spill is not None:
+                return list(islice(self, size))
+            rows = super().fetchmany(size)
+            # Most results fit in their first chunk, and SQLite then ends the snapshot itself.
+            if len(rows) == size and not self._chunk_size:
+                self._chunk_size = size
+                long_readers.watch(self, self.alias)
+            return rows
+
+    def fetchone(self) -> Any:
+        return next(self, None)
+
+    def fetchall(self) -> list[Any]:
+        return list(self)
+
+    def __next__(self) -> Any:
+        with self.connection.lock:
+            if (row := next(self._spilled_rows, None)) is not None:
+                return row
+            self._spill = None
+            if error := self._spill_error:
+                self._spill_error = None
+                raise error
+            return super().__next__()
+
+    def release_snapshot(self) -> None:
+        """Move the remaining rows to a temporary file. Any thread may call this."""
+        bytes_max = SPILL_FACTOR * Path(f"{Path(self.database).resolve()}-wal").stat().st_size
+        while self._chunk_size and self._spilled_bytes < bytes_max:
+            with long_readers.releasing, self.connection.lock:
+                if self._chunk_size:  # The application may have closed the cursor in the meantime.
+                    self._spill_chunk()
+
+    def _spill_chunk(self) -> None:
+        if self._spill is None:
+            self._spill = SpillBuffer([])
+            self._spilled_rows = iter(self._spill)
+        try:
+            rows = super().fetchmany(self._chunk_size)
+        except Exception as error:
+            self._spill_error = error
+            rows = []
+        size = self._spill.extend(rows)
+        self._spilled_bytes += size
+        # Without room on the disk, the remaining rows would fill the memory.
+        if not rows or not size:
+            self._chunk_size = 0
+            long_readers.unwatch(self)
+
+    def _forget_result(self) -> None:
+        with self.connection.lock:
+            long_readers.unwatch(self)
+            self._chunk_size = 0
+            self._spill = None
+            self._spilled_rows = iter(())
+            self._spilled_bytes = 0
+            self._spill_error = None
+
     def close(self) -> None:
         """Close the cursor, and return its connection to the pool."""
+        self._forget_result()
         super().close()
         pool = self.pool
         self.pool = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 import threading
+import time
 from contextlib import contextmanager, suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -69,6 +70,8 @@ class LocalTransaction:
         self.timeout_s = self._busy_timeout_ms() / 1000
         """The database's `OPTIONS["timeout"]` setting."""
         self.state = LocalState.IDLE
+        self.began_at = 0.0
+        """The monotonic time at which the latest read transaction began."""
         self.is_migrating = False
         self._interrupt_lock = threading.Lock()
         self._is_running = False
@@ -121,6 +124,7 @@ class LocalTransaction:
     def begin_read(self) -> None:
         """Begin a read transaction. SQLite takes the snapshot at the first read."""
         self.connection.unguarded("BEGIN")
+        self.began_at = time.monotonic()
         self.state = LocalState.READING
         self.guard.transaction_open = True
 

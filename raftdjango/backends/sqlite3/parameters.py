@@ -93,8 +93,11 @@ class SpillBuffer:
         self._batches: list[list[Any] | range] = [first_batch]
         """For each batch, either its items or its byte range in the file."""
 
-    def extend(self, batch: list[Any]) -> None:
-        """Append items, keeping them in memory if they cannot be pickled or written to disk."""
+    def extend(self, batch: list[Any]) -> int:
+        """Append items, and return their size in the file.
+
+        If they cannot be pickled or written to disk, keep them in memory and return 0.
+        """
         try:
             data = pickle.dumps(batch)
             if self._file is None:
@@ -106,6 +109,7 @@ class SpillBuffer:
         except (OSError, pickle.PicklingError, TypeError, AttributeError):
             is_stored = False
         self._batches.append(range(start, start + len(data)) if is_stored else batch)
+        return len(data) if is_stored else 0
 
     def __iter__(self) -> Iterator[Any]:
         for batch in self._batches:

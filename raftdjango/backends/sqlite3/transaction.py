@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from django.db import OperationalError
 
-from raftdjango.backends.sqlite3 import conflicts, modes, size_checks, unsupported
+from raftdjango.backends.sqlite3 import conflicts, long_readers, modes, size_checks, unsupported
 from raftdjango.backends.sqlite3.capture.written_tables import tables_of_current_caller
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.transaction_state import AutocommitWrite, Phase, exclusive
@@ -51,6 +51,9 @@ if TYPE_CHECKING:
     from raftdjango.entries import LockedRow
 
 R = TypeVar("R")
+
+SNAPSHOT_AGE_FACTOR = 4
+"""A snapshot is released only if it is this many times older than its replay would take."""
 
 
 class Transaction:
@@ -91,6 +94,7 @@ class Transaction:
         """Begin a transaction in the given mode, unless the application has overridden the mode."""
         if self.is_open:
             self.roll_back()
+        long_readers.wait_for_drain(self.lock.alias)
         self.consistency.before_transaction()
         state = self.state
         mode = self.django.next_mode(mode_name)
@@ -314,6 +318,7 @@ class Transaction:
             self.executor.roll_back_and_unlock()
         self.state.finish()
         self.router.forget()
+        long_readers.unwatch(self)
 
     def forget(self, *, in_child: bool = False) -> None:
         """Reset the transaction's state without executing any SQL.
@@ -328,6 +333,7 @@ class Transaction:
             self.local.state = LocalState.IDLE
             self.lock.forget()
         self.router.forget()
+        long_readers.unwatch(self)
 
     # -- Yielding the write lock ------------------------------------------------------------------
 
@@ -362,6 +368,36 @@ class Transaction:
             finally:
                 self.state.mutex.release()
 
+    # -- Releasing the snapshot -------------------------------------------------------------------
+
+    def offer_snapshot(self) -> None:
+        """Let `long_readers.py` release the snapshot, if the transaction can do without it."""
+        if self.needs_locks and self.executor.can_release_snapshot:
+            long_readers.watch(self, self.lock.alias)
+
+    def release_snapshot(self) -> None:
+        """End the local transaction, so that the next statement replays. Any thread may call it."""
+        state = self.state
+        with long_readers.releasing:
+            if not state.mutex.acquire(timeout=long_readers.POLL_INTERVAL_S):
+                return
+            try:
+                if self._should_release_snapshot():
+                    state.record_released_snapshot()
+                    self.executor.close_local()
+            finally:
+                state.mutex.release()
+
+    def _should_release_snapshot(self) -> bool:
+        state = self.state
+        return (
+            state.phase is Phase.ACTIVE
+            and self.local.state is LocalState.READING
+            and self.lock.hold is None
+            and self.executor.can_release_snapshot
+            and time.monotonic() - self.local.began_at >= SNAPSHOT_AGE_FACTOR * state.statements_s
+        )
+
     # -- Methods for the SQL compilers and named locks --------------------------------------------
 
     @exclusive
@@ -390,6 +426,7 @@ class Transaction:
         try:
             if not self.state.is_suspended:
                 unavailable_rows = self.executor.lock_rows(list(rows), wait_policy)
+                self.offer_snapshot()
         finally:
             all_locked = unavailable_rows is not None and not unavailable_rows
             if not all_locked:

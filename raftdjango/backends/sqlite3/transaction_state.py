@@ -20,7 +20,8 @@ Two kinds of code can interrupt the connection's thread:
 
 * **The watchdog thread** may make the transaction yield, but only while it holds `mutex`. It never
   waits for the mutex and never changes the phase. The connection's thread holds the mutex in every
-  method that is decorated with `exclusive`.
+  method that is decorated with `exclusive`. The thread in `long_readers.py` also needs the mutex in
+  order to release a snapshot.
 * **A signal handler** runs on the connection's thread, so the mutex does not stop it. The handler
   may raise an exception anywhere, so each transition assigns the phase last. It may also use the
   connection, so `rejects_writes` protects the steps that cannot be reentered.
@@ -121,6 +122,9 @@ class TransactionState:
         """Whether the transaction ran without the lock because of a leader or raftnode outage."""
         self.voluntary_yield: VoluntaryYield | None = None
         """Set from a voluntary yield until the end of the next replay."""
+        self.has_called_yield_lock = False
+        self.has_released_snapshot = False
+        """Whether the transaction has given up a snapshot so that SQLite could empty its log."""
         self.missed_row_lock = False
         """Whether `yield_lock()` has found one of the transaction's rows locked by another."""
         self.may_have_side_effects = False
@@ -271,6 +275,14 @@ class TransactionState:
     def record_voluntary_yield(self, reason: VoluntaryYield) -> None:
         """Record that the transaction has released the write lock of its own accord."""
         self.voluntary_yield = reason
+
+    def record_yield_lock_call(self) -> None:
+        """Record that the application has accepted a replay, whether or not it held the lock."""
+        self.has_called_yield_lock = True
+
+    def record_released_snapshot(self) -> None:
+        """Record why the next statement needs a replay, so that a conflict can say so."""
+        self.has_released_snapshot = True
 
     def record_statement_time(self, seconds: float) -> None:
         """Record how long the first execution of a statement took."""

@@ -63,6 +63,7 @@ class VoluntaryYields:
             self._yield_safely()
         # An error above precedes the side effect, so it remains safe to retry.
         if state.phase is Phase.ACTIVE and not self._router.in_autocommit:
+            state.record_yield_lock_call()
             state.record_possible_side_effect()
             own_writes.record_possible_side_effect()  # A `TestCase` never ends its transaction.
 

@@ -93,7 +93,7 @@ class WriteLock:
         client: Callable[[], NodeClient],
         new_client: Callable[[], NodeClient],
     ) -> None:
-        self._alias = alias
+        self.alias = alias
         self._client = client
         self.new_client = new_client
         self.timeout_s = timeout_s
@@ -135,7 +135,7 @@ class WriteLock:
         observer = waits.current_observer.get()
         request.queued_ms = _milliseconds(observer.take_queued_s())
         try:
-            with observer.waiting(self._alias):
+            with observer.waiting(self.alias):
                 state = wait(request, timeout_s, deadline, is_query=is_query)
                 if state.granted:
                     observer.on_granted()
@@ -202,7 +202,7 @@ class WriteLock:
         self._has_held_lock = True
         self.hold = LockHold(
             token=self.token,
-            alias=self._alias,
+            alias=self.alias,
             holder=weakref.proxy(self),
             thread_id=threading.get_ident(),
             caller=request.caller,
@@ -234,7 +234,7 @@ class WriteLock:
         The time that a thread has slept through an outage counts toward `timeout_s`. Otherwise,
         the threads would time out one after another.
         """
-        queue = lock_queue.queue_for(self._alias, gives_up_soon=self._gives_up_soon)
+        queue = lock_queue.queue_for(self.alias, gives_up_soon=self._gives_up_soon)
         joined_at = time.monotonic()
         with queue.turn(deadline):
             slept_s = time.monotonic() - joined_at
@@ -302,7 +302,7 @@ class WriteLock:
 
     def _later_aliases(self) -> list[str]:
         aliases = list(django_settings.DATABASES)
-        return aliases[aliases.index(self._alias) + 1 :]
+        return aliases[aliases.index(self.alias) + 1 :]
 
     def _poll(
         self,
@@ -340,17 +340,17 @@ class WriteLock:
         """Send a request for the write lock once, and record whether the raftnode responded."""
         request.stall_timeout_ms = _milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN))
         hopeless_aliases = _unreachable_aliases if self._gives_up_soon else _absent_aliases
-        if request.optional and self._alias in hopeless_aliases:
+        if request.optional and self.alias in hopeless_aliases:
             timeout_s = 0
-        request.sleeper_count = lock_queue.sleeper_count(self._alias)
+        request.sleeper_count = lock_queue.sleeper_count(self.alias)
         try:
             state = self._client().lock(request, timeout_s=timeout_s)
         except ClusterUnavailable:
-            _unreachable_aliases.add(self._alias)
-            hopeless_aliases.add(self._alias)
+            _unreachable_aliases.add(self.alias)
+            hopeless_aliases.add(self.alias)
             raise
-        _unreachable_aliases.discard(self._alias)
-        _absent_aliases.discard(self._alias)
+        _unreachable_aliases.discard(self.alias)
+        _absent_aliases.discard(self.alias)
         return state
 
     def begin_writing(self) -> bool:
@@ -486,7 +486,7 @@ class WriteLock:
         self._drop_lease()
         self._lease = row_lease.RowLease(
             token=self.token,
-            alias=self._alias,
+            alias=self.alias,
             holder=weakref.proxy(self),
             thread_id=threading.get_ident(),
             caller=caller,
@@ -522,7 +522,7 @@ class WriteLock:
             for lease in other_leases:
                 lease.waits_for_rows = True
                 request.holds_later_rows |= lease.alias in self._later_aliases()
-            with waits.waiting(self._alias) if self.hold is None else nullcontext():
+            with waits.waiting(self.alias) if self.hold is None else nullcontext():
                 return self._client().lock(request, timeout_s=timeout_s)
         finally:
             for hold in own_holds:

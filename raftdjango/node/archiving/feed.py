@@ -135,11 +135,9 @@ class Feed(Component):
     def unneeded_index(self, index: int) -> int:
         """Return the index up to which the log may be compacted, capped at `index`."""
         # When the disk is nearly full, accepting writes takes priority over archiving.
-        limit_bytes = (
-            LOG_COMPACT_BYTES
-            if self._state.problems[ProblemKind.DISK_LOW]
-            else FEED_RETAINED_BYTES_MAX
-        )
+        problems = self._state.problems
+        is_short = problems[ProblemKind.DISK_LOW] or problems[ProblemKind.DISK_FULL]
+        limit_bytes = LOG_COMPACT_BYTES if is_short else FEED_RETAINED_BYTES_MAX
         read_index = max(self.read_index, self.first_index - 1)
         unread_bytes = self._log.bytes_after(read_index) - self._log.bytes_after(index)
         was_over_limit = self._is_over_limit

@@ -3,9 +3,12 @@
 local.py               the open database
 applier_runner.py      passes committed entries to the applier
 long_entry.py          detects an entry that takes a long time to apply
-sqlite_lock_holder.py  identifies the process that holds SQLite's write lock
+sqlite_lock_holder.py  identifies the processes that hold SQLite's locks
 stale_indexes.py       decides when to rebuild indexes
 syncing.py             syncs the database, and repairs its files after a failed sync
+wal_truncation.py      decides when to empty SQLite's write-ahead log
+reader_drain.py        empties that log although readers always overlap
+reserve.py             stops the applier before the disk is completely full
 stored_state.py        reads the state of a database that is not open
 
 corruption.py          detects corrupt or deleted database files

@@ -8,18 +8,21 @@ uses the connection at a time.
 
 A node never skips an entry on its own. If an entry cannot be applied, the runner stops and the node
 reports the fault. Applying resumes only when the group is reopened, which happens after a restart,
-after space is freed on a full disk, or after all members have rejected the entry.
+after space is freed on a full disk, or after all members have rejected the entry. On a full disk,
+the thread keeps running jobs in the meantime, because emptying SQLite's log frees space.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import sqlite3
 import threading
 import time
 from collections import deque
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from raftcore.types import EntryKind, data_bytes
 from raftdjango.applier import EnvironmentFault, Locked, LogEntry
@@ -34,10 +37,9 @@ from raftdjango.node.limits import (
     APPLY_INLINE_CONSECUTIVE_MAX,
     APPLY_INLINE_ENTRIES_MAX,
 )
-from raftdjango.node.tasks import post_to_loop
+from raftdjango.node.tasks import post_to_loop, wait_until
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Callable, Collection, Iterable, Sequence
 
     from raftcore.storage.protocol import LogStore
@@ -47,6 +49,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
+T = TypeVar("T")
+
+JOB_RETRY_DELAY_S = 0.2
+"""Pause between attempts to schedule a job while another one is pending."""
 CONSECUTIVE_THREAD_BATCHES = 2
 """Number of consecutive batches that the applier thread must apply after the event loop has applied
 `APPLY_INLINE_CONSECUTIVE_MAX` batches.
@@ -96,16 +102,21 @@ class ApplierRunner:
         *,
         members: Callable[[], tuple[MemberRow, ...]],
         name: str,
+        check_space: Callable[[int], None] = lambda batch_bytes: None,
+        is_disk_full: Callable[[], bool] = lambda: False,
         find_lock_holder: Callable[[], str] = lambda: "another process",
     ) -> None:
         """Create a runner without starting its thread.
 
         `members` reads the members table. It is called in whichever thread applied the batch.
+        So is `check_space`, which may raise `EnvironmentFault` before a batch of the given size.
 
         `find_lock_holder` identifies the process that holds SQLite's write lock. The lookup may be
         slow, so it runs only in the applier thread, which must wait for that process anyway.
         """
         self._find_lock_holder = find_lock_holder
+        self._check_space = check_space
+        self._is_disk_full = is_disk_full
         self._applier = applier
         self._loop = loop
         self._read_members = members
@@ -124,6 +135,10 @@ class ApplierRunner:
         """The index of the last entry whose result the event loop has received from the thread."""
         self.is_stopped = False
         """Whether the runner has been stopped or has failed. No further batches are started."""
+        self._is_closed = False
+        """Whether `stop` has been called, which ends the thread."""
+        self._has_thread_failed = False
+        """Whether the thread has hit a fault, which the event loop may not know yet."""
         self.winners = ConflictWinners()
         self._job: Callable[[], object] | None = None
         """A job for the applier thread to run before the next batch. Reset only by that thread."""
@@ -157,15 +172,26 @@ class ApplierRunner:
                 and len(entries) <= APPLY_INLINE_ENTRIES_MAX
                 and size <= APPLY_INLINE_BYTES_MAX
             )
-            if may_apply_on_loop and self._apply_on_loop(entries):
+            if may_apply_on_loop and self._apply_on_loop(entries, size):
                 return
         self._queued_index = entries[-1].index
         self._queue.put(entries)
 
-    def schedule_job_if_idle(self, job: Callable[[], None]) -> None:
-        """Call `schedule_job` only if the applier thread has no other work."""
-        if self._is_idle:
-            self.schedule_job(job)
+    async def run_job(self, job: Callable[[], T]) -> T:
+        """Return the result of a job. If the runner has stopped, wait until cancelled."""
+        outcomes: asyncio.Queue[tuple[T] | Exception] = asyncio.Queue()
+
+        def run() -> None:
+            try:
+                post_to_loop(self._loop, outcomes.put_nowait, (job(),))
+            except (OSError, sqlite3.Error) as error:
+                post_to_loop(self._loop, outcomes.put_nowait, error)
+
+        await wait_until(lambda: self.schedule_job(run), pause_s=JOB_RETRY_DELAY_S)
+        outcome = await outcomes.get()
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome[0]
 
     def schedule_job(self, job: Callable[[], object]) -> bool:
         """Run `job` in the applier thread, with access to the connection, before the next batch.
@@ -173,11 +199,16 @@ class ApplierRunner:
         Return False if another job is pending or the runner has stopped. A job that raises `Locked`
         is retried. This method must be called on the event loop.
         """
-        if self._job is not None or self.is_stopped:
+        if self._job is not None or not self._may_run_jobs:
             return False
         self._job = job
         self._queue.put(())
         return True
+
+    @property
+    def _may_run_jobs(self) -> bool:
+        has_failed = self.is_stopped or self._has_thread_failed
+        return not self._is_closed and (not has_failed or self._is_disk_full())
 
     @property
     def _is_idle(self) -> bool:
@@ -194,6 +225,7 @@ class ApplierRunner:
         The remaining entries stay in the log and are applied after the next start.
         """
         self.is_stopped = True
+        self._is_closed = True
         self._queue.put(())
 
     def join(self, timeout_s: float | None) -> bool:
@@ -204,13 +236,14 @@ class ApplierRunner:
 
     # -- Methods that run on the event loop -----------------------------------------------------
 
-    def _apply_on_loop(self, batch: Sequence[Entry]) -> bool:
+    def _apply_on_loop(self, batch: Sequence[Entry], size: int) -> bool:
         """Try to apply a batch on the event loop.
 
         Return False if the batch must be passed to the thread. In that case, nothing was applied.
         """
         started_at = time.monotonic()
         try:
+            self._check_space(size)
             applied = self._applier.apply_inline(log_entries(batch))
             if applied is None:
                 return False
@@ -246,32 +279,44 @@ class ApplierRunner:
         # entries for the other members.
         self._submitted_bytes = self._applied_bytes
         self._owner.on_applier_fault(error)
+        self._queue.put(())  # A pending job may run now if the disk is full.
 
     # -- Methods that run in the applier thread -------------------------------------------------
 
     def _run(self) -> None:
         try:
-            while not self.is_stopped:
-                batch = self._next_batch()
-                if self._job is not None and not self._run_job(self._job):
-                    return
-                self._apply(batch)
+            while not self._is_closed:
+                self._run_job_and_batch(self._next_batch())
         except BaseException as error:
             post_to_loop(self._loop, self._fail, error)
 
-    def _run_job(self, job: Callable[[], object]) -> bool:
-        """Run a job, retrying while the database is locked. Return False if the runner stops."""
-        while True:
-            try:
-                job()
-            except Locked:
-                if self.is_stopped:
-                    return False
+    def _run_job_and_batch(self, batch: list[Entry]) -> None:
+        try:
+            if self._job is not None and self._may_run_jobs:
+                self._run_job(self._job)
+            if batch and not self.is_stopped and not self._has_thread_failed:
+                self._check_space(data_bytes(batch))
+                self._apply(batch)
+        except EnvironmentFault as fault:
+            if not self.is_stopped and not self._has_thread_failed:
+                self._has_thread_failed = True
+                post_to_loop(self._loop, self._fail, fault)
+
+    def _run_job(self, job: Callable[[], object]) -> None:
+        """Run a job, retrying while the database is locked and the runner has not stopped."""
+        try:
+            while not self._try_job(job) and not self.is_stopped:
                 self._record_lock_holder()
-            else:
-                self.locked_since = 0.0
-                self._job = None
-                return True
+        finally:
+            self._job = None
+
+    def _try_job(self, job: Callable[[], object]) -> bool:
+        try:
+            job()
+        except Locked:
+            return False
+        self.locked_since = 0.0
+        return True
 
     def _record_lock_holder(self) -> None:
         locked_since = self.locked_since or time.monotonic()

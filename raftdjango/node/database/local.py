@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 from raftdjango.node.context import Component
 from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.database.long_entry import LongEntryMonitor
+from raftdjango.node.database.reserve import ReserveGuard
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_lock_holder
 from raftdjango.node.database.stale_indexes import IndexRebuilder
 from raftdjango.node.database.syncing import DatabaseSyncer
@@ -61,6 +62,8 @@ class LocalDatabase(Component):
             loop,
             owner,
             members=lambda: read_members(connection),
+            check_space=ReserveGuard(context, connection).check,
+            is_disk_full=lambda: bool(context.problems[ProblemKind.DISK_FULL]),
             name=f"raft-apply-{context.name}",
             find_lock_holder=lambda: describe_sqlite_lock_holder(context.database),
         )
@@ -80,6 +83,11 @@ class LocalDatabase(Component):
         self._context.tasks.start(self.syncer.run_syncs())
         self._context.tasks.start(self.syncer.run_repairs())
         await run_periodically(1.0, self._tick)
+
+    def on_commit(self) -> None:
+        """Look after the database's files, because the applier has written to them."""
+        self.syncer.request()
+        self.wal.on_commit()
 
     def status(self) -> Status:
         return {

@@ -7,13 +7,27 @@ can take hundreds of milliseconds, so never call these functions on the event lo
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.fileio import unsynced
 
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
 WAL_WRITE_LOCK_OFFSET = 120
 """The byte offset of SQLite's write lock within the `-shm` file in WAL mode."""
+WAL_READ_LOCK_OFFSETS = range(123, 128)
+"""The offsets of the read locks in that file. See https://sqlite.org/walformat.html#wal_locks."""
 SHARED_LOCK_OFFSET = 0x40000002
 """The byte offset in the database file of the lock that every connection holds in WAL mode."""
+UNKNOWN_PROCESS = "an unknown process"
+
+
+class FileLock(NamedTuple):
+    """A process's lock on one byte of a file."""
+
+    pid: int
+    offset: int
 
 
 def describe_sqlite_lock_holder(database: Path) -> str:
@@ -39,15 +53,36 @@ def describe_sqlite_user(database: Path) -> str | None:
     return None
 
 
-def _describe_holder(path: Path, lock_type: str, offset: int) -> str:
+def find_readers(database: Path) -> set[FileLock]:
+    """Return a lock for each process and snapshot. Two snapshots may share one lock."""
+    return set(_find_locks(Path(f"{database.resolve()}-shm"), "READ", WAL_READ_LOCK_OFFSETS))
+
+
+def describe_process(pid: int) -> str:
+    """Return a process's id and the name of its program."""
     try:
-        wanted = (lock_type, str(path.stat().st_ino), str(offset))
-        for line in Path("/proc/locks").read_text().splitlines():
-            match line.split():
-                case [_, "POSIX", _, held_type, pid, file_id, start_offset, *_]:
-                    if (held_type, file_id.rpartition(":")[2], start_offset) == wanted:
-                        command = Path(f"/proc/{pid}/comm").read_text().strip()
-                        return f"process {pid} ({command})"
+        return f"process {pid} ({Path(f'/proc/{pid}/comm').read_text().strip()})"
     except OSError:
-        pass
-    return "an unknown process"
+        return UNKNOWN_PROCESS
+
+
+def _describe_holder(path: Path, lock_type: str, offset: int) -> str:
+    locks = _find_locks(path, lock_type, [offset])
+    return describe_process(locks[0].pid) if locks else UNKNOWN_PROCESS
+
+
+def _find_locks(path: Path, lock_type: str, offsets: Sequence[int]) -> list[FileLock]:
+    try:
+        wanted = (lock_type, str(path.stat().st_ino))
+        lines = Path("/proc/locks").read_text().splitlines()
+    except OSError:
+        return []
+    locks = []
+    for line in lines:
+        match line.split():
+            # The kernel merges a process's locks on adjacent bytes into one range.
+            case [_, "POSIX", _, held_type, pid, file_id, first, last]:
+                if (held_type, file_id.rpartition(":")[2]) == wanted and last != "EOF":
+                    held = range(int(first), int(last) + 1)
+                    locks += [FileLock(int(pid), offset) for offset in offsets if offset in held]
+    return locks

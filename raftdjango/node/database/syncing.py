@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, TypeVar
 from raftdjango.applier.database_files import DatabaseFiles
 from raftdjango.data_dir.corruption_report import is_corruption_reported, request_integrity_check
 from raftdjango.node.problems import ProblemKind
-from raftdjango.node.tasks import backoff_delays, offload, post_to_loop, wait_until
+from raftdjango.node.tasks import backoff_delays, offload, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -188,23 +188,9 @@ class DatabaseSyncer:
 
     async def _retry_in_applier(self, attempt: Callable[[], T | None]) -> T:
         """Call a function in the applier thread until it returns a true value or raises."""
-        loop = asyncio.get_running_loop()
-        outcomes: asyncio.Queue[T | Exception | None] = asyncio.Queue()
-
-        def job() -> None:
-            try:
-                post_to_loop(loop, outcomes.put_nowait, attempt())
-            except (OSError, sqlite3.Error) as error:
-                post_to_loop(loop, outcomes.put_nowait, error)
-
-        while True:
-            await wait_until(lambda: self._runner.schedule_job(job), pause_s=RETRY_DELAY_S)
-            outcome = await outcomes.get()
-            if isinstance(outcome, Exception):
-                raise outcome
-            if outcome:
-                return outcome
+        while not (outcome := await self._runner.run_job(attempt)):
             await asyncio.sleep(RETRY_DELAY_S)
+        return outcome
 
     def _log_failure(self, error: Exception) -> None:
         logger.error(

@@ -294,6 +294,11 @@ class ProblemKind(Enum):
         next_step="End any long-running queries on the affected machine, and check its disk and "
         "its raftnode's log. If the errors continue, replace the machine.",
     )
+    LONG_READER = Row(
+        Severity.WARNING,
+        next_step="If the work is stuck or can wait, stop or restart that process. The files then "
+        "shrink by themselves.",
+    )
     DISK_LOW = Row(Severity.WARNING, next_step=_FREE_SPACE_ADVICE)
     OTHER_CLUSTER = Row(Severity.WARNING, superseded_by="yields")
     COPIED = Row(Severity.WARNING, text=_DETAIL_ONLY, next_step=CLONE_ADVICE)

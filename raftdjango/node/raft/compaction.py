@@ -8,8 +8,9 @@ discarded entries. An applied entry is retained as long as any of the following 
   `node/database/wal_truncation.py`). After a failed sync, the database must first be rewritten and
   checked (see `node/database/syncing.py`).
 * A member that does not have the entry in its own log. The leader tracks this and informs the other
-  nodes (see `leader_info.py`). Only a limited amount of log is retained for a member that is down.
-  If the member falls further behind, it downloads a snapshot (see `node/members/plans.py`).
+  nodes (see `leader_info.py`). Only a limited amount of log is retained for a member that is down,
+  or whose disk is full. If the member falls further behind, it downloads a snapshot (see
+  `node/members/plans.py`).
 * The archive, up to a size limit (see `node/archiving/feed.py`).
 
 A compaction is due once it would free enough space, or once entries have expired (see
@@ -28,6 +29,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import LogNotCompacted
 from raftdjango.entries import MemberRole
+from raftdjango.fileio.space import LOG_BYTES_MIN, allowed_log_bytes
 from raftdjango.node.context import Component
 from raftdjango.node.guards.history import save_history
 from raftdjango.node.limits import (
@@ -37,8 +39,10 @@ from raftdjango.node.limits import (
     LOG_LAG_WARNING_BYTES,
     LOG_RETAINED_BYTES_MAX,
 )
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import offload, run_periodically
+from raftdjango.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -109,7 +113,8 @@ class LogCompactor(Component):
             missing_bytes = self._store.bytes_after(member.match_index)
             # Retain every entry that a running member is missing. Otherwise, the member might need
             # one snapshot after another and never catch up.
-            if silent_ms < absence_timeout_ms or missing_bytes < LOG_RETAINED_BYTES_MAX:
+            is_running = silent_ms < absence_timeout_ms and not self._has_full_disk(member.id)
+            if is_running or not self._exceeds(missing_bytes, LOG_RETAINED_BYTES_MAX):
                 unneeded_index = min(unneeded_index, member.match_index)
         # A machine begins its download as soon as it is admitted, but Raft does not track the
         # machine until it becomes a learner. Retain the entries written in the meantime, or the
@@ -120,6 +125,17 @@ class LogCompactor(Component):
                 unneeded_index = min(unneeded_index, self._unneeded_index)
         self.record_unneeded_index(unneeded_index)
         return unneeded_index
+
+    def _has_full_disk(self, member: str) -> bool:
+        peer = self._state.peers.get(member)
+        report = peer.last(MemberReport) if peer else None
+        return report is not None and report.reason_code == ProblemKind.DISK_FULL.code
+
+    def _exceeds(self, size: int, limit_bytes: int) -> bool:
+        """Return whether a part of the log has reached a limit, or a small disk's limit."""
+        if size < min(limit_bytes, LOG_BYTES_MIN):
+            return False
+        return size >= allowed_log_bytes(self._state.directory, limit_bytes)
 
     def _has_untracked_member(self, status: Status) -> bool:
         """Return whether a machine has been admitted but is not yet in Raft's membership."""
@@ -176,16 +192,19 @@ class LogCompactor(Component):
             return
         index = min(applied_index, self._wal.checkpointed_index())
         if through_max := self._due_through(index):
+            if self._state.problems[ProblemKind.DISK_FULL]:
+                # Each compaction needs a later index than the last, but the applier has stopped.
+                index = min(index, max(self._discardable_index(index), self._synced_index) + 1)
             self._start_task(self._sync(index, through_max=through_max))
         else:
-            self._wal.require(applied_index)
+            self._wal.require(applied_index, self._discardable_bytes(applied_index))
 
     def _due_through(self, index: int) -> int:
         """Return the last entry to discard if the database is durable up to `index`, or 0."""
         if index <= self._synced_index:
             return 0
         discardable_index = self._discardable_index(index)
-        if self._bytes_through(discardable_index) >= LOG_COMPACT_BYTES:
+        if self._exceeds(self._bytes_through(discardable_index), LOG_COMPACT_BYTES):
             return index
         if self._store.first_index <= self.expired_index <= min(discardable_index, index - 1):
             # Keep the later entries, from which a replica that was offline can still catch up.
@@ -196,6 +215,9 @@ class LogCompactor(Component):
         # Retain one extra entry. A leader needs the term of the preceding entry to send an entry,
         # and the terms of discarded entries are not available after a restart.
         return min(self.cap_at_archived_index(index), self._unneeded_index - 1)
+
+    def _discardable_bytes(self, index: int) -> int:
+        return self._bytes_through(self._discardable_index(index))
 
     def _bytes_through(self, index: int) -> int:
         first_index = self._store.first_index

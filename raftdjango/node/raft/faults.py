@@ -1,7 +1,7 @@
 """Decides how a member responds to a failure of its disk, log, applier or Raft core.
 
 Failure                           Response
-The disk is full.                 Reject writes, and reopen the group once space is available.
+The disk is full.                 Reject writes until space is available (see `full_disk.py`).
 A file to restore is missing.     Download a snapshot from another member.
 The applier fails otherwise.      Reject writes until the raftnode is restarted.
 The log is corrupt.               Reopen the group, which detects the corruption and heals it.
@@ -10,7 +10,6 @@ The log or core fails otherwise.  Stop the raftnode.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -19,22 +18,16 @@ from raftcore.errors import EntriesLost, InvariantViolation
 from raftcore.storage.errors import LogDamaged
 from raftdjango.applier.restoring import RestoreFileMissing
 from raftdjango.conf import database_arguments, raw_settings
-from raftdjango.fileio.space import bytes_needed_to_resume, describe_shortage, is_full, is_writable
+from raftdjango.fileio.space import is_full
 from raftdjango.messages.advice import command, instruction, offline_instruction
 from raftdjango.node.problems import ProblemKind, sentence, with_reason
+from raftdjango.node.raft import full_disk
 from raftdjango.node.raft.watermarks import mark_entries_lost
-from raftdjango.node.tasks import offload
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
-    from raftdjango.node.context import Context
     from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
-
-FREE_SPACE_POLL_INTERVAL_S = 0.5
-"""Interval between checks for free space while the disk is full."""
 
 
 def on_applier_fault(state: GroupState, error: BaseException) -> None:
@@ -45,7 +38,7 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
     if is_full(error, database_dir):
         # Leave the core running. The log's disk may still have space, and the cluster may need this
         # node for a majority.
-        _on_full_disk(state, database_dir)
+        full_disk.on_full_disk(state, database_dir, applier_error=error)
     elif isinstance(error, RestoreFileMissing) and not state.is_alone:
         logger.warning(
             "Group %s: %s The node will download a snapshot from another member.", state.name, error
@@ -81,7 +74,7 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
 def on_log_failure(state: GroupState, error: BaseException) -> None:
     """Handle a failed write to the log. The core has already been stopped."""
     if is_full(error, state.settings.data_dir):
-        _on_full_disk(state, state.settings.data_dir)
+        full_disk.on_full_disk(state, state.settings.data_dir)
         return
     state.process.fail(
         f"The log of group {state.name} could not be written: {sentence(error)} The raftnode is "
@@ -110,46 +103,3 @@ def on_core_failure(state: GroupState, error: BaseException) -> None:
     state.process.fail(
         f"Group {state.name} stopped because of an error: {type(error).__name__}: {error}"
     )
-
-
-def check_free_space(state: GroupState) -> None:
-    """Update the `DISK_LOW` problem, and log a warning when the problem first appears."""
-    problems = state.problems
-    detail = None if problems[ProblemKind.DISK_FULL] else describe_shortage(state.directories)
-    if not detail:
-        problems[ProblemKind.DISK_LOW] = ""
-        return
-    if not problems[ProblemKind.DISK_LOW]:
-        logger.warning("Group %s, node %s: %s", state.name, state.machine, detail)
-    problems[ProblemKind.DISK_LOW] = detail
-
-
-def describe_full_disk(context: Context, directory: Path) -> str:
-    """Return the problem detail for a node that is waiting for free space in a directory."""
-    needed_bytes = bytes_needed_to_resume(context.settings.transaction_bytes_max)
-    return (
-        f"The disk is full. The node will resume automatically once {needed_bytes >> 20} MiB are "
-        f"free in {directory}."
-    )
-
-
-async def wait_for_space(context: Context) -> None:
-    """Wait until there is enough free disk space for the group to resume."""
-    needed_bytes = bytes_needed_to_resume(context.settings.transaction_bytes_max)
-    directories = context.directories
-    while True:
-        await asyncio.sleep(FREE_SPACE_POLL_INTERVAL_S)
-        if describe_shortage(directories, size=needed_bytes, fraction=1):
-            continue
-        if await offload(all, map(is_writable, directories)):
-            return
-
-
-def _on_full_disk(state: GroupState, directory: Path) -> None:
-    async def reopen_when_space_is_free() -> None:
-        await wait_for_space(state)
-        state.reopen()
-
-    state.problems[ProblemKind.DISK_LOW] = ""
-    state.problems[ProblemKind.DISK_FULL] = describe_full_disk(state, directory)
-    state.tasks.start(reopen_when_space_is_free())

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftcore.effects import Persist, RoleChanged
 from raftcore.messages import AppendEntries, Message, TimeoutNow
-from raftcore.types import HardState, Role
+from raftcore.types import HardState, Role, data_bytes
 from raftdjango.entries import member_name
 from raftdjango.node.context import Component
 from raftdjango.node.guards import history
@@ -28,7 +28,7 @@ from raftdjango.node.limits import (
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.transport import Transport
 from raftdjango.node.problems import ProblemKind, join_sentences, with_reason
-from raftdjango.node.raft import faults
+from raftdjango.node.raft import faults, full_disk
 from raftdjango.node.raft.compaction import LogCompactor
 from raftdjango.node.raft.leader_info import last_info_from_leader
 from raftdjango.node.raft.leadership_transfer import LeadershipTransfer
@@ -152,7 +152,7 @@ class RaftReplication(Component):
         self._sweep()
         self._state.tasks.start(self._state.ticker.run(self._sweep_unless_scheduled))
         await run_periodically(
-            FREE_SPACE_CHECK_INTERVAL_S, partial(faults.check_free_space, self._state)
+            FREE_SPACE_CHECK_INTERVAL_S, partial(full_disk.check_free_space, self._state)
         )
 
     def has_work(self) -> bool:
@@ -352,7 +352,8 @@ class RaftReplication(Component):
             state.leave(state.roster.removed)
 
     def _on_raft_message(self, message: Message) -> None:
-        if type(message) is AppendEntries and message.entries and self._is_overloaded():
+        entries = message.entries if type(message) is AppendEntries else ()
+        if entries and self._is_overloaded(data_bytes(entries)):
             return  # An overloaded follower can drop entries because the leader will resend them.
         if type(message) is TimeoutNow:
             self._writes.handover_term = message.term + 1
@@ -362,10 +363,11 @@ class RaftReplication(Component):
         self.loop.hurry(sender)
         self._writes.forwards.receive(sender, forward)
 
-    def _is_overloaded(self) -> bool:
+    def _is_overloaded(self, new_bytes: int) -> bool:
         return (
             self.log.pending_bytes > LOG_QUEUE_BYTES_MAX
             or self._applier_runner.pending_bytes > APPLY_QUEUE_BYTES_MAX
+            or full_disk.is_log_full(self._state, self.log.pending_bytes + new_bytes)
         )
 
     # -- Deadlines and retries -----------------------------------------------------------------

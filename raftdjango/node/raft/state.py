@@ -59,6 +59,8 @@ class GroupState(MemberContext):
         self.has_caught_up = False
         """Whether the database contains all entries that were committed when this node first
         learned of a leader."""
+        self.is_entry_too_large = False
+        """Whether the next entry has repeatedly filled the disk."""
         self.applied_elsewhere_index = 0
         """The index of the last entry that was stuck on this node but applied by another member."""
         self.process.serving_machines[self.name] = self._serving_machines

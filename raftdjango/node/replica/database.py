@@ -122,7 +122,7 @@ class ReplicaDatabase(LocalDatabase):
                 )
                 return
         state.record_applied(position_of(entries[-1]), batch.format_version)
-        self.syncer.request()
+        self.on_commit()
         if batch.members:
             state.record_members(batch.members)
         self._on_entries_applied(entries)

@@ -195,7 +195,9 @@ class Replica(LifeCycle[ReplicaState]):
             "read_only": state.is_read_only or bool(state.fault),
             "differs": state.snapshot_needed.reason if state.snapshot_needed else "",
             "replica": self.tree.status(),
-            "health": replica_health(state.machine, status["not_ready_reason"], source_name),
+            "health": replica_health(
+                state.machine, status["not_ready_reason"], source_name, state.problems.warnings()
+            ),
         }
 
     def source_info(self) -> SourceInfo:

@@ -66,10 +66,14 @@ def down_health(reason: str) -> HealthStatus:
     return _unhealthy(Health.DOWN, [Problem.create(ProblemKind.NO_STATUS, reason)])
 
 
-def replica_health(node: str, not_ready_reason: str, source: str) -> HealthStatus:
+def replica_health(
+    node: str, not_ready_reason: str, source: str, warnings: Sequence[Problem] = ()
+) -> HealthStatus:
     """Return a replica's own `health`. Only a member can report the health of the cluster."""
     if not_ready_reason:
         return down_health(describe_not_ready(node, not_ready_reason))
+    if warnings:
+        return _unhealthy(Health.DEGRADED, warnings)
     return healthy_status(f"{node} is a replica that follows {source}.")
 
 

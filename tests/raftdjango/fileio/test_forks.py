@@ -281,6 +281,7 @@ EXPLAINED = {
     },
     "The forking thread acquires the lock first.": {"fileio/forks.py": 1, "testing/cluster.py": 2},
     "A child starts its own thread when it needs one.": {
+        "backends/sqlite3/long_readers.py": 2,
         "backends/sqlite3/row_lease.py": 3,
         "backends/sqlite3/watchdog.py": 1,
         "testing/injection.py": 1,

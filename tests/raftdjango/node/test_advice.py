@@ -58,6 +58,7 @@ ELSEWHERE = (
     "tests.system.archive.test_missing_writes",
     "tests.system.archive.test_nodes",
     "tests.system.archive.test_rehearsal",
+    "tests.raftdjango.node.database.test_reader_drain",
     "tests.raftdjango.node.database.test_stale_indexes",
     "tests.raftdjango.node.database.test_syncing",
     "tests.raftdjango.node.members.test_removal",

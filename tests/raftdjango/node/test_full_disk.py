@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import errno
+import re
 import sqlite3
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.fileio import space as free_space
+from raftdjango.node.limits import ABSENCE_TIMEOUT_MS
+from raftdjango.node.raft import full_disk
+from tests.raftdjango.node.raft.stuck import entries as stuck
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, write
-from tests.support.node.notes import Notes
+from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reason
+from tests.support.node.replicas import add_chain
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
@@ -38,17 +44,15 @@ def test_node_resumes_after_full_disk_and_loses_nothing(cluster, what):
     with pytest.raises(CommitUncertain, match="The disk is full") as uncertain:
         own.propose(*doubtful, timeout_s=NODE_TIMEOUT_S)
     with notes.through(others[0]).steadily():
-        says = (
-            f"The disk is full. The node will resume automatically once 144 MiB are free in "
-            f"{cluster.directory}"
-        )
+        says = "The disk is full. The node will resume automatically once 9[67] MiB are free in "
+        says += str(cluster.directory)
         with pytest.raises(
             ClusterUnavailable, match=f"Nothing was written: Node {name} is out of service. {says}"
         ):
             write(cluster, own, 1001)
         status = cluster.status(name)
         assert not status["ready"]
-        assert status["not_ready_reason"].startswith(says)
+        assert re.match(says, status["not_ready_reason"])
         wait_until(lambda: not cluster.status(name)["may_serve_reads"], "it to know it is stale")
         cluster.leader(*others)
 
@@ -95,6 +99,82 @@ def test_node_keeps_retrying_if_disk_is_full_again_on_reopening(cluster, what):
     write(cluster, own, 3)
     cluster.assert_equal(*cluster.names)
     assert cluster.rows(name)[-1] == (3, "note 3")
+
+
+def problem_codes(cluster, name: str) -> set[str]:
+    return {problem["code"] for problem in cluster.status(name)["health"]["problems"]}
+
+
+def test_nodes_stop_at_the_reserve_and_do_not_blame_the_entry(cluster):
+    for name in cluster.names:
+        cluster[name].free_bytes = free_space.RECOVERY_RESERVE_BYTES - 1
+    cluster.pass_time(1)
+    with pytest.raises(CommitUncertain, match="The disk is full"):
+        write(cluster, cluster.client("n1"), 1)
+    cluster.pass_time(60)
+    assert "stuck_entry" not in problem_codes(cluster, "n1")
+    assert [cluster.rows(name) for name in cluster.names] == [[], [], []]
+
+    for name in cluster.names:
+        cluster[name].free_bytes = 97 * MIB
+    for name in cluster.names:
+        cluster.await_ready(name)
+    write(cluster, cluster.client("n1"), 2)
+    cluster.assert_equal()
+    assert [key for key, _ in cluster.rows("n3")] == [1, 2]
+
+
+def test_a_replica_stops_at_the_reserve_and_resumes(cluster):
+    add_chain(cluster, cluster.followers()[0], "r1")
+    cluster["r1"].free_bytes = free_space.RECOVERY_RESERVE_BYTES - 1
+    cluster.pass_time(1)
+    write(cluster, cluster.client("n1"), 1)
+    await_reason(cluster, "r1", "is full")
+    cluster.pass_time(60)
+    assert cluster.rows("r1") == []
+    cluster["r1"].free_bytes = ROOM
+    cluster.assert_equal()
+    assert cluster.log_of("r1").count("Downloading a snapshot") == 1
+
+
+@pytest.mark.usefixtures("small_logs")
+def test_a_member_with_a_full_disk_does_not_fill_the_other_disks(cluster):
+    full, other = cluster.followers()
+    cluster[full].free_bytes = MIB
+    cluster.pass_time(ABSENCE_TIMEOUT_MS / 1000)
+    notes = Notes(cluster, other)
+    notes.write(6 * ENOUGH)
+    await_compaction(cluster, other, beyond=3 * ENOUGH)
+    assert cluster.status(full)["last_index"] < ENOUGH
+    cluster[full].free_bytes = ROOM
+    notes.assert_everywhere()
+
+
+@pytest.mark.parametrize("remedy", ["reject", "enlarge"])
+def test_an_entry_that_does_not_fit_is_not_retried_in_a_loop(cluster, remedy):
+    fill_disk = mock.Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    for name in cluster.names:
+        cluster[name].free_bytes = 200 * MIB
+        cluster[name].before_applying = fill_disk
+    with pytest.raises(CommitUncertain):
+        write(cluster, cluster.client("n1"), 1)
+    for name in cluster.names:
+        await_reason(cluster, name, "next write does not fit. The node will try again once 216 MiB")
+    wait_until(lambda: "stuck_entry" in problem_codes(cluster, "n1"), "the advice to reject")
+    attempts = fill_disk.call_count
+    cluster.pass_time(full_disk.ENTRY_RETRY_DELAY_S / 2)
+    assert fill_disk.call_count == attempts
+
+    fill_disk.side_effect = None
+    if remedy == "reject":
+        stuck.raftctl_reject(cluster, "n1")
+    else:
+        for name in cluster.names:
+            cluster[name].free_bytes = 216 * MIB
+    cluster.pass_time(10)
+    write(cluster, cluster.client("n1"), 2)
+    cluster.assert_equal()
+    assert [key for key, _ in cluster.rows("n2")] == ([2] if remedy == "reject" else [1, 2])
 
 
 def test_low_disk_space_is_logged_once(cluster):

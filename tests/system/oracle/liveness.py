@@ -62,7 +62,7 @@ class LockMonitor:
         release = WriteLock.release_write_lock
 
         def monitored_acquire(lock: WriteLock, mode: Any, *, optional: bool = False) -> bool:
-            with self._waiting_for(lock._alias, optional) as request:
+            with self._waiting_for(lock.alias, optional) as request:
                 if is_granted := acquire(lock, mode, optional=optional):
                     self._count_overtakes(request)
                 return is_granted

@@ -33,7 +33,7 @@ class Intake:
 
     The constructor accepts these callbacks:
 
-    * `overloaded()` returns whether too many entries are queued for the log writer or the applier.
+    * `overloaded(size)` returns whether the log or the applier cannot take a command of that size.
     * `admit(proposal_id, command)` returns the reason why a lock blocks a proposal, or None.
     """
 
@@ -42,7 +42,7 @@ class Intake:
         core: ProposingCore,
         *,
         command_bytes_max: int,
-        overloaded: Callable[[], bool],
+        overloaded: Callable[[int], bool],
         admit: Callable[[bytes, bytes], NotAppended | None] = lambda proposal_id, command: None,
     ) -> None:
         self._core = core
@@ -62,7 +62,7 @@ class Intake:
             return NotAppended.TOO_LARGE
         if lock_conflict := self._admit(proposal_id, command):
             return lock_conflict
-        if self._is_overloaded():
+        if self._is_overloaded(len(command)):
             return NotAppended.BUSY
         try:
             position = self._core.propose(command, monotonic_ms())

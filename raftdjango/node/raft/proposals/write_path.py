@@ -32,8 +32,7 @@ if TYPE_CHECKING:
 class WritePath:
     """The proposals and locks of one group. Use this class only on the event loop.
 
-    `overloaded()` must return whether too many entries are queued for the log writer or the
-    applier.
+    `overloaded(size)` must return whether the log or the applier cannot take that many more bytes.
     """
 
     def __init__(
@@ -42,7 +41,7 @@ class WritePath:
         raft_loop: RaftLoop,
         database: LocalDatabase,
         *,
-        overloaded: Callable[[], bool],
+        overloaded: Callable[[int], bool],
     ) -> None:
         self._state = state
         self._raft_loop = raft_loop

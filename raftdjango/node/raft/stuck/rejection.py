@@ -238,7 +238,10 @@ class Rejection(Component):
             return ""
         reports = self._recent_reports(index).values()
         is_applied = any(report.progress == StuckEntry.APPLIED for report in reports)
-        if is_applied or self._state.problems[ProblemKind.DAMAGED]:
+        state = self._state
+        # A full disk stops an ordinary entry as well, and rejecting that would not help.
+        is_innocent = state.problems[ProblemKind.DISK_FULL] and not state.is_entry_too_large
+        if is_applied or is_innocent or state.problems[ProblemKind.DAMAGED]:
             return ""
         return f"No member has applied entry {index} yet, and later writes are waiting for it."
 

@@ -12,7 +12,7 @@ import pytest
 
 from raftdjango.applier import Applier
 from raftdjango.entries import Restore
-from raftdjango.node.database import wal_truncation
+from raftdjango.node.database import reader_drain, wal_truncation
 from raftdjango.node.link.calls import Upload
 from tests.support.harness import applied_index, disk_faults
 from tests.support.node.members import ask, change, formed
@@ -76,7 +76,12 @@ def test_nothing_is_applied_during_wal_truncation(cluster, monkeypatch):
     """Only one thread at a time may use the applier's connection."""
     begun = []
     ends = Event()
-    monkeypatch.setattr(Applier, "truncate_wal", lambda self: begun.append(self) or ends.wait())
+
+    def truncate_slowly(applier) -> None:
+        begun.append(applier)
+        ends.wait()
+
+    monkeypatch.setattr(Applier, "truncate_wal", truncate_slowly)
     write_long_note(cluster, "n1", 1, LARGE)
     wait_until(lambda: len(begun) == 2, "both nodes to begin")
     cluster.begin(write, cluster, cluster.client("n1"), 2)
@@ -143,15 +148,16 @@ def test_the_raft_log_has_every_entry_that_an_invalid_wal_could_lose(tmp_path, s
 
 
 @pytest.mark.usefixtures("small_logs")
-def test_a_reader_that_delays_compaction_is_reported_until_it_ends(cluster):
+def test_a_reader_that_delays_compaction_is_reported_until_it_ends(cluster, monkeypatch):
+    monkeypatch.setattr(reader_drain, "SMALL_FILE_REPORT_DELAY_S", 40)
     with closing(open_reader(cluster, "n2")):
         Notes(cluster, "n1").write(2 * ENOUGH)
         await_compaction(cluster, "n1")
-        cluster.pass_time(wal_truncation.BLOCKED_WARNING_S + 10)
+        cluster.pass_time(wal_truncation.DRAIN_DELAY_S + 60)
         assert first_index(cluster, "n2") == 1
-        assert cluster.log_of("n2").count("End those queries") == 1
+        assert cluster.log_of("n2").count("cannot be emptied") == 1
     await_compaction(cluster, "n2")
-    assert "End those queries" not in cluster.log_of("n1")
+    assert "cannot be emptied" not in cluster.log_of("n1")
 
 
 @pytest.mark.parametrize("name", ["n2", "r1"])

@@ -201,7 +201,7 @@ def test_compaction_waits_for_format_version_with_snapshots(monkeypatch):
     ],
 )
 def test_entries_are_kept_for_a_member_unless_long_absent_and_far_behind(
-    match_index, silent_ms, led_ms, known_s, database_mib, needed
+    tmp_path, match_index, silent_ms, led_ms, known_s, database_mib, needed
 ):
     """The entries are sized so that 128 of them fill `LOG_RETAINED_BYTES_MAX`."""
     size = compaction.LOG_RETAINED_BYTES_MAX // 128
@@ -210,6 +210,7 @@ def test_entries_are_kept_for_a_member_unless_long_absent_and_far_behind(
     state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=database_mib << 20))
     state.roster = SimpleNamespace(rows={})
     state.peers = Peers()
+    state.directory = tmp_path
     state.now = lambda: 1000
     state.peers["n3"].known_since = 1000 - known_s
     found = compaction.LogCompactor(state, None, mock.Mock(), on_failure=None)
@@ -238,6 +239,7 @@ def test_the_log_is_kept_for_a_machine_that_is_not_yet_a_learner(role, admitted_
     state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=0))
     row = SimpleNamespace(node_id="n2", role=role)
     state.roster = SimpleNamespace(rows={"n2": row}, rows_index=admitted_at)
+    state.peers = Peers()
     compactor = compaction.LogCompactor(state, None, mock.Mock(), on_failure=None)
     compactor.record_unneeded_index(50)
     status = SimpleNamespace(

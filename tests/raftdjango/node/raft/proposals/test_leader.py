@@ -29,7 +29,7 @@ def core() -> Core:
 
 
 def intake_of(core: Core, *, overloaded: bool = False) -> Intake:
-    return Intake(core, command_bytes_max=100, overloaded=lambda: overloaded)
+    return Intake(core, command_bytes_max=100, overloaded=lambda size: overloaded)
 
 
 def test_repeated_id_returns_its_log_position(core):

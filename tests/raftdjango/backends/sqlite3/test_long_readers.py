@@ -1,0 +1,181 @@
+"""Long readers let SQLite's log be emptied on request, and their results do not change."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, contextmanager
+from random import Random
+
+import pytest
+from django.db import OperationalError, connection, transaction
+
+from raftdjango.backends.sqlite3 import long_readers
+from raftdjango.client import callers
+from raftdjango.data_dir.drain_request import request_drain, withdraw_drain_request
+from raftdjango.exceptions import TransactionConflict
+from raftdjango.transaction import transaction_mode, yield_lock
+from tests.support.backend.block_support import balance, beside, create, give_way
+from tests.support.backend.helpers import elsewhere
+from tests.support.backend.models import Account
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture(autouse=True)
+def group_dir(tmp_path, monkeypatch):
+    monkeypatch.setattr(long_readers, "_group_dir", lambda alias: tmp_path)
+    monkeypatch.setattr(long_readers, "_slow_read_by_caller", {})
+    create("ada")
+    create("bob")
+    return tmp_path
+
+
+def set_balance(name: str, value: int) -> None:
+    elsewhere(lambda: Account.objects.filter(name=name).update(balance=value))
+
+
+def has_old_snapshot() -> bool:
+    """Ask SQLite whether any connection's snapshot is older than the last commit."""
+    with closing(sqlite3.connect(connection.settings_dict["NAME"])) as other:
+        [(is_busy, frames, copied_frames)] = other.execute("PRAGMA wal_checkpoint(PASSIVE)")
+    return bool(is_busy) or copied_frames < frames
+
+
+def drain(group_dir) -> None:
+    assert has_old_snapshot()
+    request_drain(group_dir)
+    wait_until(lambda: not has_old_snapshot(), "the snapshot to end")
+    withdraw_drain_request(group_dir)
+
+
+def await_polls(group_dir) -> None:
+    """Request a drain, and wait until the background thread has asked every reader."""
+
+    class Witness:
+        polls = 0
+
+        def release_snapshot(self) -> None:
+            self.polls += 1
+
+    witness = Witness()
+    request_drain(group_dir)
+    long_readers.watch(witness, "default")
+    wait_until(lambda: witness.polls > 3, "a few polls")
+    withdraw_drain_request(group_dir)
+
+
+# -- Iterators ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_an_iterator_returns_the_rows_of_its_snapshot(group_dir, seed):
+    random = Random(seed)
+    Account.objects.bulk_create(Account(name=f"n{n}") for n in range(random.randint(60, 300)))
+    accounts = Account.objects.order_by("pk").values_list("name", "balance")
+    expected = list(accounts)
+    iterator = accounts.iterator(chunk_size=random.randint(1, 20))
+    rows = [next(iterator) for _ in range(random.randint(1, 20))]
+    elsewhere(lambda: Account.objects.update(balance=1))
+    drain(group_dir)
+    elsewhere(lambda: Account.objects.all().delete())
+    assert [*rows, *iterator] == expected
+
+
+def test_an_iterator_raises_its_error_after_the_earlier_rows(group_dir):
+    Account.objects.bulk_create(Account(name=f"n{n}") for n in range(50))
+    Account.objects.create(name="last", balance=-(2**63))
+    accounts = Account.objects.order_by("pk").extra(select={"size": "abs(balance)"})
+
+    def read(pause) -> list[str]:
+        iterator = accounts.iterator(chunk_size=10)
+        names = [next(iterator).name]
+        pause()
+        with pytest.raises(OperationalError, match="integer overflow"):
+            names.extend(account.name for account in iterator)
+        return names
+
+    assert read(lambda: (set_balance("bob", 1), drain(group_dir))) == read(lambda: None)
+
+
+# -- Transactions ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("offer", ["yield_lock", "select_for_update"])
+def test_a_job_continues_after_its_snapshot_was_released(group_dir, offer):
+    with transaction.atomic():
+        if offer == "yield_lock":
+            account = Account.objects.get(name="ada")
+            yield_lock()
+        else:
+            account = Account.objects.select_for_update(skip_locked=True).get(name="ada")
+        set_balance("bob", 5)
+        drain(group_dir)
+        assert balance("ada") == 0
+        account.balance += 1
+        account.save()
+    assert (balance("ada"), balance("bob")) == (1, 5)
+
+
+def test_a_changed_read_conflicts_and_the_advice_works(group_dir):
+    advice = 'transaction_mode."DEFERRED"'
+    with pytest.raises(TransactionConflict, match=advice), transaction.atomic():
+        assert balance("ada") == 0
+        yield_lock()
+        set_balance("ada", 5)
+        drain(group_dir)
+        balance("ada")
+
+    with transaction_mode("DEFERRED"), transaction.atomic():
+        assert balance("ada") == 5
+        set_balance("ada", 6)
+        await_polls(group_dir)
+        assert balance("ada") == 5
+
+
+def test_a_transaction_that_yields_involuntarily_keeps_its_snapshot(group_dir):
+    with transaction.atomic():
+        assert balance("ada") == 0
+        give_way()
+        set_balance("ada", 5)
+        await_polls(group_dir)
+        assert balance("ada") == 0
+
+
+# -- Slow readers ---------------------------------------------------------------------------------
+
+
+@contextmanager
+def called(name: str):
+    token = callers.current_caller.set(name)
+    try:
+        yield
+    finally:
+        callers.current_caller.reset(token)
+
+
+def read_as(name: str) -> int:
+    with called(name), transaction_mode("DEFERRED"), transaction.atomic():
+        return balance("ada")
+
+
+def test_only_a_slow_reader_waits_for_the_drain(group_dir, monkeypatch):
+    monkeypatch.setattr(long_readers, "HOLD_MARGIN_S", 600)
+    with monkeypatch.context() as patch:
+        patch.setattr(long_readers, "SLOW_READER_S", 0)
+        read_as("view report")
+    request_drain(group_dir)
+    with beside(lambda: read_as("view report")) as report:
+        assert read_as("view home") == 0
+        set_balance("ada", 1)
+        assert not report.done()
+        withdraw_drain_request(group_dir)
+    assert report.result() == 1
+
+
+def test_a_slow_reader_does_not_wait_forever(group_dir, monkeypatch):
+    monkeypatch.setattr(long_readers, "HOLD_MARGIN_S", 0.1)
+    monkeypatch.setattr(long_readers, "SLOW_READER_S", 0)
+    read_as("view report")
+    request_drain(group_dir)
+    assert read_as("view report") == 0

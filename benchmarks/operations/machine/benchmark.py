@@ -30,14 +30,14 @@ from benchmarks.common.headers import NAVIGATION
 from benchmarks.common.tables import comparison, figure
 from benchmarks.operations.machine.usage import Figures, measure_idle
 from tests import LOGS
-from tests.support.harness.releases import SUPPORTED
+from tests.support.harness.releases import COMMITS
 from tests.system.hosts import image, sandbox, shop
 from tests.system.hosts.checkout import Checkout
 from tests.system.hosts.clients import TIMEOUT_S, URL, new_session
 from tests.system.hosts.lab import Lab
 
 CURRENT = "current"
-RELEASES = [*SUPPORTED, CURRENT]
+RELEASES = [*list(COMMITS)[-2:], CURRENT]
 LIMIT_MB = 4000
 WARM_UP_REQUESTS = 100
 SETTLE_S = 30

@@ -54,14 +54,17 @@ class Finding(NamedTuple):
 
     def describe(self) -> str:
         """Return a sentence that says which writes are missing."""
-        amount = "1 write" if self.write_count == 1 else f"{self.write_count:,} writes"
-        if self.write_count >= COUNT_MAX:
-            amount = f"at least {amount}"
+        amount = describe_count(self.write_count)
         return (
             f"The database is missing {amount} that the archive has in timeline {self.timeline} "
             f"(log entries {self.first} to {self.last}, from {local_time(self.earliest_ms)} to "
             f"{local_time(self.latest_ms)})."
         )
+
+
+def describe_count(write_count: int) -> str:
+    amount = "1 write" if write_count == 1 else f"{write_count:,} writes"
+    return f"at least {amount}" if write_count >= COUNT_MAX else amount
 
 
 class Records:

@@ -1,7 +1,8 @@
 """Read a timeline's base backups and segments, and determine which points can be restored.
 
 A log index is *reachable* if the timeline has a base backup at or before that index, and every
-entry between the two is archived and can be replayed.
+entry between the two is archived and can be replayed. A cluster whose log begins at index 1 has
+started empty, so an empty database stands in for its first base backup until that is uploaded.
 """
 
 from __future__ import annotations
@@ -159,7 +160,7 @@ class Timeline:
         return self.start.earliest_ms, self.end.latest_ms
 
     def spans(self) -> list[Span]:
-        """Return the ranges of reachable log indexes, assuming that unread files are intact."""
+        """Return the ranges that the base backups reach, assuming that unread files are intact."""
         spans: list[Span] = []
         for span in self._span_of_each_base():
             if spans and span.first <= spans[-1].last + 1:
@@ -173,6 +174,22 @@ class Timeline:
         """Return the base backups from which a log index is reachable, newest first."""
         base_spans = zip(self.bases, self._span_of_each_base(), strict=True)
         return [base for base, span in base_spans if span.first <= index <= span.last][::-1]
+
+    def is_reachable(self, index: int) -> bool:
+        """Return whether the database can be rebuilt as of a log index."""
+        if span := self._span_without_base():
+            return span.first <= index <= span.last
+        return bool(self.bases_for(index))
+
+    def last_span(self) -> Span | None:
+        """Return the last range of reachable log indexes, or None if nothing is reachable."""
+        return self._span_without_base() or max(self.spans(), default=None)
+
+    def _span_without_base(self) -> Span | None:
+        """Return the range that can be replayed on an empty database, if there is no base yet."""
+        if self.bases or any(file.kind == files.BASE for file in self.unusable):
+            return None
+        return next((run for run in self._replayable_runs() if run.first == 1), None)
 
     def _span_of_each_base(self) -> Iterator[Span]:
         """Yield, for each base backup, the range of log indexes that are reachable from it."""
@@ -231,8 +248,8 @@ class Timeline:
                 covered_index = file.last
 
     def check_reachable(self, index: int) -> None:
-        """Raise `PointInTimeUnreachable` if a log index is not reachable from any base backup."""
-        if self.bases_for(index):
+        """Raise `PointInTimeUnreachable` if a log index is not reachable."""
+        if self.is_reachable(index):
             return
         span_ends = [span.last for span in self.spans() if span.last < index]
         first_unreachable = span_ends[-1] + 1 if span_ends else index
@@ -342,10 +359,14 @@ class Timeline:
     def fetch_base(self, index: int, path: Path, progress: ProgressCallback = no_progress) -> int:
         """Extract the newest intact base backup from which `index` is reachable.
 
-        Write the database to `path` and return the log index of the base backup.
+        Write the database to `path` and return the log index of the base backup, which is 0 for an
+        empty database.
         """
         while True:
             self.check_reachable(index)
+            if not self.bases:
+                unsynced.open_file(path, "wb").close()
+                return 0
             base = self.bases_for(index)[0]
             try:
                 with temporary_file(path.parent) as compressed:

@@ -50,10 +50,17 @@ def read(machine: Machine) -> Bucket:
         domain=machine.domain,
         previous_domain=previous_domain,
         successor=_find_successor(machine, ownership, has_timeline=bool(last_write_ms)),
-        shared_until_ms=ownership.shared_until_ms(cluster) or last_write_ms,
+        shared_until_ms=_find_shared_until_ms(ownership, cluster, last_write_ms),
         occupants=machine.find_occupants(),
         fingerprint=ownership.fingerprint(cluster),
     )
+
+
+def _find_shared_until_ms(ownership: Ownership, cluster: str, last_write_ms: int) -> int:
+    takeover = ownership.takeover_by(ownership.owner)
+    # A successor that has restored another cluster's data has none of this cluster's writes.
+    has_other_source = takeover is not None and bool(takeover.source)
+    return ownership.shared_until_ms(cluster) or (0 if has_other_source else last_write_ms)
 
 
 def _find_successor(machine: Machine, ownership: Ownership, *, has_timeline: bool) -> str:

@@ -309,6 +309,7 @@ class Container:
             archive_problem=coordinator.decision.unclaimed if is_serving else "",
             restored_itself_at=verdict.restored_at if verdict.was_restore_automatic else 0.0,
             restored_until_ms=verdict.restored_until_ms,
+            restore_omissions=verdict.restore_omissions,
             reason_code=coordinator.kind.code if coordinator.reason else "",
             is_unconfirmed=coordinator.decision.is_unconfirmed,
         )

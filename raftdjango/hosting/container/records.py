@@ -7,6 +7,7 @@
     last-restore          when the last restore stopped the jobs, and whether it was automatic
     stopping:NODE         when that node's container last got its stop signal (see `linger.py`)
     restored-until        the time of the last write that an automatic restore has brought back
+    omitted-by-restore    what an automatic restore has omitted because a base backup was missing
     origin                the cluster and the locations with which the data ran outside a preview
     answer:NODE:HOST      how far one container has followed that request
 
@@ -37,12 +38,14 @@ CUTOVER = "cutover:"
 REQUEST = "restore"
 RESTORED = "last-restore"
 RESTORED_UNTIL = "restored-until"
+RESTORE_OMISSIONS = "omitted-by-restore"
 ORIGIN = "origin"
 ANSWER = "answer:"
 CREATE_TABLE = (
     f"CREATE TABLE IF NOT EXISTS {CONTAINER_TABLE} "
     "(name TEXT NOT NULL PRIMARY KEY, value TEXT NOT NULL)"
 )
+_WRITE = f"INSERT OR REPLACE INTO {CONTAINER_TABLE} (name, value) VALUES (%s, %s)"
 
 
 def has_site() -> bool:
@@ -81,8 +84,19 @@ def create_table() -> None:
 
 def write(name: str, value: object = None) -> None:
     """Create or replace a record."""
-    sql = f"INSERT OR REPLACE INTO {CONTAINER_TABLE} (name, value) VALUES (%s, %s)"
-    _execute(sql, [name, json.dumps(value)])
+    _execute(_WRITE, [name, json.dumps(value)])
+
+
+def write_to_file(database: sqlite3.Connection, name: str, value: object) -> None:
+    """Create or replace a record in a file that is about to become the main database."""
+    database.execute(CREATE_TABLE)
+    database.execute(_WRITE % ("?", "?"), [name, json.dumps(value)])
+
+
+def delete_from_file(database: sqlite3.Connection, name: str) -> None:
+    """Delete a record from a file that is about to become the main database."""
+    if has_table(database, CONTAINER_TABLE):
+        database.execute(f"DELETE FROM {CONTAINER_TABLE} WHERE name = ?", [name])
 
 
 def replace(name: str, old: object, new: object) -> bool:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from django.db import Error
 
+from raftdjango.applier import open_for_editing
 from raftdjango.conf import get_settings, main_alias
 from raftdjango.fileio.locations import LocationError
 from raftdjango.hosting.container import bucket, decision, pause, records
@@ -20,6 +21,7 @@ from raftdjango.machine.wall_clock import wall_time
 from raftdjango.messages.advice import OWN_TOOLS, SERVER, is_deployed_machine
 from raftdjango.ops import archive_claim
 from raftdjango.ops.arguments import REPLACE, Argument
+from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.container import Phase, State
@@ -33,6 +35,9 @@ from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
     from raftdjango.archive.markers import Takeover
+    from raftdjango.ops.restore.execution import Pause
+    from raftdjango.ops.restore.plan import RestorePlan
+    from raftdjango.ops.subcommands.restore_text import RestorePrinter
     from raftdjango.ops.subcommands.site_restore_text import SiteOptions
 
 RESTORE_LOCAL = "restore-local"
@@ -154,6 +159,11 @@ class RestoreLocal(RestoreSite):
     def _is_held_until_deploy(self) -> bool:
         return False  # A container finds out by itself whether its code fits, and migrates.
 
+    def _confirm(self, plan: RestorePlan, printer: RestorePrinter) -> Pause:
+        if isinstance(plan, ReplacementPlan):
+            _prepare_records(plan, is_automatic=self.options.if_empty)
+        return super()._confirm(plan, printer)
+
     def stop_workers(self) -> None:
         self.dialog.say("Waiting for the workers and jobs of all containers to finish.")
         self._stopped_at = wall_time()
@@ -188,6 +198,19 @@ class RestoreLocal(RestoreSite):
                 f"serves no visitors yet. {state.reason or 'Check its log.'}"
             )
         self.dialog.say("The site has been restored.")
+
+
+def _prepare_records(plan: ReplacementPlan, *, is_automatic: bool) -> None:
+    """Edit the records in the restored data, so that no crash can separate the two."""
+    main = next((item for item in plan.databases if item.alias == main_alias()), None)
+    if main is None:
+        return
+    with reporting_full_disk(main.path.parent), open_for_editing(main.path) as file:
+        # Data from just before another restore has that restore's request for a pause. If the two
+        # clusters' clocks happen to agree, the containers would wait for its outcome forever.
+        records.delete_from_file(file, records.REQUEST)
+        if is_automatic and main.origin:
+            records.write_to_file(file, records.RESTORE_OMISSIONS, main.origin.omissions)
 
 
 def _check_can_pause(skipped: list[str]) -> None:

@@ -46,6 +46,7 @@ def answer(inquiry: Inquiry) -> None:
         if last_restore := records.read(records.RESTORED).get(""):
             verdict.restored_at, verdict.was_restore_automatic = last_restore
             verdict.restored_until_ms = records.read(records.RESTORED_UNTIL).get("", 0)
+            verdict.restore_omissions = records.read(records.RESTORE_OMISSIONS).get("", "")
     except migrating.MigrationFailed as error:
         verdict.refusal = verdict.failure = str(error)
     except (OperationAborted, MigrationProblem, CommandError) as error:

@@ -47,3 +47,5 @@ class Verdict:
     was_restore_automatic: bool = False
     restored_until_ms: int = 0
     """The time of the last write that an automatic restore has brought back, if that is known."""
+    restore_omissions: str = ""
+    """What an automatic restore has omitted because a base backup was missing."""

@@ -10,6 +10,8 @@ These files stay too:
 * The backups of other series, so that a staging site that shares the location cannot delete
   production's backups. A recovered site has a new cluster id, and so a new series. A site in
   containers gets new ids without an operator, so it also deletes its predecessors' backups.
+* The backups of a predecessor that was lost before it had uploaded a base backup. The archive
+  cannot restore that cluster's writes, so these may be the only copy.
 * The newest complete run. If one database fails for weeks, the others' newer files must not
   displace the only backup from which the whole site can be restored.
 * Backups that predate the creation of the current database. If all machines are lost and the site
@@ -24,9 +26,10 @@ from typing import TYPE_CHECKING
 from raftdjango.conf import backed_up_aliases
 from raftdjango.ops import site_locations
 from raftdjango.ops.backups.runs.grouping import group_into_runs
-from raftdjango.ops.backups.runs.names import format_series, series_of_run
+from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, format_series, series_of_run
 from raftdjango.ops.backups.runs.record import Record, RunInfo, delete_with_sidecar, save_sidecar
 from raftdjango.ops.backups.site_origin import was_created_after
+from raftdjango.ops.timelines.missing_bases import find_incomplete_clusters
 from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
@@ -44,6 +47,14 @@ def with_predecessors(series: str) -> set[str]:
     return {series, *(f"{writer}-{cluster}" for cluster in site_locations.find_predecessors())}
 
 
+def _expiring_series(series: str) -> set[str]:
+    """Return the series whose backups the writer of this series may delete."""
+    predecessors = with_predecessors(series) - {series}
+    incomplete = find_incomplete_clusters() if predecessors else set()
+    suffixes = tuple(cluster_id.hex()[:CLUSTER_ID_DIGITS] for cluster_id in incomplete)
+    return {series, *(item for item in predecessors if not item.endswith(suffixes))}
+
+
 def files_of_series(catalog: Catalog, *series: str) -> list[BackupFile]:
     """Return these series' daily backups, oldest first. Omit any that were moved or renamed."""
     files = catalog.files(backed_up_aliases())
@@ -57,7 +68,7 @@ def _is_in_series(file: BackupFile, series: Collection[str], catalog: Catalog) -
 
 def prune(catalog: Catalog, series: str, keep: int, new_records: Mapping[str, Record]) -> None:
     """Delete the expired backups of each database that has just got a new backup."""
-    files = files_of_series(catalog, *with_predecessors(series))
+    files = files_of_series(catalog, *_expiring_series(series))
     runs = group_into_runs(files)
     complete_runs = list(filter(_is_complete, runs))
     protected = _files_of_newest_complete_run(runs, complete_runs)
@@ -110,7 +121,7 @@ def find_permanent(runs: list[Run], cluster_id: bytes, catalog: Catalog) -> list
     """Return those of the runs in its `BACKUPS` location that a cluster will keep forever."""
     expiring = []
     for writer in ("cluster", "task"):
-        series = with_predecessors(format_series(writer, cluster_id))
+        series = _expiring_series(format_series(writer, cluster_id))
         own = [run for run in runs if series_of_run(run.name) in series]
         expiring += [run for run in own if _expires(run, own[-1], series, catalog)]
     return [run for run in runs if run not in expiring]

@@ -56,6 +56,8 @@ class State:
     restored_itself_at: float = 0.0
     restored_until_ms: int = 0
     """The time of the last write that the automatic restore has brought back, if that is known."""
+    restore_omissions: str = ""
+    """What the automatic restore has omitted because a base backup was missing."""
     reason_code: str = ""
     """The code of the problem that stands for `reason`."""
     is_unconfirmed: bool = False
@@ -135,5 +137,7 @@ def check_restore(site: SiteView) -> Findings:
     detail = "Its latest writes may be missing."  # Release 0.8 has recorded no time.
     if state.restored_until_ms:
         detail = f"Any writes after {local_time(state.restored_until_ms)} are missing."
-    problem = Problem.create(ProblemKind.AUTOMATIC_RESTORE, detail)
+    problem = Problem.create(
+        ProblemKind.AUTOMATIC_RESTORE, f"{detail} {state.restore_omissions}".strip()
+    )
     return [replace(problem, subject=str(state.restored_itself_at))]

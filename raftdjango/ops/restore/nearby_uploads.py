@@ -285,7 +285,8 @@ def _copy_all(window: Window, indexes: dict[Upload, int], target: sqlite3.Connec
     # A replay cannot pass a restore or a gap, but a base backup follows each of them.
     uploads_by_base = defaultdict(list)
     for upload in sorted(indexes, key=indexes.__getitem__):
-        uploads_by_base[timeline.bases_for(indexes[upload])[0].last].append(upload)
+        bases = timeline.bases_for(indexes[upload])
+        uploads_by_base[bases[0].last if bases else 0].append(upload)
     for uploads in uploads_by_base.values():
         with scratch_directory() as directory:
             path = directory / "uploads.sqlite3"

@@ -42,6 +42,8 @@ class Origin(NamedTuple):
     """The directory of backups from which the file was chosen."""
     log_index: int = 0
     """The log index up to which `timeline` was replayed."""
+    omissions: str = ""
+    """What the whole site is missing because its latest data cannot be rebuilt, or ""."""
 
 
 class SourceFile(NamedTuple):
@@ -64,7 +66,12 @@ def replayed_file(source: Source, point: restore_points.RestorePoint, path: Path
     timeline = point.position.timeline.name
     time_ms = point.requested_ms or point.position.time_ms
     origin = Origin(
-        source, time_ms, timeline[:CLUSTER_ID_DIGITS], timeline, log_index=point.position.index
+        source,
+        time_ms,
+        timeline[:CLUSTER_ID_DIGITS],
+        timeline,
+        log_index=point.position.index,
+        omissions=point.omissions,
     )
     return SourceFile(path, f"log index {point.position.index}", origin)
 
@@ -194,5 +201,6 @@ class SourceReader:
                     timeline_name=source.timeline,
                     archive_location=source.archive,
                     time_ms=None if is_now else target.time_ms,
+                    excluded_aliases=source.excluded_aliases,
                 )
         return TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)

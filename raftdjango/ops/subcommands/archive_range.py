@@ -72,7 +72,8 @@ def _show_spans_of_timelines(dialog: Dialog, spans: list[tuple[str, str, Span]])
     dialog.say(
         "The following restore points are from other clusters, such as this site before a "
         "recovery. They never expire, unless their own cluster is still running. Delete a "
-        "timeline's directory from the archive once you no longer need it."
+        "timeline's directory from the archive once you no longer need it, but not before this "
+        "site has restore points of its own in every database."
     )
     dialog.say(format_table(["database", "earliest", "latest write", "timeline"], rows))
 
@@ -88,7 +89,7 @@ def _restorable_sites(timelines: dict[str, list[Timeline]]) -> list[Timeline]:
     """Return the main database's timelines that have data. Each identifies a whole site."""
     aliases = {group_of(alias): alias for alias in timelines}
     main_timelines = timelines[aliases[main_group(aliases)]]
-    return [timeline for timeline in main_timelines if timeline.spans() and has_data(timeline)]
+    return [item for item in main_timelines if item.is_reachable(item.end.last) and has_data(item)]
 
 
 def _restore_command(timeline: Timeline) -> str:

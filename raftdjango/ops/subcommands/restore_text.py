@@ -43,6 +43,7 @@ class SourcePrinter:
         """`results` maps each alias to its JSON result, which the printer updates in place."""
         self._dialog = dialog
         self.results = results
+        self._has_reported_omissions = False
 
     def step(self, label: str) -> ProgressCallback:
         return self._dialog.step(label)
@@ -56,6 +57,9 @@ class SourcePrinter:
     def restore_point_found(self, alias: str, point: RestorePoint) -> None:
         self.results[alias]["as_of"] = backup_text.restore_point_json(point)
         self._dialog.say(backup_text.format_restore_point(point))
+        if point.omissions and not self._has_reported_omissions:
+            self._has_reported_omissions = True
+            self._dialog.warn(point.omissions)
 
     def archive_replayed(self, alias: str, corrupt_files: list[str]) -> None:
         self.results[alias]["as_of"]["damage"] = corrupt_files

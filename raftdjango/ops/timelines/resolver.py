@@ -42,6 +42,11 @@ not a candidate, and neither is a cluster whose `restore --all` was interrupted.
 has reclaimed the archive, the other candidates that have not written since then are dropped
 (`SiteCatalog.without_displaced()`).
 
+A site may have been lost before it uploaded a base backup that its latest data needs. Unless
+`--timeline` or a time is given, such a site counts as it was at the last time at which all its
+databases can be rebuilt, or not at all if there is no such time (`missing_bases.py`). The command
+then says what is missing. This never applies to the local site.
+
 Step 1: the site
 ----------------
 
@@ -127,10 +132,13 @@ from raftdjango.messages.advice import HERE, command, instruction
 from raftdjango.ops import archive_claim
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.timelines import local_cluster
+from raftdjango.ops.timelines.missing_bases import RestorableSites, ShortenedSite
 from raftdjango.ops.timelines.sites import ArchivedSite, SiteCatalog
 
 if TYPE_CHECKING:
-    from raftdjango.archive import Archive, Timeline
+    from collections.abc import Collection
+
+    from raftdjango.archive import Archive, PointInTime, Timeline
 
 
 class Scope(Enum):
@@ -173,6 +181,7 @@ class TimelineResolver:
         timeline_name: str = "",
         archive_location: str | None = None,
         time_ms: int | None = None,
+        excluded_aliases: Collection[str] = (),
     ) -> None:
         """Choose the site (step 1), unless the scope is `Scope.DATABASE`.
 
@@ -183,20 +192,38 @@ class TimelineResolver:
         self._catalog: SiteCatalog | None = None
         self._site: ArchivedSite | None = None
         self._branch_by_alias: dict[str, Timeline] = {}
-        if scope is not Scope.DATABASE:
-            ignore_local = (
-                scope is Scope.NEW_CLUSTER
-                or bool(timeline_name)
-                or _is_newcomer(scope, archive_location)
-            )
-            self._catalog = SiteCatalog(archive_location, ignore_local=ignore_local)
-            self._catalog.omit_unused_forks(timeline_name)
-            self._catalog.omit_outdated_forks(timeline_name)
-            if scope is Scope.RESTORE_SITE and time_ms is None:
-                _check_local_is_latest(self._catalog)
-            if timeline_name:
-                self._branch_by_alias = self._catalog.branches_in_use(timeline_name, time_ms)
-            self._site = _choose_site(self._catalog, scope, timeline_name, time_ms)
+        self.omissions = ""
+        """What the chosen site is missing because the latest data cannot be rebuilt, or ""."""
+        if scope is Scope.DATABASE:
+            return
+        ignore_local = (
+            scope is Scope.NEW_CLUSTER
+            or bool(timeline_name)
+            or _is_newcomer(scope, archive_location)
+        )
+        catalog = SiteCatalog(archive_location, ignore_local=ignore_local)
+        self._catalog = catalog
+        catalog.omit_unused_forks(timeline_name)
+        catalog.omit_outdated_forks(timeline_name)
+        if timeline_name:  # S1
+            self._branch_by_alias = catalog.branches_in_use(timeline_name, time_ms)
+            self._site = _newest(_named_sites(catalog.sites, timeline_name), time_ms)
+        elif time_ms is None:
+            self._choose_latest(catalog, scope, catalog.timelines.keys() - set(excluded_aliases))
+        else:
+            self._site = _choose_site(catalog, scope, time_ms)
+
+    def _choose_latest(self, catalog: SiteCatalog, scope: Scope, aliases: Collection[str]) -> None:
+        if scope is Scope.RESTORE_SITE:
+            _check_local_is_latest(catalog)
+        restorable = RestorableSites(catalog, aliases)
+        self._site = _choose_site(catalog, scope, None, restorable)
+        if self._site is not catalog.local:
+            self.omissions = restorable.describe_omissions(self._site)
+
+    def restorable_end(self, alias: str) -> PointInTime | None:
+        """Return the last entry to read, if a missing base backup has shortened the chosen site."""
+        return self._site.ends.get(alias) if isinstance(self._site, ShortenedSite) else None
 
     def timelines(self, alias: str, archive: Archive) -> TimelineSelector:
         """Return the timelines to read for one database, oldest first (step 2)."""
@@ -245,40 +272,62 @@ def _check_local_is_latest(catalog: SiteCatalog) -> None:
 
 
 def _choose_site(
-    catalog: SiteCatalog, scope: Scope, name: str, time_ms: int | None
+    catalog: SiteCatalog,
+    scope: Scope,
+    time_ms: int | None,
+    restorable: RestorableSites | None = None,
 ) -> ArchivedSite:
-    """Choose the site to read, following rows S1 to S5 in the module docstring."""
-    if name:  # S1
-        return _newest(_named_sites(catalog.sites, name), time_ms)
-
+    """Choose the site to read, following rows S2 to S5 in the module docstring."""
     local = catalog.local
     is_read_only = scope is Scope.READ_SITE
     is_in_local_past = time_ms is not None and local.has_entries_after(time_ms)
     trusts_local = is_read_only or is_in_local_past
     if trusts_local and local.is_used:
         return local  # Row S4 would choose the local site, so skip reading the other sites.
-    return _choose_candidate(catalog, time_ms, trusts_local=trusts_local, is_read_only=is_read_only)
+    sites = restorable.sites if restorable else catalog.sites
+    if candidates := catalog.without_displaced(_candidates(sites, local), time_ms):
+        return _choose_candidate(
+            candidates, local, time_ms, trusts_local=trusts_local, is_read_only=is_read_only
+        )
+    if restorable:  # S2
+        _check_nothing_is_omitted(restorable)
+    if trusts_local:
+        return local
+    raise OperationAborted(
+        gettext(
+            "Nothing was changed, because the archive in %(location)s contains no site with data. "
+            "Correct the ARCHIVE setting, or specify the correct location with --archive."
+        )
+        % {"location": catalog.location_label}
+    )
+
+
+def _check_nothing_is_omitted(restorable: RestorableSites) -> None:
+    """Raise `OperationAborted` if the archive has a site, although none can be rebuilt."""
+    if restorable.describe_omissions(None):
+        raise OperationAborted(
+            gettext(
+                "Nothing was changed. The site was lost before it had uploaded a base backup of "
+                "each database, and the archive has no earlier data that can be restored. If the "
+                "site's disks still exist, start it from them. If it has a daily backup, "
+                "%(restore)s. Otherwise, %(import)s with the data from which it started."
+            )
+            % {
+                "restore": instruction("restore", "--run", "latest"),
+                "import": instruction("import", "DIRECTORY", "--replace"),
+            }
+        )
 
 
 def _choose_candidate(
-    catalog: SiteCatalog, time_ms: int | None, *, trusts_local: bool, is_read_only: bool
+    candidates: list[ArchivedSite],
+    local: ArchivedSite,
+    time_ms: int | None,
+    *,
+    trusts_local: bool,
+    is_read_only: bool,
 ) -> ArchivedSite:
-    """Choose among the candidate sites, following rows S2 to S5 in the module docstring."""
-    local = catalog.local
-
-    candidates = catalog.without_displaced(_candidates(catalog), time_ms)
-    if not candidates:  # S2
-        if trusts_local:
-            return local
-        raise OperationAborted(
-            gettext(
-                "Nothing was changed, because the archive in %(location)s contains no site with "
-                "data. Correct the ARCHIVE setting, or specify the correct location with "
-                "--archive."
-            )
-            % {"location": catalog.location_label}
-        )
-
+    """Choose among the candidate sites, following rows S3 to S5 in the module docstring."""
     if local in candidates:
         if local.main is None:  # S3
             return local
@@ -292,11 +341,10 @@ def _choose_candidate(
     return chosen
 
 
-def _candidates(catalog: SiteCatalog) -> list[ArchivedSite]:
+def _candidates(sites: list[ArchivedSite], local: ArchivedSite) -> list[ArchivedSite]:
     """Return the sites that are candidates for a restore, oldest first."""
-    sites = list(catalog.sites)
-    if catalog.local.main is None:
-        sites.append(catalog.local)
+    if local.main is None:
+        sites = [*sites, local]
     candidates: list[ArchivedSite] = []
     for site in sites:
         if site.is_used:

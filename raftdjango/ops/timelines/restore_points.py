@@ -43,6 +43,8 @@ class RestorePoint(NamedTuple):
     is_latest: bool
     """Whether this is the last entry in its timeline."""
     other_timelines: list[Timeline]
+    omissions: str = ""
+    """What the whole site is missing because its latest data cannot be rebuilt, or ""."""
 
 
 def now_ms() -> int:
@@ -78,7 +80,7 @@ def find_restore_point(
         alias, newest
     )
     try:
-        position = _find_position(alias, selector, target)
+        position = resolver.restorable_end(alias) or _find_position(alias, selector, target)
     except PointInTimeUnreachable as error:
         if not (others := other_timelines(archive, newest)):
             raise
@@ -104,7 +106,7 @@ def find_restore_point(
             }
         )
     others = other_timelines(archive, position.timeline)
-    return RestorePoint(as_of, position, target.time_ms, is_latest, others)
+    return RestorePoint(as_of, position, target.time_ms, is_latest, others, resolver.omissions)
 
 
 def other_timelines(archive: Archive, timeline: Timeline) -> list[Timeline]:

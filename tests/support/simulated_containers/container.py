@@ -226,14 +226,17 @@ class Container(Machine):
             if data.cluster and self.files.is_claimed:
                 if self.clock.now >= due_at:
                     due_at = self._renew(claim)
-                state = (self.volume.data, self.site.has_majority)
+                state = self._state_to_archive()
                 if claim.may_write() and (state != archived or self.volume.findings):
                     with suppress(LocationError):
                         self._archive(claim)
                         archived = state
-                is_done = archived == (self.volume.data, self.site.has_majority)
+                is_done = archived == self._state_to_archive()
                 pause_s = max(due_at - self.clock.now, 5) if is_done else 5
             self.clock.sleep(pause_s, is_light=True)
+
+    def _state_to_archive(self):
+        return self.volume.data, self.site.has_majority, self.site.uploads_bases
 
     def _renew(self, claim):
         """Return when the next renewal is due."""
@@ -269,12 +272,15 @@ class Container(Machine):
         current = self.site.data if self.site.has_majority else data
         if newest and current.continues(newest.data):
             if data.continues(newest.data) and data.version >= newest.data.version:
-                newest.data = data
+                newest.extend(data)
             newest.last_ms = max(newest.last_ms, now_ms)  # An election has added an entry.
         elif newest and not self.site.has_majority:
             return None
         else:
-            timelines[f"{data.cluster}-{len(own) + 1}"] = Timeline(current, now_ms, now_ms)
+            # The log of a cluster that has started empty needs no base backup.
+            newest = Timeline(current, now_ms, now_ms, has_base=not (own or current.restore_count))
+            timelines[f"{data.cluster}-{len(own) + 1}"] = newest
+        newest.has_base |= self.site.uploads_bases
         return [n for n, t in own.items() if not (t.is_resolved or current.continues(t.data))]
 
     # -- `raftdjango restore` ----------------------------------------------------------------------
@@ -289,8 +295,9 @@ class Container(Machine):
         if not self.files.is_claimed:
             fingerprint = (self._published if is_automatic else bucket.read(self)).fingerprint
         choose = partial(self.world.choose_timeline, self.cluster(), is_automatic=is_automatic)
-        timeline = timeline or self.location.request(choose)
-        source = self.world.timelines[timeline]
+        source = self.world.timelines[timeline] if timeline else self.location.request(choose)
+        if not source.has_base:
+            raise OperationAborted("The timeline has no base backup.")
         data, last_ms = source.data, source.last_ms
         self.world.on_download(self)
         self.clock.sleep(self.world.random.choice([2, 10, 45, 200]))
@@ -321,6 +328,7 @@ class Container(Machine):
                 log=log,
                 restore=data.restore,
                 origin=data.origin,
+                restore_count=self.volume.data.restore_count + 1,
             )
             for container in self.site.running:
                 container.follows_restore = True

@@ -52,6 +52,7 @@ class History:
             self.start_preview,
             self.copy_site,
             self.lose_all_volumes,
+            self.lose_before_base,
             self.lose_one_volume,
             self.take_snapshot,
             *[self.revert] * 2,
@@ -178,6 +179,15 @@ class History:
         site.is_copy = False
         site.start()
 
+    def lose_before_base(self, site):
+        """The site restores itself and accepts writes, but is lost before it uploads a base."""
+        site.uploads_bases = False
+        self.random.choice([self.lose_all_volumes, lambda site: None])(site)
+        self.pass_time(self.random.uniform(200, 450))
+        self.pass_time(10)
+        site.uploads_bases = self.random.random() < 0.7
+        self.random.choice([self.lose_all_volumes, self.replace_site])(site)
+
     def lose_one_volume(self, site):
         if len(site.volumes) > 1 and all(volume.data.cluster for volume in site.volumes):
             node = self.random.randrange(len(site.volumes))
@@ -207,6 +217,7 @@ class History:
 
     def heal(self, site):
         site.cut_off = set()
+        site.uploads_bases = True
         site.latency_s = self.world.latency_s
 
     # -- The operator ------------------------------------------------------------------------------
@@ -229,6 +240,10 @@ class History:
         ):
             if not match[1]:
                 self._stop_others(site)
+            elif not self.world.timelines[match[1]].has_base:
+                # The restore would fail, so the operator follows the advice to dismiss the writes.
+                self.world.timelines[match[1]].is_resolved = True
+                return True
             container.spawn(partial(self._restore, container, match[1] or ""))
         return bool(match)
 

@@ -22,6 +22,7 @@ class Data(NamedTuple):
     origin: str = ""
     restore: tuple[float, int] = (0, 0)
     """When the last automatic restore happened, and the time of its last write."""
+    restore_count: int = 0
 
     def changed(self, **fields) -> Data:
         return self._replace(version=self.version + 1, **fields)
@@ -36,6 +37,20 @@ class Timeline:
     first_ms: int
     last_ms: int
     is_resolved: bool = False
+    has_base: bool = True
+    """Whether `data` can be rebuilt. A restore or a fork needs a new base backup."""
+    earlier: Timeline | None = None
+    """The last state that could be rebuilt."""
+
+    @property
+    def restorable(self) -> Timeline | None:
+        return self if self.has_base else self.earlier
+
+    def extend(self, data: Data) -> None:
+        if self.has_base and data.restore_count != self.data.restore_count:
+            self.earlier = replace(self)
+            self.has_base = False
+        self.data = data
 
 
 @dataclass

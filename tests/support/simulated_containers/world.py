@@ -45,6 +45,7 @@ class Site:
         self.has_restored = False
         """Whether the operator has replaced the data."""
         self.cut_off = set()
+        self.uploads_bases = True
         self.latency_s = world.latency_s
         self.has_changed = False
         self.has_majority = False
@@ -244,11 +245,11 @@ class World:
 
     def choose_timeline(self, cluster, *, is_automatic):
         """Choose as `restore latest` does. Where that asks for `--timeline`, the operator answers."""
-        candidates = {name: t for name, t in self.timelines.items() if t.data.tables}
+        states = [timeline.restorable for timeline in self.timelines.values()]
+        candidates = [state for state in states if state and state.data.tables]
         if not candidates:
             raise OperationAborted("The archive contains no site with data.")
-        newest = next(reversed(candidates))
-        latest = max(candidates, key=lambda name: candidates[name].last_ms)
-        if latest != newest and is_automatic:
+        latest = max(candidates, key=lambda state: state.last_ms)
+        if latest is not candidates[-1] and is_automatic:
             raise OperationAborted("Several clusters wrote to the bucket at the same time.")
         return latest

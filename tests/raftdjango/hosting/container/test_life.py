@@ -74,6 +74,44 @@ def has_takeover_by(site):
     return cluster and any(name.startswith(cluster) for name in names)
 
 
+class TestLossBeforeBaseBackup:
+    def lose(self, site):
+        """Let a new site restore itself and write, and lose it before it uploads a base backup."""
+        site.kill()
+        new = site.world.add_site(len(site.volumes))
+        new.uploads_bases = False
+        run_until(site.world, lambda: is_serving(new), 5)
+        new.write()
+        site.world.run(100)
+        return new
+
+    @pytest.mark.parametrize("count", [1, 2])
+    def test_the_earlier_timeline_is_restored(self, world, site, count):
+        rows = site.data.rows
+        for _ in range(count):
+            site = self.lose(site)
+        assert replace(site).data.rows == rows
+
+    @pytest.mark.parametrize("was_imported", [False, True])
+    def test_the_returning_volume_is_not_said_to_share_its_writes(self, world, site, was_imported):
+        original = world.timelines[f"{site.data.cluster}-1"]
+        source = f"_{site.data.cluster[:8]}_{original.last_ms}_1"
+        lost = self.lose(site)
+        rows = lost.data.rows
+        last_write_ms = world.timelines[f"{lost.data.cluster}-1"].last_ms
+        if was_imported:
+            world.marker_names = {n.replace(source, "__0_0"): None for n in world.marker_names}
+        replace(lost)
+        lost.uploads_bases = True
+        lost.start()
+        world.run(100)
+        assert format_time(last_write_ms) not in decision(lost).reason
+        assert (format_time(original.last_ms) in decision(lost).reason) != was_imported
+        follow_advice(lost)
+        run_until(world, lambda: is_serving(lost), 5)
+        assert lost.data.rows == rows
+
+
 class TestAutomaticRestore:
     @pytest.mark.parametrize("moment", ["paused", "taken over", "committed"])
     def test_is_completed_after_a_kill(self, world, site, nodes, moment):

@@ -232,9 +232,14 @@ class TestContainers:
         settings.TIME_ZONE = "UTC"
         publish(container.Phase.REFUSED, "Wait.", reason_code=ProblemKind.STARTING_CONTAINER.code)
         assert site.run(900) == []
-        publish(restored_itself_at=site.now, restored_until_ms=1_800_000_000_000)
+        publish(
+            restored_itself_at=site.now,
+            restored_until_ms=1_800_000_000_000,
+            restore_omissions="An import is lost.",
+        )
         assert site.run(60) == ["The site was restored automatically"]
-        assert "Any writes after 2027-01-15 08:00:00+00:00" in " ".join(site.body.split())
+        body = " ".join(site.body.split())
+        assert "Any writes after 2027-01-15 08:00:00+00:00 are missing. An import is lost." in body
         assert site.run(4000) == []
 
     @pytest.mark.parametrize(

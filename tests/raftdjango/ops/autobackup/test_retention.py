@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.ops import site_locations
+from raftdjango.ops.autobackup import retention
 from tests.raftdjango.ops.backups.runs.conftest import site
 from tests.raftdjango.ops.backups.runs.sites import DAY, HOUR, START
 
@@ -82,6 +83,8 @@ class TestAfterAutomaticRestore:
             monkeypatch.setattr(site_locations, name, lambda *arguments: container)
         monkeypatch.setattr(site_locations, "is_claimed", lambda: container.has_claim)
         monkeypatch.setattr(site_locations, "local_cluster_id", lambda: site.cluster_id)
+        container.incomplete = set()
+        monkeypatch.setattr(retention, "find_incomplete_clusters", lambda: container.incomplete)
         return container
 
     def back_up(self, site, *labels):
@@ -96,12 +99,16 @@ class TestAfterAutomaticRestore:
         self.back_up(site, "new2")
         assert labels(site) == ["new1", "new2"]
 
-    @pytest.mark.parametrize("case", ["still writing", "started empty", "server", "no claim"])
+    @pytest.mark.parametrize(
+        "case", ["still writing", "started empty", "no base", "server", "no claim"]
+    )
     def test_backups_that_may_be_the_last_copy_stay(self, site, container, case):
         if case == "still writing":
             container.lost.end.latest_ms = 60_000
         elif case == "started empty":
             site.migrated = "2025-06-04"
+        elif case == "no base":
+            container.incomplete = {container.lost.cluster_id}
         container.container = case != "server"
         container.has_claim = case != "no claim"
         self.back_up(site, "new1", "new2")

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
     from raftdjango.archive import Timeline
+    from raftdjango.archive.timeline import Span
     from raftdjango.entries.feed import FeedEntry
 
 RESTORE_SPREAD_MS_MAX = 600_000
@@ -139,13 +140,18 @@ class RestorableSites:
             return site
         if self._lacks_database(site):
             return None
-        limits = [_limit_ms(timeline, site) for timeline in self._without_base(site)]
+        limits = [_limit_ms(item, item.last_span(), site) for item in self._without_base(site)]
         limits += self._limits_from_successors(site)
         if not limits:
             return site
+        # At that time, another database may still have been waiting for an earlier base backup.
+        attempts = (self._shorten(site, time_ms) for time_ms in _times_to_try(site, min(limits)))
+        return next(filter(None, attempts), None)
+
+    def _shorten(self, site: ArchivedSite, time_ms: int) -> ShortenedSite | None:
         ends = {}
         for alias, timelines in self._timelines(site).items():
-            if (end := _last_point(timelines, min(limits))) is None:
+            if (end := _last_point(timelines, time_ms)) is None:
                 return None
             ends[alias] = end
         return ShortenedSite(site, ends)
@@ -192,9 +198,19 @@ def _restores(timeline: Timeline) -> list[files.ArchiveFile]:
     return [segments[index] for index in sorted(segments)]
 
 
-def _limit_ms(timeline: Timeline, site: ArchivedSite) -> int:
-    """Return the last time to which a site can return, given a timeline that lacks a base."""
-    span = timeline.last_span()
+def _times_to_try(site: ArchivedSite, limit_ms: int) -> list[int]:
+    """Return `limit_ms`, and the earlier times at which restore points end, latest first."""
+    times = {
+        _limit_ms(timeline, span, site)
+        for timeline in site.all_timelines
+        for span in timeline.spans()
+        if span.last < timeline.end.last
+    }
+    return sorted({min(time_ms, limit_ms) for time_ms in [*times, limit_ms]}, reverse=True)
+
+
+def _limit_ms(timeline: Timeline, span: Span | None, site: ArchivedSite) -> int:
+    """Return the last time to which a site can return if nothing after `span` can be rebuilt."""
     if span is None:
         return timeline.times()[0] - 1
     if all(file.last != span.last + 1 for file in _restores(timeline)):
@@ -248,10 +264,8 @@ def _describe(
         index = index_by_timeline.get(timeline, 0)
         if not index and _begins_with_file(timeline):
             restore_times.append(timeline.times()[0])
-        for restore in _restores(timeline):
-            if restore.last > index:
-                restore_times.append(restore.latest_ms)
-                index = restore.last  # The restore has discarded the earlier writes.
+        restore_times += [file.latest_ms for file in _restores(timeline) if file.last > index]
+        # The writes before a restore count too, because the restore may have kept them.
         all_write_times.append(_write_times(timeline, index, timeline.end.last))
     yield from _describe_gaps(newest)
     yield from _describe_writes(site.main, chain.from_iterable(all_write_times))

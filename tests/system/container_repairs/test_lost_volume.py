@@ -123,3 +123,25 @@ def test_a_new_site_is_restored_from_its_log_alone(node):
     lose_volume(node)
     serve(node)
     assert node.read() == ["kept"]
+
+
+def test_a_site_that_had_only_an_import_asks_for_that_import_again(node):
+    serve(node)
+    node.write("imported")
+    backup = node.site.root / "backup"
+    node.run(f"raftdjango backup {backup}")
+    lose_volume(node)
+    bucket = node.site.root / "bucket"
+    shutil.rmtree(bucket)
+    bucket.mkdir()
+    serve(node, REJECTS_BASES="1")
+    node.run(f"raftdjango import {backup} --replace --yes")
+    node.write("later")
+    lose_volume(node)
+
+    node.start()
+    node.wait_for_log("raftdjango import DIRECTORY --replace")
+    assert not node.is_healthy()
+    node.run(f"raftdjango import {backup} --replace --yes")
+    node.wait_until_healthy()
+    assert node.read() == ["imported"]

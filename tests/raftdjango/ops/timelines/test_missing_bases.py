@@ -23,7 +23,8 @@ pytestmark = pytest.mark.extended
 
 __all__ = ["site"]
 
-any_databases = pytest.mark.parametrize("aliases", [ALIASES, ("default",), ("other",)], ids=str)
+SUBSETS = [(), ALIASES, ("default",), ("other",)]
+any_databases = pytest.mark.parametrize("aliases", SUBSETS[1:], ids=str)
 
 
 @pytest.fixture(autouse=True)
@@ -200,7 +201,25 @@ class TestRestoreOfRunningSite:
         database.base()
         database.timeline.refresh()
         assert retention.prune(database.timeline, bool, bool, lambda: None)
-        assert restore()[0] == [3, 3]
+        counts, warning = restore()
+        assert counts == [3, 3]
+        assert "missing 3 writes from 2025-06-02 10:10" in warning
+
+    @pytest.mark.parametrize("first", SUBSETS, ids=str)
+    @pytest.mark.parametrize("second", SUBSETS, ids=str)
+    def test_twice_returns_to_the_last_complete_state(self, original, first, second):
+        lose_bases(restore_at(original, "10:00"), first).use("10:10").use("10:20")
+        lose_bases(restore_at(original, "11:00"), second).use("11:10")
+        counts, warning = restore()
+        if not second:
+            assert (counts, warning) == ([1, 1], "")
+        elif not first:
+            assert counts == [2, 2]
+            assert "missing 2 writes" in warning
+        else:
+            assert counts == [3, 3]
+            assert "missing 6 writes" in warning
+        assert ("restore or import of 2025-06-02 11:00" in warning) == bool(second)
 
     def test_keeps_the_only_usable_base_backup_from_expiring(self, original):
         lose_bases(restore_at(original, "10:00").use("10:10"))

@@ -160,7 +160,14 @@ def _yield_before_resolving(alias: str) -> None:
 
 
 class TransactionTooLarge(ReplicationError):
-    """A transaction exceeds `TRANSACTION_BYTES_MAX` or a machine's memory. Nothing was written."""
+    """A transaction exceeds `TRANSACTION_BYTES_MAX`, or a machine's memory or free disk space.
+
+    Nothing was written.
+    """
+
+
+class NotEnoughSpace(TransactionTooLarge):
+    """A machine has too little free disk space for a migration. This class is not public."""
 
 
 class MigrationLockLost(ReplicationError):

@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Any
 from django.core.management.base import CommandError
 from django.db import connections
 
+from raftdjango.backends.sqlite3.space_check import wait_for_reports
 from raftdjango.client.local_database import adoption_instructions
 from raftdjango.conf import database_directory_problem, get_settings, is_shard
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
     MigrationLockLost,
+    NotEnoughSpace,
     TransactionConflict,
 )
 from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
@@ -104,7 +106,7 @@ class DatabaseMigration:
             return self._handle(*self._args, **self._options)
         try:
             return self._migrate_with_lock(replication)
-        except TransactionConflict as error:
+        except (TransactionConflict, NotEnoughSpace) as error:
             raise CommandError(f"{error}\n{ROLLED_BACK_HINT}") from error
         except MigrationLockLost as error:
             raise CommandError(f"{error}\n{LOCK_LOST_HINT}") from error
@@ -195,6 +197,7 @@ class DatabaseMigration:
     ) -> None:
         stack = self._migration_stack
         connection = lock.replication.django.wrapper
+        wait_for_reports()
         lock.renew()
         self._commits_at_start = lock.replication.proposer.commit_count
         self._start_progress(stack, heading, self._tracker.describe, is_heading_written=True)

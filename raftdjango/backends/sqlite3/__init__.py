@@ -49,6 +49,8 @@ Errors:
 
 unsupported.py        rejects statements that cannot be replicated
 size_checks.py        rejects oversized writes before they exhaust memory
+footprint.py          estimates the disk space that applying a migration takes
+space_check.py        rejects a migration that does not fit on every member's disk
 shard_limits.py       prevents rows of different shards from being confused
 conflicts.py          the exceptions for conflicts that this process detects
 apply_errors.py       the exceptions for failures that the applier reports

@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3 import large_inserts
+from raftdjango.backends.sqlite3 import footprint, large_inserts, space_check
 from raftdjango.backends.sqlite3.apply_errors import (
     GENERIC_CONFLICT_MESSAGE,
     integrity_error,
@@ -146,6 +146,7 @@ class Committer:
         if self.local.capture.has_reassigned_orphan(journal):
             raise integrity_error(_FOREIGN_KEY_FAILED)
         write_set = self.build_write_set(journal)
+        self._record_final_size(journal)
         self.executor.close_local()
         if len(journal.packed) > RELEASE_PARTS_MIN:
             release_free_memory()  # Make room for the entry where the changed pages have been.
@@ -153,7 +154,7 @@ class Committer:
             operations = write_set.operations if write_set else ()
             state.keys.reserve_ignored(self.proposer, lock.token, operations)
         if write_set is not None:
-            return self.propose(write_set)
+            return self._propose_if_it_fits(write_set, journal)
         # No rows changed, so there is nothing to propose. However, a result such as "no match"
         # may be stale if the lock was granted by a deposed leader, so check the term.
         lock.release_all()
@@ -161,6 +162,26 @@ class Committer:
         if self.local.snapshot().term == state.history.snapshot.term:
             return None
         return TransactionConflict(GENERIC_CONFLICT_MESSAGE)
+
+    def _record_final_size(self, journal: Journal) -> None:
+        """Measure the captured rows of a transaction that `space_check.py` covers."""
+        local = self.local
+        if local.steps or (local.is_migrating and journal.packed):
+            local.steps.append(footprint.Step({}, footprint.used_bytes(local.connection)))
+
+    def _propose_if_it_fits(
+        self, write_set: WriteSet, journal: Journal
+    ) -> TransactionConflict | None:
+        if not self.local.steps:
+            return self.propose(write_set)
+        with space_check.proposing(
+            self.django.alias,
+            self.local,
+            self.proposer.client,
+            write_set.operations,
+            journal.packed_bytes,
+        ):
+            return self.propose(write_set)
 
     def _commit_in_chunks(self, journal: Journal) -> TransactionConflict | None:
         """Commit a large insert without the write lock, so that it does not block other writes."""

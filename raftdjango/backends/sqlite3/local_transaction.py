@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture
+    from raftdjango.backends.sqlite3.footprint import Step
 
 STATE_SQL = "SELECT schema_version, applied_index, applied_term FROM main.raftdjango_state"
 _ROLLBACK_SQL = "ROLLBACK /* raftdjango */"
@@ -77,6 +78,8 @@ class LocalTransaction:
         self._is_running = False
         self._interrupts: list[None] = []
         """A list used as a flag. It is non-empty if the running statement should be aborted."""
+        self.steps: list[Step] = []
+        """The effects of the statements that the latest write transaction replicates as SQL."""
 
     def _busy_timeout_ms(self) -> int:
         return int(self.connection.rows("PRAGMA busy_timeout")[0][0])
@@ -149,6 +152,7 @@ class LocalTransaction:
         finally:
             connection.unguarded(f"PRAGMA busy_timeout = {original_timeout_ms}")
         self.state = LocalState.WRITING
+        self.steps = []
         self.guard.transaction_open = True
         # The callback must be a built-in method. A Python function would run pending signal
         # handlers, and `sqlite3` swallows all exceptions from callbacks, even KeyboardInterrupt.

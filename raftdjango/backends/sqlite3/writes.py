@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.capture.guard import WritesVirtualTable
@@ -11,6 +11,7 @@ from raftdjango.backends.sqlite3.capture.project_triggers import make_replicable
 from raftdjango.backends.sqlite3.cursor import UserStatement
 from raftdjango.backends.sqlite3.parameters import to_positional
 from raftdjango.backends.sqlite3.planner import ExecutedPlan, WriteContext
+from raftdjango.backends.sqlite3.space_check import measuring
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import StatementKind
 from raftdjango.sql.pinning import nondeterminism_reason
@@ -34,8 +35,11 @@ def execute_write(local: LocalTransaction, statement: UserStatement, planner: Pl
         with suppress(WritesVirtualTable):
             local.run(statement.run)
             return
+    # Outside a migration, a row write gets here only as an ordinary write to a virtual table.
+    is_ordinary = statement.is_row_write and not local.is_migrating
     try:
-        _execute_as_sql(local, statement)
+        with nullcontext() if is_ordinary else measuring(local, statement):
+            _execute_as_sql(local, statement)
     finally:
         if statement.is_row_write:
             # The guard must check this statement again the next time it is executed.

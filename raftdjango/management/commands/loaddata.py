@@ -11,7 +11,7 @@ from django.core.management.commands import loaddata
 from django.db.models import FileField
 from django.utils.functional import cached_property
 
-from raftdjango.exceptions import TransactionTooLarge
+from raftdjango.exceptions import NotEnoughSpace, TransactionTooLarge
 from raftdjango.management.fixtures import RoundedDecimals, exceeds_limit
 from raftdjango.management.uploaded_files import file_databases, reject_files_only_database
 from raftdjango.messages.advice import command
@@ -41,14 +41,7 @@ class Command(OneDatabaseCommand, loaddata.Command):
     def handle(self, *fixture_labels: str, **options: Any) -> Any:
         """Load the fixtures in a single transaction."""
         reject_files_only_database(options["database"], FILES_HINT)
-        try:
-            with transaction_mode("IMMEDIATE", options["database"], timeout=math.inf):
-                output = super().handle(*fixture_labels, **options)
-        except TransactionTooLarge as error:
-            if getattr(self, "_called_from_command_line", False):
-                raise CommandError(TOO_LARGE) from error
-            error.args = (TOO_LARGE,)
-            raise
+        output = self._load(fixture_labels, options)
         for warning in self._rounded_decimals.warnings():
             self.warn(warning)
         # `models` is unset if another app's command did not call Django's `handle()`.
@@ -64,6 +57,19 @@ class Command(OneDatabaseCommand, loaddata.Command):
                 f"{FILES_HINT}"
             )
         return output
+
+    def _load(self, fixture_labels: tuple[str, ...], options: dict[str, Any]) -> Any:
+        """Run Django's command, and give advice about fixtures if they are too large."""
+        try:
+            with transaction_mode("IMMEDIATE", options["database"], timeout=math.inf):
+                return super().handle(*fixture_labels, **options)
+        except NotEnoughSpace:
+            raise
+        except TransactionTooLarge as error:
+            if getattr(self, "_called_from_command_line", False):
+                raise CommandError(TOO_LARGE) from error
+            error.args = (TOO_LARGE,)
+            raise
 
     @cached_property
     def _rounded_decimals(self) -> RoundedDecimals:

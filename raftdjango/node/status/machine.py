@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftdjango.wire.peer_pb2 import MemberReport
 
 CACHE_TTL_S = 5.0
-"""How long file system measurements and the result of the certificate check are cached."""
+"""How long the sizes, the spare memory and the result of the certificate check are cached."""
 
 
 class MachineInfo:
@@ -34,7 +34,7 @@ class MachineInfo:
         self._versions = versions()
         self._refreshed_at = -math.inf
         self._bytes_by_path: dict[Path, int] = {}
-        """A cache of the free bytes of each directory and the size of each database."""
+        """A cache of the size of each database."""
         self._spare_memory: int | None = None
         self._certificate_warning = ""
 
@@ -49,9 +49,8 @@ class MachineInfo:
             report.spare_memory_bytes = self._spare_memory
         bytes_by_path = self._bytes_by_path
         with suppress(OSError):  # This fails during a database replacement or a disk failure.
-            for directory in {*context.directories} - bytes_by_path.keys():
-                bytes_by_path[directory] = shutil.disk_usage(directory).free
-            report.free_bytes = min(bytes_by_path[directory] for directory in context.directories)
+            # Migrations are checked against the free space, so it is measured for every report.
+            report.free_bytes = min(shutil.disk_usage(path).free for path in {*context.directories})
             if context.database not in bytes_by_path:
                 bytes_by_path[context.database] = size_with_wal(context.database)
             report.database_bytes = bytes_by_path[context.database]

@@ -1,0 +1,1 @@
+"""The tests supply the migrations. See `scripts.migrate()`."""

@@ -10,6 +10,9 @@ docs/ref/benchmarks.md.
 
 from __future__ import annotations
 
+import sys
+from functools import cache
+
 from raftdjango.machine import memory
 
 MIB = 1024 * 1024
@@ -24,12 +27,20 @@ SENDING_COPIES = 5
 """The copies of an entry that exist while it is being sent to the machine's raftnode."""
 NODE_COPIES = 4
 """The copies of an entry that a raftnode makes while it replicates and applies the entry."""
+CAPTURING_COPIES = 16
+"""The copies of a single value that exist while it is captured. INSERT ... SELECT makes 14."""
 
 
 def spare_memory() -> int | None:
     """Return the available bytes of this machine or container, or None if that is unknown."""
     available = memory.available_memory()
     return available if available or memory.total_memory() else None
+
+
+@cache
+def value_bytes_max() -> int:
+    """Return the size of the largest value that this machine or container could capture."""
+    return memory.total_memory() // CAPTURING_COPIES or sys.maxsize
 
 
 def bytes_needed(entry_bytes: int, copies: int) -> int:

@@ -16,6 +16,7 @@ from raftdjango.backends.sqlite3.apply_errors import (
     integrity_error,
     raise_apply_error,
 )
+from raftdjango.backends.sqlite3.capture.packing import translating_memory_errors
 from raftdjango.backends.sqlite3.modes import Mode
 from raftdjango.client import LockedOut
 from raftdjango.conf import get_settings
@@ -121,7 +122,8 @@ class Committer:
             return self.propose(self._write_set_on_snapshot(plan.operations))
         if state.is_suspended:
             executor.prepare()
-        journal = self.local.capture.read_journal()
+        with translating_memory_errors():
+            journal = self.local.capture.read_journal()
         if self._should_send_in_chunks(journal):
             executor.close_local()
             if lock.hold and state.keys.reserve(self.proposer, lock.token):
@@ -202,7 +204,8 @@ class Committer:
         """Build a write-set from the journal. Return None if no rows have changed."""
         if journal.foreign_keys_valid is False:
             raise integrity_error(_FOREIGN_KEY_FAILED)
-        operations = self.executor.packer.operations(journal)
+        with translating_memory_errors():
+            operations = self.executor.packer.operations(journal)
         if not operations:
             return None
         return self._write_set_on_snapshot(

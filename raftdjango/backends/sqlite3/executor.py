@@ -22,7 +22,11 @@ from django.db import OperationalError
 
 from raftdjango.backends.sqlite3 import conflicts, long_readers, size_checks
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
-from raftdjango.backends.sqlite3.capture.packing import Packer, PackingFailed
+from raftdjango.backends.sqlite3.capture.packing import (
+    Packer,
+    PackingFailed,
+    translating_memory_errors,
+)
 from raftdjango.backends.sqlite3.cursor import BlindResult
 from raftdjango.backends.sqlite3.history import StatementResult
 from raftdjango.backends.sqlite3.local_transaction import Interrupted, LocalState
@@ -196,8 +200,12 @@ class Executor:
         bytes_max = self.proposer.client.transaction_bytes_max
         try:
             size_checks.check_value_sizes(statement, self.local, bytes_max)
-            size_checks.check_insert_select_size(statement, self.local, bytes_max)
-            self.packer.run(partial(execute_write, self.local, statement, self.planner))
+            with (
+                translating_memory_errors(),
+                size_checks.limiting_values(statement, self.local, bytes_max),
+            ):
+                size_checks.check_insert_select_size(statement, self.local, bytes_max)
+                self.packer.run(partial(execute_write, self.local, statement, self.planner))
         except TransactionTooLarge as error:
             self._abort_and_raise(error)
         except PackingFailed as failure:

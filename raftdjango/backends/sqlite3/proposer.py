@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3.capture.packing import check_memory
+from raftdjango.backends.sqlite3.capture.packing import check_memory, translating_memory_errors
 from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
 from raftdjango.client import proposal_ids, retirement, waits
 from raftdjango.client.own_writes import proposing, record_commit, record_write
@@ -152,9 +152,10 @@ class Proposer:
         if isinstance(body, WriteSet) and self.fence:
             body = replace(body, fence=self.fence)
         expires_at_ms = _expiry_time_ms(client, get_settings().commit_timeout_s)
-        command = encode_command(
-            Command(proposal_id, expires_at_ms, body), format_version=client.format_version()
-        )
+        with translating_memory_errors():
+            command = encode_command(
+                Command(proposal_id, expires_at_ms, body), format_version=client.format_version()
+            )
         if len(command) > client.transaction_bytes_max:
             raise TransactionTooLarge(
                 f"The transaction ({len(command):,} bytes) exceeds "

@@ -1,24 +1,27 @@
 """Reject oversized writes that could exhaust memory before a capture trigger fires.
 
-There are two such cases. First, SQLite makes several copies of a value while storing it. Second, if
-a table has triggers, SQLite buffers all rows of an INSERT ... SELECT in a temporary table before it
-inserts any of them. All other oversized writes are rejected by `capture/packing.py`.
+There are two such cases. First, SQLite makes several copies of a value while storing it, whether
+the value is a parameter or the statement computes it. Second, if a table has triggers, SQLite
+buffers all rows of an INSERT ... SELECT in a temporary table before it inserts any of them. All
+other oversized writes are rejected by `capture/packing.py`.
 """
 
 from __future__ import annotations
 
 import re
 import sqlite3
-from contextlib import closing
+from contextlib import closing, contextmanager, suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.backends.sqlite3.capture.packing import too_large
+from raftdjango.exceptions import TransactionTooLarge
+from raftdjango.machine.transaction_memory import value_bytes_max
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.tokenizer import QUOTED_NAME_PATTERN, tokenize
 
 if TYPE_CHECKING:
-    from collections.abc import Container
+    from collections.abc import Container, Iterator
 
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
@@ -64,6 +67,41 @@ def _has_value_of_length(local: LocalTransaction, table: str, length: int) -> bo
     )
     sql = f"SELECT 1 FROM main.{quote(spec.name)} WHERE 1 IN ({conditions}) LIMIT 1"
     return bool(local.connection.rows(sql, (length,)))
+
+
+@contextmanager
+def limiting_values(
+    statement: UserStatement, local: LocalTransaction, bytes_max: int
+) -> Iterator[None]:
+    """Raise `TransactionTooLarge` if the block uses a value that this machine could not capture.
+
+    SQLite checks its length limit before it allocates a value. That matters because Linux kills a
+    process that exhausts the memory of its machine or container, instead of failing the allocation.
+    """
+    connection = local.connection
+    limit = max(bytes_max, value_bytes_max())
+    previous_limit = connection.getlimit(sqlite3.SQLITE_LIMIT_LENGTH)
+    # It must stay possible to delete a row that was stored by a machine with more memory.
+    if (
+        limit >= previous_limit
+        or not statement.is_row_write
+        or statement.parsed.keyword == "DELETE"
+    ):
+        yield
+        return
+    try:
+        connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, limit)
+        yield
+    except sqlite3.DataError as error:
+        if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_TOOBIG:
+            raise
+        raise TransactionTooLarge(
+            f"The statement uses a value or a row of more than {limit:,} bytes, which is too large "
+            "for the memory of this machine. Nothing was written. Use smaller values."
+        ) from error
+    finally:
+        with suppress(sqlite3.ProgrammingError):  # A signal handler may have closed the connection.
+            connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, previous_limit)
 
 
 class _InsertSelect(NamedTuple):

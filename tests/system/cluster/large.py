@@ -9,12 +9,16 @@ import json
 import resource
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 from django.core.management import call_command
 from django.db import connection, models, transaction
+from django.db.models.expressions import RawSQL
+from django.db.models.functions import Repeat
 
+from raftdjango.machine import memory, transaction_memory
 from raftdjango.transaction import transaction_mode
 
 NUMBERS = "WITH RECURSIVE n(i) AS (SELECT %s UNION ALL SELECT i + 1 FROM n WHERE i < %s)"
@@ -160,6 +164,34 @@ def delete_texts(rows: int, size: int = 100) -> Iterator[None]:
     execute("DELETE FROM project_page")
 
 
+# -- one value -----------------------------------------------------------------------------------
+
+VALUES = {"text": "printf('%%.*c', {}, 'x')", "blob": "randomblob({})"}
+ONE_VALUE_WRITES: dict[str, Callable[[str, int], object]] = {
+    "update": lambda value, size: Page.objects.update(text=RawSQL(value, [])),  # noqa: S611
+    "create": lambda value, size: Page.objects.create(text=RawSQL(value, [])),  # noqa: S611
+    "Python function": lambda value, size: Page.objects.update(
+        text=Repeat(models.Value("x"), size)
+    ),
+    "insert-select": lambda value, size: insert(Page, 2, 2, f"{value}, 0"),
+    "upsert": lambda value, size: execute(
+        f"INSERT INTO project_page VALUES (1, '', 0) ON CONFLICT (id) DO UPDATE SET text = {value}"
+    ),
+    "returning": lambda value, size: execute(
+        f"UPDATE project_page SET text = {value} RETURNING text"
+    ),
+    "parameter": lambda value, size: execute("update project_page set text = %s", "x" * size),
+    "ORM parameter": lambda value, size: Page.objects.create(text="x" * size),
+}
+
+
+def one_value(write: str, value_type: str, size: int, is_atomic: bool) -> Iterator[None]:
+    fill(Page, 1, text_of(0))
+    yield
+    with transaction.atomic() if is_atomic else nullcontext():
+        ONE_VALUE_WRITES[write](VALUES[value_type].format(size), size)
+
+
 KINDS: dict[str, Callable[..., Iterator[None]]] = {
     kind.__name__: kind
     for kind in (
@@ -174,6 +206,7 @@ KINDS: dict[str, Callable[..., Iterator[None]]] = {
         tiny_rows,
         update_texts,
         delete_texts,
+        one_value,
     )
 }
 _prepared: list[Iterator[None]] = []
@@ -182,7 +215,7 @@ _prepared: list[Iterator[None]] = []
 # -- the scripts ---------------------------------------------------------------------------------
 
 
-def prepare(kind: str, *arguments: int) -> None:
+def prepare(kind: str, *arguments: object) -> None:
     """Recreate the tables, and insert the initial rows for this kind of transaction."""
     existing = connection.introspection.table_names()
     with connection.schema_editor() as editor:
@@ -203,9 +236,24 @@ def run() -> None:
 
 def cap_memory(more_bytes: int) -> None:
     """Limit this process to its current memory use plus `more_bytes`."""
-    status = Path("/proc/self/status").read_text()
-    used = 1024 * int(status.partition("VmData:")[2].split()[0])
+    used = _status_bytes("VmData")
     resource.setrlimit(resource.RLIMIT_DATA, (used + more_bytes, resource.RLIM_INFINITY))
+
+
+def simulate_machine(total_bytes: int) -> None:
+    """Make this process see a machine of this size, on which allocations never fail."""
+    memory.total_memory = lambda: total_bytes
+    memory.available_memory = lambda: total_bytes - _status_bytes("VmRSS")
+    transaction_memory.value_bytes_max.cache_clear()
+
+
+def peak_memory() -> int:
+    return _status_bytes("VmHWM")
+
+
+def _status_bytes(name: str) -> int:
+    status = Path("/proc/self/status").read_text()
+    return 1024 * int(status.partition(f"{name}:")[2].split()[0])
 
 
 def count_rows() -> int:

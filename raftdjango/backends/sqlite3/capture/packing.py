@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sqlite3
 import weakref
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from django.db import OperationalError
@@ -50,6 +51,18 @@ def too_large(bytes_max: int) -> TransactionTooLarge:
         f"The transaction exceeds RAFTDJANGO['TRANSACTION_BYTES_MAX'] ({bytes_max:,} bytes). "
         "Nothing was written. Split the work into smaller transactions."
     )
+
+
+@contextmanager
+def translating_memory_errors() -> Iterator[None]:
+    """Turn a `MemoryError` into `TransactionTooLarge`. The block must not propose anything."""
+    try:
+        yield
+    except MemoryError as error:
+        raise TransactionTooLarge(
+            "The transaction needs more memory than this process can allocate. Nothing was "
+            "written. Split the work into smaller transactions, or use smaller values."
+        ) from error
 
 
 def check_memory(needed: int) -> None:
@@ -108,6 +121,8 @@ class Packer:
             self._is_writing = False
             failure = self.failure
             self.failure = None
+        if isinstance(failure, MemoryError):
+            raise failure
         if failure is not None:
             raise PackingFailed(failure)
 

@@ -6,15 +6,16 @@ import cProfile
 import itertools
 import json
 import signal
+import sqlite3
 import tempfile
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 from django.core.management import call_command
-from django.db import IntegrityError, connection, transaction
+from django.db import DataError, IntegrityError, connection, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3 import history, parameters
+from raftdjango.backends.sqlite3 import history, parameters, size_checks
 from raftdjango.backends.sqlite3.capture import packing, triggers
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
@@ -164,6 +165,76 @@ def test_a_huge_value_that_is_stored_can_be_saved_unchanged(monkeypatch):
     with transaction.atomic():
         reading.save()
     assert Reading.objects.get().number == 1
+
+
+@pytest.fixture
+def _little_memory(monkeypatch):
+    monkeypatch.setattr(size_checks, "value_bytes_max", lambda: 4 * LIMIT)
+
+
+@pytest.mark.usefixtures("_little_memory", "tree")
+@pytest.mark.parametrize("block", [transaction.atomic, suppress])
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "UPDATE tree SET note = {}",
+        "INSERT INTO tree (note) VALUES ({})",
+        "INSERT INTO tree (note) SELECT {}",
+        "WITH v(a) AS (SELECT {}) INSERT OR IGNORE INTO tree (note) SELECT a FROM v",
+        "INSERT INTO tree (id) VALUES (1) ON CONFLICT (id) DO UPDATE SET note = {}",
+        "UPDATE backend_reading SET number = 1",
+    ],
+)
+def test_a_computed_value_that_would_exhaust_the_memory_is_never_built(counted, block, sql):
+    value = "counted(hex(zeroblob(5000000)))"
+    raw("INSERT INTO tree (id) VALUES (1)")
+    Reading.objects.create()
+    raw(
+        "CREATE TRIGGER grow AFTER UPDATE ON backend_reading"
+        " BEGIN UPDATE tree SET note = hex(zeroblob(5000000)); END"
+    )
+    try:
+        with pytest.raises(TransactionTooLarge, match="more than 262,144 bytes"), block():
+            raw(sql.format(value))
+    finally:
+        raw("DROP TRIGGER grow")
+    assert not counted
+    assert select("SELECT id, note FROM tree") == [(1, None)]
+    assert select(f"SELECT length({value})") == [(10_000_000,)]
+
+
+@pytest.mark.usefixtures("_little_memory")
+def test_large_parameter_of_raw_sql_is_rejected_before_it_is_copied():
+    with pytest.raises(TransactionTooLarge, match="more than 262,144 bytes"):
+        raw("insert into backend_reading (text) values (%s)", ["x" * 5 * LIMIT])
+
+
+@pytest.mark.usefixtures("_little_memory", "tree")
+@pytest.mark.parametrize("expression", ["length({})", "substr({}, 1, 5)"])
+def test_a_large_intermediate_value_that_fits_in_memory_works_as_on_sqlite(expression):
+    query = f"SELECT {expression.format(f'hex(zeroblob({LIMIT}))')} || ''"
+    raw(f"INSERT INTO tree (note) {query}")
+    with closing(sqlite3.connect(":memory:")) as stock:
+        assert select("SELECT note FROM tree") == stock.execute(query).fetchall()
+
+
+@pytest.mark.usefixtures("_little_memory", "tree")
+def test_a_huge_row_can_be_copied_by_a_rebuild_and_can_be_deleted():
+    with connection.replication.as_statements():
+        raw("INSERT INTO tree (note) VALUES (hex(zeroblob(500000)))")
+    raw("DELETE FROM tree WHERE length(note) = 1000000")
+    assert not select("SELECT id FROM tree")
+
+
+@pytest.mark.usefixtures("_little_memory")
+def test_a_length_limit_that_the_project_has_set_raises_sqlites_error():
+    connection.ensure_connection()
+    connection.connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, LIMIT)
+    try:
+        with pytest.raises(DataError, match="too big"):
+            insert_texts(1, f"hex(zeroblob({LIMIT}))")
+    finally:
+        connection.close()
 
 
 def test_packing_barely_increases_the_entry_size(monkeypatch, sent):
@@ -367,4 +438,4 @@ def test_a_block_that_ran_out_of_memory_does_not_seem_to_commit(monkeypatch):
         create("ada")
         with monkeypatch.context() as patch, pytest.raises(MemoryError):
             patch.setattr(ReplicatedCursor, "run", out_of_memory)
-            raw(INSERT, ["bob"])
+            names()

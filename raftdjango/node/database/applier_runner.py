@@ -102,7 +102,7 @@ class ApplierRunner:
         *,
         members: Callable[[], tuple[MemberRow, ...]],
         name: str,
-        check_space: Callable[[int], None] = lambda batch_bytes: None,
+        check_space: Callable[[int, bool], None] = lambda batch_bytes, may_wait: None,
         is_disk_full: Callable[[], bool] = lambda: False,
         find_lock_holder: Callable[[], str] = lambda: "another process",
     ) -> None:
@@ -243,11 +243,13 @@ class ApplierRunner:
         """
         started_at = time.monotonic()
         try:
-            self._check_space(size)
+            self._check_space(size, False)
             applied = self._applier.apply_inline(log_entries(batch))
             if applied is None:
                 return False
             applied_batch = self._build_applied_batch(batch, applied)
+        except Locked:
+            return False
         except BaseException as error:
             self._fail(error)
             return True
@@ -295,7 +297,6 @@ class ApplierRunner:
             if self._job is not None and self._may_run_jobs:
                 self._run_job(self._job)
             if batch and not self.is_stopped and not self._has_thread_failed:
-                self._check_space(data_bytes(batch))
                 self._apply(batch)
         except EnvironmentFault as fault:
             if not self.is_stopped and not self._has_thread_failed:
@@ -347,6 +348,7 @@ class ApplierRunner:
         started_at = time.monotonic()
         while batch:
             try:
+                self._check_space(data_bytes(batch), True)
                 applied = self._applier.apply_batch(log_entries(batch))
             except EnvironmentFault as fault:
                 applied_count = len(fault.applied)

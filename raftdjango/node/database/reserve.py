@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.applier import EnvironmentFault
+from raftdjango.applier.sqlite_lock import SqliteWriteLock
 from raftdjango.fileio.space import recovery_reserve_bytes
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 CHECK_INTERVAL_S = 0.1
 CHECK_INTERVAL_BYTES = 1 << 20
 """The applier checks the disks after this much time or this much data, whichever comes first."""
+LOCK_TIMEOUT_S = 1.0
 
 
 class ReserveReached(EnvironmentFault):
@@ -69,21 +71,35 @@ class ReserveGuard:
         self._next_check_at = 0.0
         self._unchecked_bytes = 0
 
-    def check(self, batch_bytes: int) -> None:
-        """Raise `ReserveReached` if the applier must not begin the next batch."""
+    def check(self, batch_bytes: int, may_wait: bool) -> None:
+        """Raise `ReserveReached` if the applier must not begin the next batch.
+
+        Raise `Locked` if that depends on a local write that has not ended yet.
+        """
         context = self._context
         now = context.now()
         self._unchecked_bytes += batch_bytes
         if now < self._next_check_at and self._unchecked_bytes < CHECK_INTERVAL_BYTES:
             return
-        self._next_check_at = now + CHECK_INTERVAL_S
-        self._unchecked_bytes = batch_bytes
         # The batch itself will report an unreadable database in the usual way.
         with suppress(sqlite3.Error):
             ((page_count,),) = self._connection.execute("PRAGMA main.page_count").fetchall()
             ((page_size,),) = self._connection.execute("PRAGMA main.page_size").fetchall()
             context.database_bytes = page_count * page_size
         need = tightest_need(context, 1)
+        if need is not None and not need.is_met:
+            self._check_without_local_writes(LOCK_TIMEOUT_S if may_wait else 0)
+        self._next_check_at = now + CHECK_INTERVAL_S
+        self._unchecked_bytes = batch_bytes
+
+    def _check_without_local_writes(self, timeout_s: float) -> None:
+        # The trial run of a migration has temporary files until it releases SQLite's write lock.
+        with suppress(sqlite3.Error):
+            SqliteWriteLock(self._connection.cursor(), timeout_s=timeout_s).begin()
+        try:
+            need = tightest_need(self._context, 1)
+        finally:
+            self._connection.rollback()
         if need is not None and not need.is_met:
             message = f"Only the reserved space is free in {need.directory}."
             raise ReserveReached(message) from OSError(errno.ENOSPC, message)

@@ -3,8 +3,9 @@
 import os
 import re
 import shutil
+import sqlite3
 import threading
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -152,6 +153,18 @@ def test_a_low_disk_allows_small_writes_and_a_member_that_is_down_blocks_nothing
         site.kill("n3")
         wait_until(lambda: site.member("n3")["state"] == "down", "n3 to be down", pause_s_min=0.1)
         worker.call("migrate", "rebuild")
+
+
+def test_the_temporary_files_of_a_local_run_may_use_the_reserve(tmp_path):
+    with Site(tmp_path, 3) as site:
+        worker = site.populate(100)
+        with closing(sqlite3.connect(site.directory / "n2/db.sqlite3")) as local_run:
+            local_run.execute("BEGIN IMMEDIATE")
+            site.leave_free("n2", RESERVE_MIB / 2)
+            assert worker.call("update_one") == 1
+            wait_until(lambda: not site.status("n2")["ready"], "n2 to wait", pause_s_min=0.1)
+            (site.directory / "n2/filler").unlink()
+        site.assert_never_full()
 
 
 @pytest.mark.slow

@@ -53,6 +53,8 @@ T = TypeVar("T")
 
 JOB_RETRY_DELAY_S = 0.2
 """Pause between attempts to schedule a job while another one is pending."""
+SPACE_CHECK_TIMEOUT_S = 1.0
+"""How long the applier thread lets a check of the free space wait for SQLite's write lock."""
 CONSECUTIVE_THREAD_BATCHES = 2
 """Number of consecutive batches that the applier thread must apply after the event loop has applied
 `APPLY_INLINE_CONSECUTIVE_MAX` batches.
@@ -102,7 +104,7 @@ class ApplierRunner:
         *,
         members: Callable[[], tuple[MemberRow, ...]],
         name: str,
-        check_space: Callable[[int, bool], None] = lambda batch_bytes, may_wait: None,
+        check_space: Callable[[int, float], None] = lambda batch_bytes, lock_timeout_s: None,
         is_disk_full: Callable[[], bool] = lambda: False,
         find_lock_holder: Callable[[], str] = lambda: "another process",
     ) -> None:
@@ -243,7 +245,7 @@ class ApplierRunner:
         """
         started_at = time.monotonic()
         try:
-            self._check_space(size, False)
+            self._check_space(size, 0)
             applied = self._applier.apply_inline(log_entries(batch))
             if applied is None:
                 return False
@@ -348,7 +350,7 @@ class ApplierRunner:
         started_at = time.monotonic()
         while batch:
             try:
-                self._check_space(data_bytes(batch), True)
+                self._check_space(data_bytes(batch), SPACE_CHECK_TIMEOUT_S)
                 applied = self._applier.apply_batch(log_entries(batch))
             except EnvironmentFault as fault:
                 applied_count = len(fault.applied)

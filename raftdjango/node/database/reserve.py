@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 CHECK_INTERVAL_S = 0.1
 CHECK_INTERVAL_BYTES = 1 << 20
 """The applier checks the disks after this much time or this much data, whichever comes first."""
-LOCK_TIMEOUT_S = 1.0
 
 
 class ReserveReached(EnvironmentFault):
@@ -71,10 +70,10 @@ class ReserveGuard:
         self._next_check_at = 0.0
         self._unchecked_bytes = 0
 
-    def check(self, batch_bytes: int, may_wait: bool) -> None:
+    def check(self, batch_bytes: int, lock_timeout_s: float) -> None:
         """Raise `ReserveReached` if the applier must not begin the next batch.
 
-        Raise `Locked` if that depends on a local write that has not ended yet.
+        Raise `Locked` if that depends on a local write that does not end within the timeout.
         """
         context = self._context
         now = context.now()
@@ -88,7 +87,7 @@ class ReserveGuard:
             context.database_bytes = page_count * page_size
         need = tightest_need(context, 1)
         if need is not None and not need.is_met:
-            self._check_without_local_writes(LOCK_TIMEOUT_S if may_wait else 0)
+            self._check_without_local_writes(lock_timeout_s)
         self._next_check_at = now + CHECK_INTERVAL_S
         self._unchecked_bytes = batch_bytes
 

@@ -168,8 +168,8 @@ def delete_texts(rows: int, size: int = 100) -> Iterator[None]:
 
 VALUES = {"text": "printf('%%.*c', {}, 'x')", "blob": "randomblob({})"}
 ONE_VALUE_WRITES: dict[str, Callable[[str, int], object]] = {
-    "update": lambda value, size: Page.objects.update(text=RawSQL(value, [])),  # noqa: S611
-    "create": lambda value, size: Page.objects.create(text=RawSQL(value, [])),  # noqa: S611
+    "update": lambda value, size: Page.objects.update(text=RawSQL(value, [])),
+    "create": lambda value, size: Page.objects.create(text=RawSQL(value, [])),
     "Python function": lambda value, size: Page.objects.update(
         text=Repeat(models.Value("x"), size)
     ),

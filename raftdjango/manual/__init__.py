@@ -2,7 +2,6 @@
 
     pages.py    finds the Markdown pages, in the installed package or in the source tree
     topics.py   finds the page or section that a topic names
-    moved.py    maps the topics of earlier versions to their current places
     text.py     formats Markdown for a terminal
 
 A topic is a problem's code, a page such as `guides/backups`, or a section such as

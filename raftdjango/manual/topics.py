@@ -7,7 +7,6 @@ import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.manual import TROUBLESHOOTING, help_command
-from raftdjango.manual.moved import MOVED_TOPICS
 from raftdjango.manual.pages import page_files
 from raftdjango.manual.text import format_markdown, wrap
 
@@ -64,14 +63,13 @@ class Manual:
     def find(self, topic: str) -> Section:
         """Return a topic's section, or raise `UnknownTopic`.
 
-        A path such as `docs/troubleshooting.md#down` works too, because the JSON status and the
-        messages of earlier releases contain such paths.
+        A path such as `docs/troubleshooting.md#down` works too, because the JSON status contains
+        such paths.
         """
         name = re.sub(r"^docs/|\.md\b", "", topic.lower()).replace("#", "/").strip("/")
         prefixes = [""] if ".md" in topic else [f"{TROUBLESHOOTING}/", "guides/", "ref/", ""]
         for prefix in prefixes:
-            candidate = prefix + name
-            if section := self._topics.get(MOVED_TOPICS.get(candidate, candidate)):
+            if section := self._topics.get(prefix + name):
                 return section
         lines = [f"The manual has no topic {topic!r}."]
         if similar := self._similar_topics(name):

@@ -7,7 +7,6 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from raftdjango.cli.catalog import COMMANDS
-from raftdjango.manual.moved import MOVED_TOPICS
 from raftdjango.manual.pages import page_files
 from raftdjango.manual.text import format_markdown
 from raftdjango.manual.topics import Manual, UnknownTopic
@@ -76,9 +75,8 @@ def test_every_link_leads_to_a_topic(manual):
 
 def test_the_topics_of_released_messages_are_reachable(manual):
     _, *released = Path(__file__).with_name("released_topics.txt").read_text().splitlines()
-    for topic in [*released, *MOVED_TOPICS]:
+    for topic in released:
         assert manual.find(topic)
-    assert manual.find("undo").page == "guides/restore"
 
 
 def test_a_shared_entry_is_shown_once(manual):

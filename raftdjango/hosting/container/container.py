@@ -80,7 +80,7 @@ def run(*, is_resuming: bool = False) -> None:
             "container=True. To create that module, run 'raftdjango init --container'."
         )
     prepare_volume()
-    check_variables(os.environ, has_site=records.has_site())
+    check_variables(os.environ)
     use_one_arena()
     freeze_heap()
     control = Control()

@@ -186,10 +186,10 @@ def _migrate(release: str, aliases: list[str], inquiry: Inquiry, *, was_tried: b
     migrated = [alias for alias in migrated_aliases(listed) if alias in served]
     report = pending.analyze(read_states(migrated, managed_tables()))
     steps = report["steps"]
+    _record_undone_drops(steps, inquiry)
     _check_models(report, is_known=release in records.read(RELEASE))
     if steps:
-        _check_not_repeated(steps, inquiry, was_tried=was_tried)
-        _check_is_allowed(steps, inquiry)
+        _check_is_allowed(steps, inquiry, was_tried=was_tried)
     for warning in warn_about_change_tasks(steps, report["databases"]):
         log(warning)
     commands = list(map(_migrate_command, listed))
@@ -231,23 +231,33 @@ def _check_models(report: PendingReport, *, is_known: bool) -> None:
         log(describe_gaps(report["gaps"], "may"))
 
 
-def _check_not_repeated(steps: list[Step], inquiry: Inquiry, *, was_tried: bool) -> None:
+def _last_restore() -> tuple[float, bool]:
+    """Return the time of the last restore, and whether it was automatic."""
+    restored_at, is_automatic = records.read(records.RESTORED).get("", (0.0, False))
+    return restored_at, is_automatic
+
+
+def _record_undone_drops(steps: list[Step], inquiry: Inquiry) -> None:
+    """Revoke any earlier permission to drop the data that the operator has just restored.
+
+    The record outlasts this process, because a platform restarts a container that does not serve.
+    """
+    _, is_automatic = _last_restore()
+    if is_automatic or not inquiry.follows_restore:
+        return
+    for name in _dropping(steps) - records.read(records.UNDONE).keys():
+        records.create_table()
+        records.write(records.UNDONE + name)
+
+
+def _check_is_allowed(steps: list[Step], inquiry: Inquiry, *, was_tried: bool) -> None:
     if inquiry.failure:
         raise MigrationFailed(inquiry.failure)
-    if inquiry.follows_restore and was_tried:
-        raise OperationAborted(
-            f"The data has been restored to the moment before {_names(steps)}. Start the previous "
-            "image. To apply the migration again instead, restart this container."
-        )
-
-
-def _check_is_allowed(steps: list[Step], inquiry: Inquiry) -> None:
-    drops = [step for step in steps if step["drops"]]
     # One container is being replaced anyway, and a restore has already stopped all of them.
     has_others = len(get_settings().nodes) > 1 and not inquiry.follows_restore
-    hazards = [step for step in steps if step["hazard"] and has_others]
+    hazards = _labels(step for step in steps if step["hazard"] and has_others)
     requirements = [
-        _require(DROP_VARIABLE, drops, "To drop this data"),
+        _require_for_drops(_dropping(steps)),
         _require(
             DOWNTIME_VARIABLE, hazards, "To stop the other containers until they are replaced"
         ),
@@ -255,15 +265,42 @@ def _check_is_allowed(steps: list[Step], inquiry: Inquiry) -> None:
     if any(requirements):
         lines = ["Nothing was migrated.", *describe_steps(steps), *filter(None, requirements)]
         raise OperationAborted("\n".join(lines))
+    if inquiry.follows_restore and was_tried:
+        raise OperationAborted(
+            f"The data has been restored to the moment before {_names(steps)}. Start the previous "
+            "image. To apply the migration again instead, restart this container."
+        )
 
 
-def _require(variable: str, steps: list[Step], purpose: str) -> str:
+def _require_for_drops(names: set[str]) -> str:
+    """Add the restore's time to an undone migration, so that no earlier value can name it."""
+    undone = names & records.read(records.UNDONE).keys()
+    if not undone:
+        return _require(DROP_VARIABLE, names, "To drop this data")
+    restored_at, _ = _last_restore()
+    stamped = {f"{name}@{restored_at:.0f}" for name in undone}
+    purpose = (
+        "A restore has brought this data back. To keep it, start an image that does not have "
+        "these migrations. To drop it again"
+    )
+    return _require(DROP_VARIABLE, (names - undone) | stamped, purpose, accepts_all=False)
+
+
+def _require(variable: str, names: set[str], purpose: str, *, accepts_all: bool = True) -> str:
     """The variable names the migrations, so that a forgotten value allows nothing in the future."""
-    names = sorted({f"{step['app']}.{step['name']}" for step in steps})
-    allowed = os.environ.get(variable, "").replace(",", " ").split()
-    if "all" in allowed or set(names) <= set(allowed):
+    allowed = set(os.environ.get(variable, "").replace(",", " ").split())
+    if names <= allowed or (accepts_all and "all" in allowed):
         return ""
-    return f"{purpose}, start the container with this variable: {variable}={','.join(names)}"
+    value = ",".join(sorted(names))
+    return f"{purpose}, start the container with this variable: {variable}={value}"
+
+
+def _dropping(steps: list[Step]) -> set[str]:
+    return _labels(step for step in steps if step["drops"])
+
+
+def _labels(steps: Iterable[Step]) -> set[str]:
+    return {f"{step['app']}.{step['name']}" for step in steps}
 
 
 def _cut_over(

@@ -5,6 +5,7 @@
     cutover:ID            the cutover's job, with which any container can conclude it
     restore               the request of a restore that all containers pause
     last-restore          when the last restore stopped the jobs, and whether it was automatic
+    undone:MIGRATION      nothing; a restore has brought back the data that this migration drops
     stopping:NODE         when that node's container last got its stop signal (see `linger.py`)
     restored-until        the time of the last write that an automatic restore has brought back
     omitted-by-restore    what an automatic restore has omitted because a base backup was missing
@@ -39,6 +40,7 @@ REQUEST = "restore"
 RESTORED = "last-restore"
 RESTORED_UNTIL = "restored-until"
 RESTORE_OMISSIONS = "omitted-by-restore"
+UNDONE = "undone:"
 ORIGIN = "origin"
 ANSWER = "answer:"
 CREATE_TABLE = (

@@ -1,8 +1,4 @@
-"""Catch the variables that a template or a file has left blank, or that have kept their quotes.
-
-The settings cannot do this, because they don't know whether the volume already has a site. Such a
-site has been running with these values, and must keep running.
-"""
+"""Catch the variables that a template or a file has left blank, or that have kept their quotes."""
 
 from __future__ import annotations
 
@@ -29,12 +25,11 @@ SECRETS = ("SECRET_KEY", "RAFTDJANGO_SECRET", "MONITORING_TOKEN", "EMAIL_HOST_PA
 CREDENTIAL_PREFIXES = ("AWS_", "AZURE_", "GOOGLE_")
 
 
-def check_variables(environment: Mapping[str, str], *, has_site: bool) -> None:
-    """Raise `UsageError` if a new site would start with a mistake, and log any other mistakes."""
-    mistakes = list(_find_mistakes(environment))
-    if mistakes and not has_site:
+def check_variables(environment: Mapping[str, str]) -> None:
+    """Raise `UsageError` if a variable has a mistake, and log any secrets that have quotes."""
+    if mistakes := list(_find_mistakes(environment)):
         raise UsageError("\n".join(["The site was not started.", *mistakes]))
-    for text in (*mistakes, *_find_quoted_secrets(environment)):
+    for text in _find_quoted_secrets(environment):
         log(f"Warning: {text}")
 
 

@@ -95,7 +95,9 @@ def test_blank_variable(site):
     assert cli("wait", refused.name) != "0"
     assert "RAFTDJANGO_PEERS is set but blank" in refused.log()
     site.start("first").wait().stop()
-    assert "Warning: RAFTDJANGO_DOMAIN" in site.start("first", RAFTDJANGO_DOMAIN="").wait().log()
+    existing = site.start("first", RAFTDJANGO_DOMAIN="")
+    assert cli("wait", existing.name) != "0"
+    assert "RAFTDJANGO_DOMAIN is set but blank" in existing.log()
 
 
 def test_routine_events_raise_no_alarm(site, images, tmp_path):

@@ -1,4 +1,4 @@
-"""A blank or quoted variable stops a new site, and is only reported to an existing one."""
+"""A blank or quoted variable stops a container."""
 
 import pytest
 
@@ -25,24 +25,21 @@ def lines(monkeypatch):
 
 
 @pytest.mark.parametrize(("name", "value"), MISTAKES)
-def test_a_mistake_stops_only_a_new_site(lines, name, value):
+def test_a_mistake_is_an_error_that_names_the_variable(name, value):
     with pytest.raises(UsageError, match=name):
-        variables.check_variables({name: value}, has_site=False)
-    variables.check_variables({name: value}, has_site=True)
-    (line,) = lines
-    assert name in line
+        variables.check_variables({name: value})
 
 
 def test_optional_variables_may_be_blank(lines):
     blank = ["RAFTDJANGO_ALLOW_DROP", "RAFTDJANGO_IDLE", "RAFTDJANGO_RECLAIM", "RAFTDJANGO_SECRET"]
     environment = dict.fromkeys(blank, "") | {"RAFTDJANGO_BACKUPS": "none", "OWN": '"json"'}
-    variables.check_variables(environment, has_site=False)
+    variables.check_variables(environment)
     assert lines == []
 
 
 @pytest.mark.parametrize("name", ["SECRET_KEY", "RAFTDJANGO_SECRET", "AWS_SECRET_ACCESS_KEY"])
 def test_a_quoted_secret_does_not_prevent_a_restore_and_is_not_logged(lines, name):
-    variables.check_variables({name: '"swordfish"'}, has_site=False)
+    variables.check_variables({name: '"swordfish"'})
     (line,) = lines
     assert name in line
     assert "swordfish" not in line

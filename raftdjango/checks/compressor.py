@@ -1,4 +1,4 @@
-"""System check for django-compressor in a release that `raftctl deploy` has just built."""
+"""System check for django-compressor in a release that `raftdjango deploy` has just built."""
 
 from __future__ import annotations
 

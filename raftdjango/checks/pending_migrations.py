@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from django.core.checks import CheckMessage
 
 DEPLOYING_VARIABLE = "RAFTDJANGO_DEPLOYING"
-"""Set by `raftctl deploy` for build commands and checks, because it handles migrations itself."""
+"""Set by a deploy for build commands and checks, because it handles migrations itself."""
 
 
 @register("raftdjango", deploy=True)

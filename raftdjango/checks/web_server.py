@@ -51,7 +51,7 @@ def check_health_url(**kwargs: Any) -> list[CheckMessage]:
 @register(Tags.compatibility, deploy=True)
 def check_static_files(**kwargs: Any) -> list[CheckMessage]:
     """Warn if the settings do not show that anything serves static files (W059)."""
-    if (settings.STATIC_ROOT and _has_proxy()) or not needs_static_file_server():
+    if (settings.STATIC_ROOT and _has_proxy()) or not _needs_static_file_server():
         return []
     return [
         warning(
@@ -66,7 +66,7 @@ def check_static_files(**kwargs: Any) -> list[CheckMessage]:
     ]
 
 
-def needs_static_file_server() -> bool:
+def _needs_static_file_server() -> bool:
     """Return whether the project has static files that neither middleware nor a bucket serves."""
     if not apps.is_installed("django.contrib.staticfiles") or _has_remote_static_files():
         return False
@@ -76,7 +76,7 @@ def needs_static_file_server() -> bool:
 
 def _has_proxy() -> bool:
     deploy = deploy_settings()
-    if deploy.web or deploy.legacy or deploy.container:
+    if deploy.web or deploy.container:
         return False
     return bool(deploy.name) or deploy.requires_proxy
 

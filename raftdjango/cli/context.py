@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from contextlib import ExitStack
 from functools import cached_property
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
@@ -12,12 +14,13 @@ from django.core.management.base import CommandError
 
 from raftdjango.cli.catalog import Needs
 from raftdjango.fileio.output import flush_each_line
+from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.hosting.deploy.config import read_config
 from raftdjango.hosting.deploy.console import Console
-from raftdjango.hosting.subcommands.deploy import check_can_deploy
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.management.site_errors import site_errors
 from raftdjango.management.terminal import Terminal
+from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -42,7 +45,7 @@ class Context:
     @cached_property
     def session(self) -> Session:
         """The site's machines, each of which is contacted when it is first needed."""
-        check_can_deploy()
+        _check_computer()
         from raftdjango.hosting.raftsite.session import Session  # Windows cannot import this.
 
         return Session(
@@ -87,6 +90,19 @@ class Invocation(OperatorCommand):
             if self._command.needs is Needs.SITE:
                 context.console.warn(_describe_site(context.session.config))
             module.run(context, self._options)
+
+
+def _check_computer() -> None:
+    """Raise `OperationAborted` unless this computer has what the site's commands require."""
+    if not IS_UNIX:
+        raise OperationAborted("This command requires Linux or macOS. On Windows, use WSL.")
+    if find_spec("cryptography") is None:
+        raise OperationAborted(
+            "This command requires the package cryptography. Install raftdjango with the "
+            "extra 'deploy', or run: pip install cryptography"
+        )
+    if shutil.which("ssh") is None:
+        raise OperationAborted("This command requires 'ssh'. Install the OpenSSH client.")
 
 
 def _describe_site(config: Config) -> str:

@@ -78,6 +78,10 @@ def _run(command: Command, words: list[str]) -> None:
 def _run_unlisted(name: str) -> None:
     from raftdjango.patches.commands import OPERATOR_COMMANDS
 
+    if name == "raftsite":
+        from raftdjango.management.removed import describe_replaced
+
+        raise UsageError(describe_replaced("raftdjango raftsite COMMAND", "raftdjango COMMAND"))
     if sys.argv[1] not in OPERATOR_COMMANDS:
         raise UsageError(explain_unknown(name))
     from raftdjango.cli.operator_commands import run_operator_command

@@ -17,7 +17,6 @@ from django.core.management.base import CommandParser, handle_default_options
 
 from raftdjango.management.isolation import isolation
 from raftdjango.patches.commands import command_class
-from raftdjango.settings import missing_variables
 
 
 def run_operator_command() -> None:
@@ -31,8 +30,7 @@ def run_operator_command() -> None:
         installed_apps = settings.INSTALLED_APPS
     except ImproperlyConfigured as error:
         sys.exit(
-            missing_variables.explain(error)
-            or f"{error}\nSpecify the project's settings module, for example: "
+            f"{error}\nSpecify the project's settings module, for example: "
             "--settings mysite.settings"
         )
     apps.populate([entry for entry in installed_apps if _can_import(entry)])

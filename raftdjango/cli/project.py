@@ -90,10 +90,10 @@ def load_for(command: Command, options: Namespace, words: list[str]) -> None:
     manage_py = find_manage_py(Path.cwd())
     is_remote = command.needs is Needs.SITE
     module = _select_site(manage_py, command, options.site) if is_remote else options.settings
-    # Settings and apps recognize the operator commands by these names. If manage.py passes its
-    # arguments to another process, the invalid option keeps it from running with unsafe defaults.
-    name = "raftsite" if is_remote else "raftctl"
-    enter(manage_py, [name, "--needs-the-project-virtualenv", command.name, *words])
+    # Settings and apps recognize an operator command by the name `raftctl`. If manage.py passes its
+    # arguments to another process, the invalid option keeps that process from running a command.
+    marks = [missing_variables.REMOTE_SITE_OPTION] if is_remote else []
+    enter(manage_py, ["raftctl", *marks, "--needs-the-project-virtualenv", command.name, *words])
     isolation.begin()
     isolation.command = "raftdjango"
     try:

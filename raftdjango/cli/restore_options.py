@@ -28,7 +28,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     tasks = parser.add_mutually_exclusive_group()
     for argument in (
         *ANSWERS,
-        *deploy_arguments("--skip", "--env-file", "--env", "--same-site"),
+        *deploy_arguments("--skip", "--env-file", "--env", "--same-site", "--drop-data"),
         *BACKUP_FILES,
     ):
         argument.add_to(tasks if argument in {HOLD_TASKS, RUN_TASKS} else parser)
@@ -44,7 +44,7 @@ def deploy_request(context: Context, options: Namespace) -> DeployRequest:
         same_site=options.same_site,
         allow_downtime=True,  # Only a site that has never started is deployed.
         trust_new_hosts=options.trust_new_hosts,
-        safe_defaults=True,
+        drop_data=options.drop_data,
     )
 
 
@@ -52,6 +52,11 @@ def local_command(options: Namespace) -> list[str]:
     """Return the beginning of the arguments with which manage.py restores from the local node."""
     if options.env_file or options.copied:
         raise UsageError("--env and --env-file need SSH. Give the container its variables instead.")
+    if options.drop_data:
+        raise UsageError(
+            "--drop-data needs SSH. Omit it. If a migration would drop restored data, the "
+            "container then names the variable that allows the migration."
+        )
     words = ["raftctl", "restore-local", *COMMON_OPTIONS]
     words += [f"--skip={node}" for node in options.skipped]
     return [*words, "--same-site"] if options.same_site else words

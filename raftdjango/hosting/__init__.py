@@ -1,11 +1,11 @@
 """Install and operate a site on rented servers. The database itself does not need this package.
 
-deploy/       `raftctl deploy`, and the code that it runs on the machines; start reading here
+deploy/       `raftdjango deploy`, and the code that it runs on the machines; start reading here
 cutover/      the steps of a cutover that run in the project's own Python
 fingerprint/  describes what a raftnode uses, so that a deploy can leave it running
 systemd/      generates the units
 proxy/        generates the configuration of Caddy
 raftsite/     the commands that operate a deployed site over SSH
-subcommands/  the options and output of `raftctl deploy` and `raftctl systemd`
+subcommands/  the options of a deploy, and `raftctl systemd`
 earlier_site  detects an empty cluster whose data can be restored, for `migrate --guarded`
 """

@@ -6,7 +6,6 @@ that backend adds, and only the user can tell whether the site depends on it.
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import ENGINE
@@ -39,9 +38,9 @@ def describe_replacement(settings: SettingsInfo) -> str | None:
 
 
 def confirm_replacement(settings: SettingsInfo, dialog: Dialog) -> None:
-    """Ask whether to replace the engine. A script gets only the note that comes with the plan."""
+    """Raise `InitError` unless the user agrees to lose what the project's own engine adds."""
     description = describe_replacement(settings)
-    if description is None or not sys.stdin.isatty():
+    if description is None:
         return
     if not dialog.confirm(f"{description} Replace the engine?", "--yes", default=True):
         raise InitError(f"A database can be replicated only with the engine {ENGINE}.")

@@ -6,7 +6,6 @@ raftdjango gets no questions, so it gains only the features that the command lin
 
 from __future__ import annotations
 
-import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -132,8 +131,6 @@ def _offer(name: str, survey: Survey, dialog: Dialog) -> bool:
     if obstacle := _find_obstacle(name, survey):
         dialog.notes.append(obstacle)
         return False
-    if name == "atomic_requests" and not sys.stdin.isatty():
-        return True  # A script that was written for release 0.6 has no option for this question.
     flag = name.replace("_", "-")
     flags = f"--{flag} or --no-{flag}"
     return dialog.confirm(QUESTIONS[name], flags, default=True)

@@ -1,4 +1,4 @@
-"""Decide which migrations running code tolerates, for `raftctl deploy` and `check --deploy`.
+"""Decide which migrations running code tolerates, for `raftdjango deploy` and `check --deploy`.
 
 Only a release that has a migration's file can analyze that migration. A deploy therefore sends this
 package to the Python of a retained release, which may have any supported version of raftdjango.

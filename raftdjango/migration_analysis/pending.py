@@ -115,8 +115,6 @@ class Pending:
             if migration.app_label in existing_apps:
                 effects = self._effects.of(migration, alias)
                 step["drops"] = [effect.drops for effect in effects if effect.drops]
-                if sql_drops := find_sql_drops(effects):
-                    step["drops"] += sql_drops
-                    step["sql_drops"] = sql_drops
+                step["drops"] += find_sql_drops(effects)
             steps.append(step)
         return steps

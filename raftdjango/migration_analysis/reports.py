@@ -41,8 +41,6 @@ class Step(TypedDict):
     """The rows of `django_migrations` that all exist if and only if the migration is applied."""
     drops: list[str]
     """The data that the step drops, such as "the column shop.Order.note"."""
-    sql_drops: NotRequired[list[str]]
-    """The items of `drops` that `RunSQL` operations drop, if there are any."""
     runs_code: NotRequired[bool]
     """Whether the step has an operation that may change any rows, such as `RunPython`."""
 

@@ -150,6 +150,12 @@ ALLOW_NO_UNDO = Argument(
     action="store_true",
     help="Continue even if the current data cannot be saved, for example on a full disk.",
 )
+NEW_SECRET_KEY = Argument(
+    "--new-secret-key",
+    action="store_true",
+    help="Import the data although the site does not have the SECRET_KEY that it was used with. "
+    "--yes does not allow that.",
+)
 RUN_TASKS = Argument(
     "--run-tasks",
     action="store_true",

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from django.core.management.base import BaseCommand
 
-OPERATOR_COMMANDS = ("raftcerts", "raftctl", "raftfiles", "raftnode", "raftsite")
+OPERATOR_COMMANDS = ("raftcerts", "raftctl", "raftfiles", "raftnode")
 """Commands that other apps cannot override."""
 EXTENDED_COMMANDS = {
     **dict.fromkeys(("dumpdata", "flush", "loaddata", "migrate"), "raftdjango"),

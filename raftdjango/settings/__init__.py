@@ -23,10 +23,7 @@ once. They run before Django is set up, so they must not read `django.conf.setti
 `leftovers/` finds the values from development that remain in production.
 """
 
-from raftdjango.settings import missing_variables
 from raftdjango.settings.features import configure
 from raftdjango.settings.production import configure_production
 
 __all__ = ["configure", "configure_production"]
-
-missing_variables.install_hook()

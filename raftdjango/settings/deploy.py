@@ -128,7 +128,8 @@ class DeploySettings:
     packages: list[str] = _list(
         _matches(r"[a-z0-9][a-z0-9+.-]*[a-z0-9+]"), "a list of Debian package names"
     )
-    legacy: bool | None = _flag(default=None)
+    legacy: bool = _flag(default=False)
+    """False in the sites that were converted from the hosting of 0.5. A deploy rejects True."""
     container: bool = _flag(default=False)
     web: str = _key("", _is_text, "a command line")
     celery: str = _key("", _is_text, "the value for 'celery -A'")

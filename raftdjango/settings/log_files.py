@@ -1,6 +1,6 @@
 """Set up logging on a computer that does not have the servers' log directories.
 
-`raftctl deploy` loads the production settings on the developer's computer. Django opens the log
+`raftdjango deploy` loads the production settings on the developer's computer. Django opens the log
 files before it loads any app or command, so only `LOGGING_CONFIG` can prevent an error there.
 """
 

@@ -1,8 +1,6 @@
 """Explain a required environment variable that keeps the production settings from loading.
 
-`manage.py` loads the settings before it looks for a command, so no command can catch that error.
-Importing this package therefore installs an exception hook, but only for `raftctl deploy` and
-`raftsite`. No value is ever made up, because a variable may select the machines to deploy to.
+No value is ever made up, because a variable may select the machines to deploy to.
 """
 
 from __future__ import annotations
@@ -10,13 +8,11 @@ from __future__ import annotations
 import re
 import sys
 import traceback
-from typing import TYPE_CHECKING
 
 from django.conf import settings
 
-if TYPE_CHECKING:
-    from types import TracebackType
-
+REMOTE_SITE_OPTION = "--for-a-remote-site"
+"""The console script puts this in `sys.argv` before it loads a deployed site's settings."""
 PATTERNS = (
     # The frame distinguishes `os.environ` from any other dictionary.
     r"""(?:<frozen os>|/os\.py)", line \d+, in __getitem__\n(?: *raise .*\n)?(?:[ ^~]+\n)?"""
@@ -68,23 +64,4 @@ def explain(error: BaseException) -> str | None:
 
 def is_for_remote_site() -> bool:
     """Return whether this process only operates the site from the developer's computer."""
-    match sys.argv[1:]:
-        case ["raftsite", *_]:
-            return True
-        case ["raftctl", *words]:
-            return "deploy" in words
-    return False
-
-
-def install_hook() -> None:
-    """Show the result of `explain()` for an uncaught error. The exit status is still 1."""
-    previous_hook = sys.excepthook
-
-    def hook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
-        if message := explain(error):
-            sys.stderr.write(f"{message}\n")
-        else:
-            previous_hook(kind, error, frames)
-
-    if is_for_remote_site():
-        sys.excepthook = hook
+    return sys.argv[1:3] == ["raftctl", REMOTE_SITE_OPTION]

@@ -31,7 +31,6 @@ class Sample(UpgradedSite):
 
     def upgrade(self) -> None:
         self.use_raftdjango(None)
-        self.checkout.uses_raftctl = True  # The earlier release was measured with this command.
         self.commit_new_version()
         self.deploy()
 

@@ -46,9 +46,6 @@ def check(options: Namespace) -> None:
     """Combine the options into a request, which rejects contradictory options."""
     options.request = make_request(
         options,
-        safe_defaults=True,
-        trust_new_hosts=options.trust_new_hosts,
-        drop_data=options.drop_data,
         env_file=options.env_file and str(local_path(options.env_file)),
         same_site=options.same_site,
         raftnodes_only=options.raftnodes_only,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from raftdjango.cli import restore_options
 from raftdjango.cli.parser import local_path
 from raftdjango.hosting.container import user
-from raftdjango.ops.arguments import REPLACE, Argument
+from raftdjango.ops.arguments import NEW_SECRET_KEY, REPLACE, Argument
 from raftdjango.ops.restore.options import ANSWERS, BACKUP_FILES, format_options
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ DESCRIPTION = (
 ARGUMENTS = (
     Argument("directory", type=local_path, help="Directory that contains the backup."),
     REPLACE,
+    NEW_SECRET_KEY,
 )
 INTERRUPT_MESSAGE = restore_options.INTERRUPT_MESSAGE
 add_arguments = restore_options.add_arguments
@@ -40,7 +41,7 @@ def local_arguments(options: Namespace) -> list[str]:
     is_backup = any(directory.glob("*.sqlite3")) and all(map(Path.is_file, directory.iterdir()))
     if is_backup and directory.stat().st_dev == Path("/").stat().st_dev:
         user.give_to_user(directory)
-    words = format_options([REPLACE, *BACKUP_FILES, *ANSWERS], options)
+    words = format_options([REPLACE, NEW_SECRET_KEY, *BACKUP_FILES, *ANSWERS], options)
     return [*restore_options.local_command(options), str(directory), *words]
 
 

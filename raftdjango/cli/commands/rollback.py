@@ -65,9 +65,6 @@ def check(options: Namespace) -> None:
     """Combine the options into a request, which rejects contradictory options."""
     options.request = make_request(
         options,
-        safe_defaults=True,
-        trust_new_hosts=options.trust_new_hosts,
-        drop_data=options.drop_data,
         release=options.release,
         reverted_variables=options.reverted,
     )

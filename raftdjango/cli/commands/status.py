@@ -35,5 +35,5 @@ def local_arguments(options: Namespace) -> list[str]:
 def run(context: Context, options: Namespace) -> None:
     from raftdjango.hosting.raftsite.status import show_status
 
-    if not show_status(context.session, context.terminal).is_healthy:
+    if not show_status(context.session, context.terminal):
         sys.exit(EXIT_FAILED)

@@ -99,9 +99,6 @@ class Gate:
         if status is None:
             return False
         self._waiting_since = min(self._waiting_since, self._machine.monotonic())
-        if "has_serving_peer" not in status:
-            # A container of release 0.8 is running on this volume, and records no proof.
-            self.is_confirmed = True
         return status.get("has_serving_peer", False)
 
     def _find_missing_writes(self, *, is_serving: bool) -> list[Finding]:

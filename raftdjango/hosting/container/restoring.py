@@ -20,7 +20,7 @@ from raftdjango.machine.polling import polling
 from raftdjango.machine.wall_clock import wall_time
 from raftdjango.messages.advice import OWN_TOOLS, SERVER, is_deployed_machine
 from raftdjango.ops import archive_claim
-from raftdjango.ops.arguments import REPLACE, Argument
+from raftdjango.ops.arguments import NEW_SECRET_KEY, REPLACE, Argument
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
@@ -49,6 +49,7 @@ class RestoreLocal(RestoreSite):
     arguments = (
         *RestoreSite.arguments,
         REPLACE,
+        NEW_SECRET_KEY,
         Argument("--skip", action="append", default=[]),
         Argument("--same-site", action="store_true"),
         Argument("--if-empty", action="store_true"),
@@ -116,6 +117,8 @@ class RestoreLocal(RestoreSite):
                 "These periodic tasks are enabled in the data, and will run as soon as the site "
                 f"resumes:\n{format_list(names)}\nOn a copy, disable them in the admin."
             )
+        if options.new_secret_key:
+            return
         sessions = read_from_all(files, secret_key.read_sessions)
         remedy = "start the container with that SECRET_KEY."
         secret_key.confirm_for_running_site(
@@ -135,17 +138,23 @@ class RestoreLocal(RestoreSite):
         except LocationError as error:
             raise OperationAborted(f"Nothing was changed. {error}") from None
         self._fingerprint = view.fingerprint
-        if view.is_free or view.is_own:
-            return
+        if not (view.is_free or view.is_own):
+            self._confirm_takeover(view)
+
+    def _confirm_takeover(self, view: decision.Bucket) -> None:
         if not view.has_own_domain and not self.options.same_site:
             raise OperationAborted(
                 f"Nothing was changed. {view.describe_other_site()} If this is the same site and "
                 f"its volumes are lost, add --same-site. {decision.OWN_LOCATION_ADVICE}"
             )
-        self.dialog.confirm(
+        question = (
             f"{view.describe_other_site()} This cluster will take its place there, which is safe "
             "only if it is no longer running. Continue?"
         )
+        if self.options.same_site:
+            self.dialog.confirm(question)
+        else:
+            self.dialog.require(question, flag="--same-site")
 
     @property
     def site_options(self) -> SiteOptions:

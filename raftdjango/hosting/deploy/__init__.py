@@ -8,7 +8,6 @@ deployment.py     the steps of a deploy, in order; start reading here
 request.py        the command's options
 config.py         rejects settings that cannot be deployed, including an invalid `DEPLOY`
 declared.py       validates the jobs and processes in that setting
-legacy.py         decides whether the site is still hosted as in release 0.5
 source.py         packs the files of the Git checkout
 used_files.py     lists the files that the project uses
 missing_files.py  reports the used files that Git ignores

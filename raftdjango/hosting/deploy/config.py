@@ -6,7 +6,6 @@ import os
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 from django.apps import apps
@@ -17,18 +16,13 @@ from raftdjango.checks.lenient_settings import LenientSettings, database_name_se
 from raftdjango.checks.middleware import find_middleware
 from raftdjango.checks.validators import NAME_PATTERN, is_loopback, url_problem
 from raftdjango.conf import is_shard, replicated_aliases
-from raftdjango.hosting.deploy import legacy
 from raftdjango.hosting.deploy.declared import check_build, check_jobs_and_processes
 from raftdjango.hosting.deploy.remote import command_lines
 from raftdjango.hosting.deploy.remote.paths import SitePaths
-from raftdjango.hosting.deploy.remote.site import (
-    HTTP_PORT,
-    HTTPS_PORT,
-    LEGACY_OPTION,
-    STATIC_LINKS,
-    Site,
-)
+from raftdjango.hosting.deploy.remote.site import HTTP_PORT, HTTPS_PORT, STATIC_LINKS, Site
+from raftdjango.manual import see_help
 from raftdjango.messages.advice import site_option
+from raftdjango.messages.upgrades import UPGRADE_STEPS
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.deploy import DeploySettings, deploy_settings
 from raftdjango.shards.databases import KEYS_ALIAS
@@ -36,6 +30,11 @@ from raftdjango.shards.databases import KEYS_ALIAS
 SECRET_VARIABLE = "RAFTDJANGO_SECRET"  # noqa: S105
 BASE_PACKAGES = ("ca-certificates", "python3-venv", "tzdata")
 PROXY_PACKAGES = ("caddy",)
+CONVERSION_ADVICE = (
+    "Convert the site with raftdjango 0.9 first: pin that version in your project and install it "
+    "on your computer, set DEPLOY['LEGACY'] to False, and deploy to all machines. "
+    f"{see_help('guides/upgrades/convert-a-legacy-site')} Then follow {UPGRADE_STEPS}."
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,10 +45,6 @@ class Config(DeploySettings):
     listen: str = ""
     shared_directories: dict[str, str] = field(default_factory=dict)
     """The directories that all machines should share, by the name of their setting."""
-    legacy: bool | None = False
-    """Whether the site is hosted as in release 0.5, or None until the machines have been asked."""
-    suits_legacy: bool = False
-    """Whether release 0.5 could have deployed these settings."""
 
     @property
     def all_packages(self) -> list[str]:
@@ -61,11 +56,11 @@ class Config(DeploySettings):
     @property
     def has_proxy(self) -> bool:
         """Whether a deploy puts the proxy in front of the web server."""
-        return not self.web and self.legacy is False
+        return not self.web
 
     @property
     def has_balancer(self) -> bool:
-        """Whether a load balancer chooses between the machines. Release 0.5 did not name it."""
+        """Whether a load balancer chooses between the machines. Naming it is optional."""
         is_implied = self.balancer is None and not self.domains
         return len(self.nodes) > 1 and (is_implied or bool(self.balancer))
 
@@ -94,8 +89,6 @@ class Config(DeploySettings):
         if self.has_proxy:
             links = self.site(next(iter(self.nodes))).static_links
             arguments += ["--proxy", *(f"--static-dir={links / name}" for name in STATIC_LINKS)]
-        if self.legacy:
-            arguments.append(LEGACY_OPTION)
         return arguments
 
     def host(self, node: str) -> str:
@@ -156,26 +149,24 @@ def read_config() -> Config:
         )
     _check_has_name(deploy)
     locations = {key: str(raft_settings.valid.get(key, "")) for key in ("ARCHIVE", "BACKUPS")}
-    values: dict[str, Any] = vars(deploy) | {"legacy": legacy.read_choice(deploy)}
     config = Config(
         nodes=_read_nodes(raft_settings),
         listen=raft_settings.listen,
         shared_directories={key: path for key, path in locations.items() if path.startswith("/")},
-        suits_legacy=legacy.suits_settings(deploy),
-        **values,
+        **vars(deploy),
     )
     if unknown_nodes := [str(node) for node in config.ssh if node not in config.nodes]:
         raise OperationAborted(
             f"DEPLOY['SSH'] has an entry for {', '.join(unknown_nodes)}, which is not in NODES. "
             "Correct or remove the entry."
         )
-    check_proxy_settings(config)
+    _check_proxy_settings(config)
     _check_paused_workers(config)
     _check_health_url()
     return config
 
 
-def check_proxy_settings(config: Config) -> None:
+def _check_proxy_settings(config: Config) -> None:
     """Raise `OperationAborted` if the web server, the proxy and the ports conflict."""
     if config.web and (config.domains or config.balancer is not None):
         raise OperationAborted(
@@ -217,10 +208,10 @@ def validated_deploy_settings() -> DeploySettings:
         raise OperationAborted(next(iter(deploy.errors.values())))
     if "MIGRATE" in deploy.given_keys and not set(deploy.migrate) <= set(settings.DATABASES):
         raise OperationAborted("DEPLOY['MIGRATE'] must be a list of aliases in DATABASES.")
-    if deploy.legacy and (keys := sorted(legacy.PROXY_KEYS & deploy.given_keys)):
+    if deploy.legacy:
         raise OperationAborted(
-            f"With DEPLOY['LEGACY'], the site has no proxy, so {', '.join(keys)} would have no "
-            "effect. Remove LEGACY to use the proxy."
+            "DEPLOY['LEGACY'] is True, but raftdjango no longer hosts a site as version 0.5 did. "
+            f"The site was not changed. {CONVERSION_ADVICE}"
         )
     check_jobs_and_processes(deploy)
     check_build(deploy.build)

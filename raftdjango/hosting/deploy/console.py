@@ -83,11 +83,6 @@ class Console:
         with self._lock:
             self._dialog.confirm(self.redact(question))
 
-    def confirm_if_present(self, question: str) -> None:
-        """Like `confirm()`, but let a script continue, because it may predate the question."""
-        if self.can_ask:
-            self.confirm(question)
-
     @property
     def can_ask(self) -> bool:
         """Whether an operator is present to answer questions."""

@@ -123,7 +123,7 @@ def _find_package_list(
     name = setting or "requirements.txt"
     candidates = [Path(os.path.normpath(checkout.project_directory / name))]
     if not setting:
-        # requirements.txt comes first, because sites that release 0.5 has deployed rely on it.
+        # requirements.txt comes first, so that a new lock file does not change what is installed.
         candidates += _lock_paths(checkout)
     found = [path for path in candidates if path in paths]
     if not found:

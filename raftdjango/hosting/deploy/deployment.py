@@ -14,7 +14,6 @@ import json
 import tempfile
 import time
 from contextlib import ExitStack
-from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -30,7 +29,6 @@ from raftdjango.hosting.deploy import (
     dry_run,
     environment,
     joining,
-    legacy,
     live_data,
     missing_files,
     mixed_changes,
@@ -49,7 +47,6 @@ from raftdjango.hosting.deploy.backup_locations import BackupLocations
 from raftdjango.hosting.deploy.config import (
     check_are_migrated,
     check_data_paths,
-    check_proxy_settings,
     has_static_files,
     read_config,
 )
@@ -81,7 +78,7 @@ __all__ = ["DeployRequest", "DeployedVariables", "deploy"]
 
 
 class DeployedVariables(NamedTuple):
-    """The environment variables after a deploy with `safe_defaults` has started a release."""
+    """The environment variables after a deploy has started a release."""
 
     by_node: dict[str, dict[str, str]]
     changed_names: list[str]
@@ -126,8 +123,6 @@ class _Deployment:
         self._copied[SERVICE_VARIABLE] = f"{self._config.name}-raftnode"
         self._has_static_files = has_static_files()
         self._missing_certificates: dict[str, list[str]] = {}
-        self._dependency_warnings: list[str] = []
-        self._has_lock_file = False
         self._installed: dict[str, dict[str, str]] = {}
         """The variables that each machine had before the deploy."""
         self._deployed: DeployedVariables | None = None
@@ -153,7 +148,6 @@ class _Deployment:
         user_id = preflight.choose_user_id(config.name, states.values())
         shared = self._merge_environment(machines, states)
         if code_digest:
-            self._settle_dependencies(states)
             release_id = self._release_id(code_digest, shared, states)
             mixed_changes.confirm(
                 self._checkout, release_id, config, self._request, self._console, machines, states
@@ -228,10 +222,7 @@ class _Deployment:
         """Write the archive of the checkout, and return a digest of its contents."""
         config = self._config
         paths = source.list_files(self._checkout, include=config.include)
-        self._dependencies = dependencies.read(
-            self._checkout, config, paths, self._dependency_warnings.append
-        )
-        self._has_lock_file = bool(self._dependencies.get("sync_options"))
+        self._dependencies = dependencies.read(self._checkout, config, paths, self._console.warn)
         source.check_files(self._checkout, paths, self._console.warn, is_strict=config.strict_files)
         missing = missing_files.find(self._checkout, config, paths, self._console.warn)
         if config.build:
@@ -250,40 +241,19 @@ class _Deployment:
                 "them as they are on your disk. To leave the changes out, run 'git stash' first."
             )
             if not self._request.dry_run:
-                self._console.confirm_if_present("Deploy the uncommitted changes?")
+                self._console.confirm("Deploy the uncommitted changes?")
 
     def _report_missing(self, missing: list[missing_files.Missing]) -> None:
         is_strict = self._config.strict_files and not self._request.raftnodes_only
         missing_files.report(missing, self._console.warn, is_strict=is_strict)
 
     def _survey(self, machines: Sequence[Machine]) -> dict[str, MachineState]:
-        """Return the state of each machine, after deciding whether the site is a legacy site."""
+        """Lock the machines, end any interrupted cutover, and return the state of each machine."""
         config = self._config
         states = preflight.lock_and_survey(config, machines)
         if cutover.end_interrupted(machines, self._console, is_required=False):
             states = preflight.survey_machines(config, machines)
-        if config.legacy is None:
-            default = config.suits_legacy and not self._has_lock_file
-            config = replace(config, legacy=legacy.is_legacy_site(states.values(), default=default))
-            if config.legacy:
-                self._console.say(legacy.NOTICE)
-            elif config.has_proxy:
-                # The proxy needs another port and another package.
-                check_proxy_settings(config)
-                states = preflight.survey_machines(config, machines)
-        if config.legacy:
-            config = legacy.adapt_config(config)
-            self._request = legacy.adapt_request(self._request)
-        self._config = config
         return states
-
-    def _settle_dependencies(self, states: Mapping[str, MachineState]) -> None:
-        if self._config.legacy and not self._has_lock_file:
-            version = min((state["python"] for state in states.values()), default="")
-            self._dependencies = legacy.adapt_dependencies(self._dependencies, version)
-        else:
-            for warning in self._dependency_warnings:
-                self._console.warn(warning)
 
     def _retained_releases(
         self, machines: Sequence[Machine], shared: Environment
@@ -305,8 +275,6 @@ class _Deployment:
     def _variables_for(self, builds: Mapping[str, Build], shared: Environment) -> Mapping[str, str]:
         request = self._request
         build = next(iter(builds.values()))
-        if not request.safe_defaults:
-            return rollback_variables.bring_back_recorded(build, shared.variables, self._console)
         for record, name in product(builds.values(), request.reverted_variables):
             rollback_variables.check_can_revert(record, name, self._installed.values())
         return rollback_variables.keep_current(build, shared.variables, request, self._console)
@@ -410,7 +378,7 @@ class _Deployment:
         for name, warning in warnings.items():
             self._console.warn(warning)
             # `--yes` is not enough, because a skipped machine may still have a revoked secret.
-            if self._request.safe_defaults and not self._request.dry_run:
+            if not self._request.dry_run:
                 self._console.require(f"Set {name} on all machines?", flag=f"--env {name}")
         self._installed = installed
         for variables in (*installed.values(), shared.variables):
@@ -466,8 +434,7 @@ class _Deployment:
         if self._request.raftnodes_only:
             self._console.say("The raftnodes are ready. The next step is to restore the data.")
             return
-        if self._request.safe_defaults:
-            self._record_variables(rollout)
+        self._record_variables(rollout)
         with self._console.working("Planning the migrations"):
             rollout.plan_migrations()
         with self._console.working("Preparing the switch"):

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class DryRun:
-    """One run of `raftctl deploy --dry-run`."""
+    """One run of `raftdjango deploy --dry-run`."""
 
     config: Config
     request: DeployRequest
@@ -70,7 +70,6 @@ class DryRun:
                 self.config,
                 self.release["id"] if self.request.release else None,
                 keep_migrations=self.request.keep_migrations,
-                warn_only=self.request.warn_only,
             )
         is_cutover = strategy.needs_cutover(plan, self.request, self.states)
         strategy.show(plan, self.console, is_cutover=is_cutover)
@@ -81,10 +80,7 @@ class DryRun:
             except OperationAborted as error:
                 self.console.warn(f"The deploy would stop. {error}")
         if strategy.unconfirmed_drops(plan, self.request):
-            if strategy.drops_need_flag(plan):
-                self.console.say("Would ask before dropping data. In a script, add --drop-data.")
-            else:
-                self.console.say("Would ask before dropping data. A script only gets a warning.")
+            self.console.say("Would ask before dropping data. In a script, add --drop-data.")
         return {"migrations": plan.steps, "cutover": is_cutover}
 
     def _describe_machine(self, node: str, missing_certificates: Sequence[str]) -> list[str]:

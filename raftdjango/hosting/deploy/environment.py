@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 GENERATED_VARIABLES = (SECRET_VARIABLE, "MONITORING_TOKEN", "SECRET_KEY")
 PUBLIC_VARIABLES = (NODE_ID_VARIABLE, SERVICE_VARIABLE, ENVIRONMENT_VARIABLE)
 HEADER = "# To change a variable on all machines, run 'manage.py raftctl deploy --env NAME'."
-"""Don't reword this. It identifies saved files, and a change would restart every raftnode."""
+"""Don't reword this, although the command is now `raftdjango deploy`. The line identifies saved
+files, and a change would restart every raftnode."""
 ENV_FILE_LINE = re.compile(
     r"""
     [ \t]*

@@ -62,22 +62,11 @@ class MigrationPlan:
 
 
 def make_plan(
-    machine: Machine,
-    config: Config,
-    release_id: str | None,
-    *,
-    keep_migrations: bool = False,
-    warn_only: bool = False,
+    machine: Machine, config: Config, release_id: str | None, *, keep_migrations: bool = False
 ) -> MigrationPlan:
-    """Return the plan for a complete release, or for this computer's code if the id is None.
-
-    With `warn_only`, extra migrations stay applied unless their columns would make queries
-    fail. Unlike `keep_migrations`, this is not stored, so they can still be reversed later.
-    """
+    """Return the plan for a complete release, or for this computer's code if the id is None."""
     try:
-        return _Planner(
-            machine, config, release_id, keep_migrations=keep_migrations, warn_only=warn_only
-        ).run()
+        return _Planner(machine, config, release_id, keep_migrations=keep_migrations).run()
     except MigrationProblem as problem:
         raise OperationAborted(f"{problem} Nothing was migrated.") from None
 
@@ -96,16 +85,9 @@ class _Planner:
     """Makes one plan."""
 
     def __init__(
-        self,
-        machine: Machine,
-        config: Config,
-        release_id: str | None,
-        *,
-        keep_migrations: bool,
-        warn_only: bool,
+        self, machine: Machine, config: Config, release_id: str | None, *, keep_migrations: bool
     ) -> None:
         self._keep_migrations = keep_migrations
-        self._warn_only = warn_only
         self._releases = Releases(machine, release_id)
         self._target = self._releases.analyze_target(config.migrate)
         self._kept_earlier = machine.call(analysis.read_record, analysis.KEPT)
@@ -175,12 +157,6 @@ class _Planner:
     def _add_reversal(self, release_id: str, report: ExtraReport) -> None:
         plan = self._plan
         closed = [gap for gap in self._gaps if _is_closed_by(report, gap)]
-        if self._warn_only and not self._new_gaps(closed):
-            plan.warnings.append(
-                "These migrations stay applied, although the code does not have them and may not "
-                f"work with them: {_names(report)}."
-            )
-            return
         if report["losses"]:
             raise MigrationProblem(self._describe_losses(report))
         plan.reversal_problem = report["problem"]
@@ -226,11 +202,6 @@ class _Planner:
             elif not step["hazard"]:
                 step["hazard"] = self._rebuild_hazard(step)
         self._plan.steps += steps
-        if self._warn_only and any(step["hazard"] for step in steps):
-            self._plan.warnings.append(
-                "The previous code keeps running during these migrations, so some requests may "
-                "fail until all machines have switched."
-            )
 
     def _rebuild_hazard(self, step: Step) -> str | None:
         """Return the hazard of the first migrations that follow an app's kept migrations."""

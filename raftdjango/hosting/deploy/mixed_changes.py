@@ -42,7 +42,7 @@ def confirm(
     if request.raftnodes_only or build is None or build["release"]["id"] == release_id:
         return
     urls = _node_urls(config)
-    earlier_urls = set(build["layout"]["nodes"]) if "layout" in build else urls
+    earlier_urls = set(build["layout"]["nodes"])
     if (len(members), earlier_urls) == (len(machines), urls):
         return
     names = _names_in_settings(config.nodes, urls | earlier_urls)
@@ -52,7 +52,7 @@ def confirm(
             f"of them. {problem}"
         )
         if not request.dry_run:
-            console.confirm_if_present("Change both the machines and the code?")
+            console.confirm("Change both the machines and the code?")
 
 
 def _find_running_build(members: Sequence[Machine]) -> Build | None:

@@ -11,7 +11,7 @@ first row that matches decides:
 | it may not be production, and no saved secrets are passed   | error                             |
 | only `migrate` has written to the other cluster             | the deploy continues              |
 | a new site would start without data                         | error, which advises a restore    |
-| otherwise                                                   | a question; in a script a warning |
+| otherwise                                                   | a question, even with `--yes`     |
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class OccupancyCheck:
             f"{describe(occupants)} This site will write there too, so that cluster must stay "
             "turned off. If this site is a copy, it needs a location of its own."
         )
-        self.console.confirm_if_present("Does this site replace that cluster?")
+        self.console.require("Does this site replace that cluster?", flag="--same-site")
 
 
 def _find_occupants(machine: Machine, release_id: str, settings: list[str]) -> list[Occupant]:

@@ -3,6 +3,8 @@
 Every command checks a machine before it uses that machine, and a release before it runs that
 release's code. The remaining code can therefore rely on the commands and records of a supported
 version. The exceptions are the records of unused releases, and the machine's other sites.
+
+A legacy site, which raftdjango 0.9 still hosted as version 0.5 did, is rejected in the same way.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango import __version__
+from raftdjango.hosting.deploy.config import CONVERSION_ADVICE
 from raftdjango.hosting.deploy.remote import installed
 from raftdjango.manual import help_command
 from raftdjango.ops.errors import OperationAborted
@@ -28,6 +31,11 @@ def check_machine(machine: Machine) -> None:
     for version in machine.call(installed.find_versions):
         if is_too_old(version):
             raise _rejection("This machine", version)
+    if machine.call(installed.runs_legacy_release):
+        raise OperationAborted(
+            "This machine hosts the site as raftdjango 0.5 did, which is no longer supported. The "
+            f"site was not changed. {CONVERSION_ADVICE}"
+        )
 
 
 def check_skipped(statuses: Statuses, skipped: Collection[str]) -> None:

@@ -14,7 +14,6 @@ from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.machine import Machine
 from raftdjango.hosting.deploy.remote import raftnode, releases, server, survey
-from raftdjango.messages.advice import is_for_console_script
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -68,8 +67,6 @@ def login_advice(failed_nodes: Sequence[str], connected_count: int, node_count: 
     advice = (
         "To log in at another address or as another user, set DEPLOY['SSH'] or DEPLOY['SSH_USER']."
     )
-    if not is_for_console_script():
-        advice += " To trust a new host's key in a script, pass --yes."
     options = " ".join(f"--skip {node}" for node in failed_nodes)
     if connected_count >= majority(node_count):
         return f"{advice}\nTo continue with only the other machines, add: {options}"

@@ -29,15 +29,11 @@ class DeployRequest:
     rolling: bool = False
     reverse_migrations: bool = False
     keep_migrations: bool = False
-    warn_only: bool = False
-    """Whether migrations that might break the code only cause a warning. See `legacy.py`."""
     new_certificates: bool = False
     restart_raftnodes: bool = False
     keep_raftnodes: bool = False
     release: str | None = None
     """The retained release to deploy instead of the checkout."""
-    safe_defaults: bool = False
-    """Whether to ask before dropping data, and to keep the current variables in a rollback."""
     drop_data: bool = False
     reverted_variables: Sequence[str] = ()
     """The variables that get the values with which the retained release was built."""
@@ -66,8 +62,3 @@ class DeployRequest:
         named = {*self.copied_variables, *self.removed_variables}
         if named.intersection(self.reverted_variables):
             raise UsageError("--revert-env cannot name the same variable as --env or --unset-env.")
-        if self.release and not self.safe_defaults and (named or self.env_file):
-            raise UsageError(
-                "A retained release keeps its own environment variables. To change them, check "
-                "out its commit and deploy without --release."
-            )

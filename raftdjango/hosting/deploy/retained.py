@@ -37,6 +37,11 @@ def find_builds(machines: Sequence[Machine], name: str, config: Config) -> dict[
                 f"{old_versions.describe_release(release_id, version)} {_CHECKOUT_ADVICE} Don't "
                 "revert the upgrade of raftdjango."
             )
+        if releases.is_legacy(build):
+            raise OperationAborted(
+                f"Release {release_id} was built before the site was converted from the hosting of "
+                f"raftdjango 0.5. {_CHECKOUT_ADVICE} Don't revert the conversion."
+            )
         # If a failed rollback has recorded faulty variables, this rollback may correct them.
         if "earlier_environments" not in build:
             _check_same_setup(build, config, machine)

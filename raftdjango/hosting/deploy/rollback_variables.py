@@ -2,7 +2,6 @@
 
 A variable is often changed or removed because its value was leaked or revoked. So `raftdjango
 rollback` keeps the current variables, and an earlier value returns only if the operator names it.
-`raftsite rollback` and `raftctl deploy --release` bring back all variables in the release's record.
 """
 
 from __future__ import annotations
@@ -12,8 +11,7 @@ from typing import TYPE_CHECKING
 from raftdjango.conf import NODE_ID_VARIABLE
 from raftdjango.hosting.deploy import environment
 from raftdjango.hosting.deploy.config import SECRET_VARIABLE
-from raftdjango.hosting.deploy.environment import GENERATED_VARIABLES, PUBLIC_VARIABLES
-from raftdjango.messages.advice import COMPUTER
+from raftdjango.hosting.deploy.environment import PUBLIC_VARIABLES
 from raftdjango.ops.errors import OperationAborted, UsageError
 
 if TYPE_CHECKING:
@@ -30,21 +28,6 @@ def with_variables(release: Release, variables: Variables, node: str) -> Release
     """Return a node's release with the given variables."""
     own = {NODE_ID_VARIABLE: node} | dict(sorted(variables.items())) | {NODE_ID_VARIABLE: node}
     return {**release, "environment": own, "env_file": environment.format_env_file(own)}
-
-
-def bring_back_recorded(build: Build, current: Variables, console: Console) -> Variables:
-    """Return the release's own variables. Reject a change to a generated secret."""
-    release = build["release"]
-    names = environment.differing_names(release["environment"], current)
-    command = COMPUTER.command("rollback", release["id"])
-    advice = f"To keep the current values, run '{command}' instead."
-    if secrets := [name for name in names if name in GENERATED_VARIABLES]:
-        raise OperationAborted(
-            f"Release {release['id']} would bring back an earlier {', '.join(secrets)}. {advice}"
-        )
-    if names:
-        console.warn(f"This also undoes your later changes to {', '.join(names)}. {advice}")
-    return release["environment"]
 
 
 def keep_current(

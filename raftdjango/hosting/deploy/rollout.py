@@ -155,7 +155,6 @@ class Rollout(RolloutContext):
                 self.config,
                 self.release_id,
                 keep_migrations=self.request.keep_migrations,
-                warn_only=self.request.warn_only,
             )
         self._plan = plan
         self._is_cutover = strategy.needs_cutover(plan, self.request, self.states)

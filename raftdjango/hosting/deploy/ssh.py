@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 from raftdjango.fileio import unsynced
 from raftdjango.fileio.output import command_output
 from raftdjango.hosting.deploy.remote.system import quote_output
-from raftdjango.messages.advice import is_for_console_script
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -173,7 +172,7 @@ def _login_failed(arguments: list[str], output: str) -> OperationAborted:
         lines.append(
             "If you have reinstalled the machine, forget its old key with 'ssh-keygen -R ADDRESS'."
         )
-    elif "Host key verification failed" in output and is_for_console_script():
+    elif "Host key verification failed" in output:
         lines.append(
             "The host's key is unknown. In CI, add it to ~/.ssh/known_hosts. To accept it without "
             "verification instead, add --trust-new-hosts after the name of the command."

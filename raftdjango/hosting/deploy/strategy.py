@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import cutover
-from raftdjango.manual import help_command
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
 
@@ -60,7 +59,7 @@ def ask_about_reversal(
 ) -> DeployRequest:
     """Return the request with the operator's choice, if there is a choice and someone to ask."""
     is_open = _has_backward_steps(plan) and not (request.reverse_migrations or request.rolling)
-    if not (is_open and request.safe_defaults and console.can_ask) or plan.reversal_problem:
+    if not (is_open and console.can_ask) or plan.reversal_problem:
         return request
     flag = console.choose(
         "The databases have migrations that this code does not have. What should happen to them?",
@@ -75,16 +74,10 @@ def ask_about_reversal(
 
 def unconfirmed_drops(plan: MigrationPlan, request: DeployRequest) -> list[str]:
     """Return the data that forward migrations drop, if the operator has yet to agree to that."""
-    if request.drop_data or not request.safe_defaults:
+    if request.drop_data:
         return []
     labels = [label for step in plan.steps if not step["is_backward"] for label in step["drops"]]
     return list(dict.fromkeys(labels))
-
-
-def drops_need_flag(plan: MigrationPlan) -> bool:
-    """Return whether a script needs `--drop-data`. It may predate the detection of SQL's drops."""
-    forward = [step for step in plan.steps if not step["is_backward"]]
-    return any(set(step["drops"]).difference(step.get("sql_drops", [])) for step in forward)
 
 
 def confirm_drops(
@@ -95,12 +88,7 @@ def confirm_drops(
         note = (
             "A restore point is recorded first." if is_cutover else "No restore point is recorded."
         )
-        question = f"Drop the data in {', '.join(drops)}? {note}"
-        if drops_need_flag(plan):
-            console.require(question, flag="--drop-data")
-        else:
-            console.warn(f"A RunSQL operation will drop the data in {', '.join(drops)}.")
-            console.confirm_if_present(question)
+        console.require(f"Drop the data in {', '.join(drops)}? {note}", flag="--drop-data")
 
 
 def check_may_reverse(plan: MigrationPlan, request: DeployRequest) -> None:
@@ -159,9 +147,7 @@ def _check_can_hold(config: Config, request: DeployRequest, machines: Sequence[M
     nodes = [node for node in can_hold if not (can_hold[node] and config.has_proxy)]
     if not nodes or request.allow_downtime:
         return
-    if config.legacy:
-        advice = f"To get the proxy, see '{help_command('older-sites/convert-a-legacy-site')}'."
-    elif config.has_proxy:
+    if config.has_proxy:
         advice = "Deploy once without these migrations, which installs the proxy."
     else:
         advice = "To get the proxy, deploy once without DEPLOY['WEB'] and without these migrations."

@@ -1,4 +1,4 @@
-"""`manage.py raftsite`: operate a deployed site from the developer's computer.
+"""Operate a deployed site from the developer's computer.
 
 These commands use the SSH connections of `deploy/`, and leave the real work to the management
 commands of the installed release. The commands that stop services or replace data take the

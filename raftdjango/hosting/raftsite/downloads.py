@@ -100,12 +100,6 @@ def default_secrets_path(config: Config) -> Path:
     return private_files.site_directory(config) / "secrets.env"
 
 
-def export_secrets(session: Session, destination: Path) -> None:
-    """Fetch the secrets into a file that must not exist yet."""
-    _check_is_new(destination)
-    fetch_secrets(session, destination)
-
-
 def fetch_secrets(session: Session, destination: Path | None) -> None:
     """Read the variables from the machines, and save them."""
     installed = session.ask_all(lambda machine: session.variables[machine.node])

@@ -13,7 +13,6 @@ In both cases, the machine asks before it overwrites rows, and records how to un
 from __future__ import annotations
 
 import base64
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy import environment
@@ -29,7 +28,7 @@ from raftdjango.hosting.raftsite.import_files import (
 )
 from raftdjango.ops.arguments import EXCLUDE
 from raftdjango.ops.backups.runs.record import read_record, size_without_record
-from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.inert import enabled_schedules, format_schedule_warning
 from raftdjango.ops.restore.options import ANSWERS, format_options
 from raftdjango.ops.site_record import is_production
@@ -39,7 +38,6 @@ from raftdjango.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
 
 if TYPE_CHECKING:
     from argparse import Namespace
-    from collections.abc import Iterator
     from pathlib import Path
 
     from raftdjango.hosting.deploy.console import Console
@@ -61,7 +59,7 @@ for alias in replicated_aliases():
 print()
 print(json.dumps({"applied": applied, "in_code": list(loader.disk_migrations)}))
 """
-"""A script for the installed release, which may have an earlier raftdjango."""
+"""A script for the installed release, which may have the previous raftdjango."""
 COPY_TABLES = """
 import contextlib, itertools, sqlite3
 from django.db import connections
@@ -83,31 +81,29 @@ for (alias, path), table in itertools.product({paths!a}.items(), {tables!a}):
 def import_backup(
     session: Session, options: Namespace, deploy: DeployRequest, dialog: Dialog
 ) -> None:
-    """Import a backup, and deploy the site if it has not started yet.
-
-    `deploy.safe_defaults` is false for `raftsite import`.
-    """
+    """Import a backup, and deploy the site if it has not started yet."""
     files = find_files(options.directory, options.exclude, may_mix_runs=options.newest_files)
     with restore_steps.locked_machines(session, deploy) as machines:
         if restore_steps.has_started(machines):
             _check_may_replace(session, options, deploy)
             chosen = session.choose(machines)
-            arguments = [_prepare(session, chosen, files, dialog), *_restore_options(options)]
-            with _released_exit_status(deploy):
-                restore_steps.restore_running_site(
-                    session, machines, chosen, arguments, dialog, requires_fit=deploy.safe_defaults
-                )
+            directory = _prepare(session, chosen, files, options, dialog)
+            arguments = [directory, *_restore_options(options)]
+            restore_steps.restore_running_site(
+                session, machines, chosen, arguments, dialog, request=deploy
+            )
             return
     _warn_about_schedules(files, session.console)
     copied = environment.read_saved(deploy.env_file, ())
     copied |= environment.copy_variables(deploy.copied_variables)
     sessions = read_from_all(files, secret_key.read_sessions)
-    secret_key.confirm_for_new_site(sessions, copied, _installed_values(session), session.console)
+    if not options.new_secret_key:
+        installed = _installed_values(session)
+        secret_key.confirm_for_new_site(sessions, copied, installed, session.console)
 
     def load(machine: Machine) -> None:
         arguments = [_upload_all(machine, files, dialog), *_restore_options(options)]
-        with _released_exit_status(deploy):
-            restore_steps.restore_before_deploy(session, machine, arguments, dialog)
+        restore_steps.restore_before_deploy(session, machine, arguments, dialog)
 
     restore_steps.start_with_data(session, deploy, dialog, load, command_name="import")
 
@@ -131,28 +127,20 @@ def _check_may_replace(session: Session, options: Namespace, deploy: DeployReque
     restore_steps.check_copies_no_variables(deploy)
 
 
-def _prepare(session: Session, chosen: Machine, files: dict[str, Path], dialog: Dialog) -> str:
+def _prepare(
+    session: Session, chosen: Machine, files: dict[str, Path], options: Namespace, dialog: Dialog
+) -> str:
     """Check the files against the running site, upload them, and return their directory."""
     with errors_of(chosen.node):
         _check_migrations(chosen, files)
     _warn_about_schedules(files, session.console)
     sessions = read_from_all(files, secret_key.read_sessions)
-    secret_key.confirm_for_running_site(sessions, _installed_values(session), session.console)
+    if not options.new_secret_key:
+        secret_key.confirm_for_running_site(sessions, _installed_values(session), session.console)
     directory = _upload_all(chosen, files, dialog)
     with errors_of(chosen.node):
         _keep_cutover_records(chosen, files, directory)
     return directory
-
-
-@contextmanager
-def _released_exit_status(deploy: DeployRequest) -> Iterator[None]:
-    """Make `raftsite import` exit with status 1 after any failure of the restore."""
-    try:
-        yield
-    except UsageError as error:
-        if deploy.safe_defaults:
-            raise
-        raise OperationAborted(str(error)) from None
 
 
 def _run_script(machine: Machine, script: str, failure: str) -> str:

@@ -1,4 +1,4 @@
-"""`raftsite logs`: the journals and access logs of all machines, merged by time.
+"""`raftdjango logs`: the journals and access logs of all machines, merged by time.
 
 The journals are read in pages, even with `--follow`. This limits the memory that a long period
 needs, and leaves no `journalctl` running on a machine after the connection has ended.

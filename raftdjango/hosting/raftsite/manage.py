@@ -1,4 +1,4 @@
-"""`raftsite manage`: run a management command with this computer's terminal or pipes."""
+"""`raftdjango manage`: run a management command with this computer's terminal or pipes."""
 
 from __future__ import annotations
 

@@ -13,12 +13,7 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.conf import replicated_aliases
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.remote import commands
-from raftdjango.messages.advice import (
-    COMPUTER,
-    SITE_OPTION_VARIABLE,
-    STORING_SUBCOMMANDS,
-    is_for_console_script,
-)
+from raftdjango.messages.advice import COMPUTER, SITE_OPTION_VARIABLE, STORING_SUBCOMMANDS
 from raftdjango.ops.arguments import COMMON_OPTIONS
 from raftdjango.ops.errors import EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
 from raftdjango.wire import relay
@@ -60,12 +55,8 @@ class Result:
 def advice_variables(command: Sequence[str]) -> dict[str, str]:
     """Return the variables that make a management command advise this computer's commands."""
     # The project's own commands could store any message, for example in a task's result.
-    if (
-        is_for_console_script()
-        and "raftctl" in command[:1]
-        and STORING_SUBCOMMANDS.isdisjoint(command)
-    ):
-        return {SITE_OPTION_VARIABLE: os.environ[SITE_OPTION_VARIABLE]}
+    if "raftctl" in command[:1] and STORING_SUBCOMMANDS.isdisjoint(command):
+        return {SITE_OPTION_VARIABLE: os.environ.get(SITE_OPTION_VARIABLE, "")}
     return {}
 
 
@@ -137,55 +128,36 @@ class _Output:
     ) -> None:
         self._console = console
         self._node = machine.node
-        self._script = machine.site.manage_script.name
         self._dialog = dialog
         self._wants_json = wants_json
         self._report = None
         self._error_lines: list[str] = []
-        self._mentions_script = False
 
     def handle(self, stream: str, line: str) -> None:
         if stream == "stderr":
             if self._error_lines or line.startswith((ERROR_PREFIX, USAGE_PREFIX)):
                 self._error_lines.append(line)
             else:
-                self._show(self._console.warn, line)
+                self._console.warn(line)
         elif line.startswith(relay.MESSAGE_PREFIX):
             self._handle_call(json.loads(line.removeprefix(relay.MESSAGE_PREFIX)))
         elif not self._wants_json:
-            self._show(self._console.say, line)
+            self._console.say(line)
 
     def _handle_call(self, call: list[Any]) -> None:
         match call:
             case ["say", text] if not self._wants_json:
-                self._show(self._console.say, text)
+                self._console.say(text)
             case ["warn", text]:
-                self._show(self._console.warn, text)
+                self._console.warn(text)
             case ["step", label, done, total]:
                 self._dialog.step(self._console.redact(label))(done, total)
             case ["report", report]:
                 self._report = report
 
-    def _show(self, display: Callable[[str], None], text: str) -> None:
-        self._mentions_script |= self._script in text
-        display(text)
-
     def finish(self, status: int) -> Result:
         error = "\n".join(self._error_lines).removeprefix(ERROR_PREFIX)
         if status and not error:
             error = f"The command exited with status {status}."
-        if self._script in error:
-            error += f"\n{self._script_note()}"
-        elif self._mentions_script:
-            self._console.warn(self._script_note())
         message = self._console.redact(f"{self._node}: {error}") if status else ""
         return Result(status, message, self._report)
-
-    def _script_note(self) -> str:
-        # Only release 0.8 advises the script. Its advice is not rewritten, because
-        # it may be meant for another machine.
-        return (
-            f"{self._script} is a command on the machines. To run a management command on "
-            f"{self._node} from this computer, use: "
-            f"{COMPUTER.command('manage', 'COMMAND', node=self._node)}"
-        )

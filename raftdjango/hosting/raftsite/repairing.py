@@ -82,11 +82,7 @@ class Repair:
         question = f"Stop the services on {node} in order to run {self._name}?"
         if outage := self._site.describe_outage(self._machine):
             question = f"{outage} {question}"
-        if self._was_running:
-            self._session.console.confirm(question)
-        else:
-            # Scripts have had to stop the raftnode themselves, and must meet no new question.
-            self._session.console.confirm_if_present(question)
+        self._session.console.confirm(question)
 
     def _keep_stopped(self) -> None:
         # Whoever has stopped the raftnode without `stop` expects to start it in the same way.

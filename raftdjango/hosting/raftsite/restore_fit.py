@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.deploy import cutover, migration_plan
+from raftdjango.hosting.deploy import cutover, migration_plan, strategy
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.live_data import DataChanges
 from raftdjango.hosting.deploy.remote import inspection, installed, project_process, releases
@@ -19,15 +19,20 @@ from raftdjango.ops.errors import OperationAborted
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.migration_plan import MigrationPlan
+    from raftdjango.hosting.deploy.request import DeployRequest
     from raftdjango.hosting.raftsite.session import Session
 
 QUESTION = (
     "Apply these migrations now, and start the site? Otherwise, it stays in maintenance, so that "
     "you can roll back or deploy a fix."
 )
+DROPS_NOT_CONFIRMED = (
+    "Nothing was migrated, because these migrations would drop restored data. To allow that "
+    "without a question, add --drop-data to the deploy below, or to a future restore."
+)
 
 
-def migrate_if_agreed(session: Session, machines: list[Machine]) -> bool:
+def migrate_if_agreed(session: Session, machines: list[Machine], request: DeployRequest) -> bool:
     """Apply the missing migrations and start the machines. Return False if that was not tried."""
     release_id, *others = {*on_each(machines, lambda it: it.call(installed.web_release)).values()}
     if others or release_id is None:
@@ -41,6 +46,11 @@ def migrate_if_agreed(session: Session, machines: list[Machine]) -> bool:
     try:
         session.console.confirm(QUESTION)
     except OperationAborted:
+        return False
+    try:
+        strategy.confirm_drops(plan, request, session.console, is_cutover=True)
+    except OperationAborted:
+        session.console.warn(DROPS_NOT_CONFIRMED)
         return False
     _cut_over(session, machines, release_id, plan)
     return True

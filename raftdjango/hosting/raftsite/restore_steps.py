@@ -37,8 +37,7 @@ def locked_machines(session: Session, request: DeployRequest) -> Iterator[list[M
     """Yield the machines under the deploy lock, except for new machines that have no Python."""
     config = session.config
     nodes = [node for node in config.nodes if node not in request.skipped_nodes]
-    if request.safe_defaults:
-        _check_nodes(session, nodes, request.skipped_nodes)
+    _check_nodes(session, nodes, request.skipped_nodes)
     with ExitStack() as cleanup:
         machines = preflight.connect(
             config, nodes, session.console, cleanup, trust_new_hosts=request.trust_new_hosts
@@ -138,12 +137,9 @@ def restore_running_site(
     arguments: Sequence[str],
     dialog: Dialog,
     *,
-    requires_fit: bool = True,
+    request: DeployRequest,
 ) -> None:
-    """Restore a site. The workers pause after the confirmation, and the web servers pause later.
-
-    Without `requires_fit`, unsuitable code is no error if the site was not running anyway.
-    """
+    """Restore a site. The workers pause after the confirmation, and the web servers pause later."""
     console = session.console
     cutover.end_interrupted(machines, console, is_required=True)
     site = PausedSite(SiteServices(machines, console))
@@ -163,8 +159,8 @@ def restore_running_site(
         with dialog.working("Restarting the site's processes"):
             site.end_after_success(warning)
         if site.machines_with(Outcome.UNFIT):
-            _make_code_fit(session, site)
-        elif warning and requires_fit:
+            _make_code_fit(session, site, request)
+        elif warning:
             raise OperationAborted(warning)
     except OperationAborted as error:
         raise OperationAborted(
@@ -173,13 +169,13 @@ def restore_running_site(
     console.say("The site has been restored.")
 
 
-def _make_code_fit(session: Session, site: PausedSite) -> None:
+def _make_code_fit(session: Session, site: PausedSite, request: DeployRequest) -> None:
     held = site.machines_with(Outcome.UNFIT)
     session.console.say("The installed release does not fit the restored data.")
     # A machine that has resumed runs another release, so only a deploy may migrate.
     # Migrating would also start a stopped machine.
     may_migrate = not (site.machines_with(Outcome.RESTORED) or site.stopped)
-    if not (may_migrate and restore_fit.migrate_if_agreed(session, held)):
+    if not (may_migrate and restore_fit.migrate_if_agreed(session, held, request)):
         included = {machine.node for machine in site.services.machines}
         skipped = [node for node in session.config.nodes if node not in included]
         raise OperationAborted(

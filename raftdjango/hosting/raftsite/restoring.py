@@ -89,7 +89,9 @@ def _restore_everything(
         if restore_steps.has_started(machines):
             restore_steps.check_copies_no_variables(deploy)
             chosen = session.choose(restore_steps.selected(session, machines))
-            restore_steps.restore_running_site(session, machines, chosen, arguments, dialog)
+            restore_steps.restore_running_site(
+                session, machines, chosen, arguments, dialog, request=deploy
+            )
             return
         env_files = on_each(machines, lambda machine: machine.call(inspection.read_env_file))
     if not (deploy.env_file or any(env_files.values())):

@@ -15,7 +15,7 @@ from raftdjango.wire.status import Health, MemberState
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.machine import Machine
 
-STATUS = ["raftctl", "status", "--summary", "--json", "--check", "--skip-checks", "--timeout=10"]
+STATUS = ["raftctl", "status", "--summary", "--json", "--skip-checks", "--timeout=10"]
 OWN_KINDS = {kind for check in CHECKS if check.scope is Scope.THIS_MACHINE for kind in check.alerts}
 
 
@@ -25,8 +25,6 @@ class Answer(NamedTuple):
     node: str | None
     summary: dict[str, Any]
     """The output of `raftctl status --summary --json`."""
-    passes_check: bool = False
-    """Whether `raftctl status --check` succeeded."""
 
     @property
     def raftnode_states(self) -> dict[str, str]:
@@ -48,7 +46,7 @@ def ask(machine: Machine) -> Answer:
     """Return a machine's view of the site, or raise `OperationAborted`."""
     result = machine.call(commands.manage, STATUS, advice_variables(STATUS))
     if summary := parse_json(result["stdout"]):
-        return Answer(machine.node, summary, passes_check=result["status"] == 0)
+        return Answer(machine.node, summary)
     raise OperationAborted(
         f"'raftctl status' exited with status {result['status']}:\n{quote_output(result['stderr'])}"
     )

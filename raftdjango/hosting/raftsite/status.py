@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from raftdjango.hosting.deploy.remote import inspection
 from raftdjango.hosting.raftsite.site_status import Answer, ask
@@ -35,16 +35,8 @@ FREE_TEXT_KEYS = {"headline", "text", "next_step", "error", "description"}
 """The keys of the JSON output whose values may quote a machine's output."""
 
 
-class Outcome(NamedTuple):
-    """What decides the exit status of each spelling of the command."""
-
-    is_healthy: bool
-    passes_raftsite: bool
-    """Whether `raftsite status` succeeds. Scripts rely on that, so new checks don't affect it."""
-
-
-def show_status(session: Session, dialog: Dialog) -> Outcome:
-    """Show the site's health, its problems and its machines."""
+def show_status(session: Session, dialog: Dialog) -> bool:
+    """Show the site's health, its problems and its machines. Return whether it is healthy."""
     session.warns_of_failures = False
     reports: dict[str, Report] = {}
     answer = _no_answer()
@@ -69,19 +61,7 @@ def show_status(session: Session, dialog: Dialog) -> Outcome:
     dialog.report(result, indent=2)
     dialog.say("\n".join(format_health(from_json(result), dialog.style)))
     session.console.say(_format_machines(result))
-    return Outcome(
-        is_healthy=site.state == Health.HEALTHY,
-        passes_raftsite=answer.passes_check and not session.failures and _are_in_service(reports),
-    )
-
-
-def check_status(session: Session, dialog: Dialog) -> None:
-    """Run `raftsite status`, which raises `OperationAborted` if the site has a problem."""
-    if not show_status(session, dialog).passes_raftsite:
-        raise OperationAborted(
-            "The site has the problems shown above. For its logs, run "
-            f"'{COMPUTER.command('logs')}'."
-        )
+    return site.state == Health.HEALTHY
 
 
 def _ask_best_machine(session: Session, reports: dict[str, Report]) -> Answer:
@@ -163,12 +143,6 @@ def _is_working(report: Report) -> bool:
 
 def _has_mixed_releases(reports: dict[str, Report]) -> bool:
     return len({report["release"] for report in reports.values() if _should_serve(report)}) > 1
-
-
-def _are_in_service(reports: dict[str, Report]) -> bool:
-    return not _has_mixed_releases(reports) and all(
-        _is_working(report) and not report["failed_runs"] for report in reports.values()
-    )
 
 
 def _describe_machine(

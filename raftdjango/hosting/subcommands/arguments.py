@@ -6,7 +6,7 @@ from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from typing import Any
 
 from raftdjango.hosting.deploy.request import DeployRequest
-from raftdjango.ops.arguments import TIME_EXAMPLES, YES, Argument
+from raftdjango.ops.arguments import TIME_EXAMPLES, Argument
 
 
 def _line_count(text: str) -> int:
@@ -22,20 +22,15 @@ def deploy_arguments(*names: str) -> list[Argument]:
 
 
 def add_migration_arguments(parser: ArgumentParser) -> None:
-    """Add the section of the console script's options that decide about migrations."""
+    """Add the section of the options that decide about migrations."""
     group = parser.add_argument_group("migrations")
-    group.add_argument(
-        "--drop-data",
-        action="store_true",
-        help="Apply migrations that drop tables or columns without asking. --yes does not allow "
-        "that.",
-    )
-    for argument in deploy_arguments("--reverse-migrations", "--keep-migrations", "--rolling"):
+    names = ["--drop-data", "--reverse-migrations", "--keep-migrations", "--rolling"]
+    for argument in deploy_arguments(*names):
         argument.add_to(group)
 
 
 def add_repair_arguments(parser: ArgumentParser, *other_names: str) -> None:
-    """Add the section of the console script's options that a deploy rarely needs."""
+    """Add the section of the options that a deploy rarely needs."""
     group = parser.add_argument_group("repairs and maintenance")
     names = ["--skip", "--keep-raftnodes", "--allow-downtime", "--leave-behind", *other_names]
     for argument in deploy_arguments(*names):
@@ -52,6 +47,8 @@ def make_request(options: Namespace, **fields: Any) -> DeployRequest:
         dry_run=options.dry_run,
         keep_raftnodes=options.keep_raftnodes,
         allow_downtime=options.allow_downtime,
+        trust_new_hosts=options.trust_new_hosts,
+        drop_data=options.drop_data,
         rolling=options.rolling,
         reverse_migrations=options.reverse_migrations,
         keep_migrations=options.keep_migrations,
@@ -151,6 +148,12 @@ DEPLOY_ARGUMENTS = (
         "cluster's files, because this site replaces that cluster.",
     ),
     Argument(
+        "--drop-data",
+        action="store_true",
+        help="Apply migrations that drop tables or columns without asking. --yes does not allow "
+        "that.",
+    ),
+    Argument(
         "--rolling",
         action="store_true",
         help="Keep the previous code running during the migrations, even if it may fail.",
@@ -176,11 +179,4 @@ DEPLOY_ARGUMENTS = (
         action="store_true",
         help="Replace the nodes' certificates, and stop trusting the earlier certificates.",
     ),
-    Argument(
-        "--release",
-        metavar="ID",
-        help="Deploy a release that the machines have retained, instead of this checkout. "
-        "Pass its id or the word 'previous'.",
-    ),
-    YES,
 )

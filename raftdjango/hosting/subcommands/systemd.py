@@ -93,12 +93,6 @@ class Systemd(Operation):
             help="Celery application to run. Defaults to the application that the project loads.",
         ),
         Argument(
-            "--legacy",
-            action="store_true",
-            help="As in release 0.5, look for the Celery application only in celery.py, and "
-            "assume that any missing worker or scheduler runs elsewhere.",
-        ),
-        Argument(
             "--env",
             action="append",
             default=[],
@@ -124,7 +118,6 @@ class Systemd(Operation):
             port=options.port,
             drain_s=options.drain,
             proxy=options.proxy,
-            legacy=options.legacy,
             static_directories=options.static_directories,
         )
         paths = write_files(project, directory)

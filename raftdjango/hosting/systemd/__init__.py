@@ -3,7 +3,6 @@
 project.py            determines the project's services, directories and environment variables
 celery_app.py         finds the project's Celery app
 celery_needs.py       finds the tasks that no unit would send or run
-legacy_units.py       finds the units of a site that was set up by hand with release 0.5
 commands.py           resolves the command lines of jobs and processes
 static_inputs.py      computes a digest of the inputs of `collectstatic`
 files.py              renders the main units and the environment files, and writes all files

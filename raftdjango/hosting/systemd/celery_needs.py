@@ -3,7 +3,6 @@
 Such a gap stops a deploy. The deploy does not fill it with another scheduler or worker, because the
 operator may already run one. Two schedulers would send every periodic task twice, and a queue may
 rely on having a single consumer. `DEPLOY["EXTERNAL"]` lists what the operator takes care of.
-Release 0.5 had no such list, so a legacy site (see `deploy/legacy.py`) only gets a warning.
 """
 
 from __future__ import annotations

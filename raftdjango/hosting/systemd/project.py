@@ -9,7 +9,7 @@ import secrets
 import shlex
 import sys
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,17 +24,10 @@ from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_l
 from raftdjango.fileio.permissions import current_user_name
 from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.hosting.deploy.config import SECRET_VARIABLE, validated_deploy_settings
-from raftdjango.hosting.deploy.legacy import ORIGINAL_KEYS
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.proxy.options import Proxy, read_proxy
-from raftdjango.hosting.systemd import legacy_units
 from raftdjango.hosting.systemd.celery_app import find_celery_app
-from raftdjango.hosting.systemd.celery_needs import (
-    DUPLICATE_SCHEDULER,
-    MISSING_WORKER,
-    CeleryApp,
-    sends_tasks,
-)
+from raftdjango.hosting.systemd.celery_needs import MISSING_WORKER, CeleryApp, sends_tasks
 from raftdjango.hosting.systemd.commands import find_program, resolve_command
 from raftdjango.messages.advice import OWN_TOOLS
 from raftdjango.ops.alerts.heartbeat import heartbeat_url
@@ -113,7 +106,6 @@ def inspect_project(
     port: int | None = None,
     drain_s: int | None = None,
     proxy: bool = False,
-    legacy: bool = False,
     static_directories: Sequence[Path] = (),
 ) -> Project:
     """Inspect the current Django project. The arguments are the options of `raftctl systemd`."""
@@ -125,7 +117,7 @@ def inspect_project(
     # Read the settings leniently, because this machine may not have a node id or a secret yet.
     raft_settings = LenientSettings()
     directory, manage_arguments = _find_entry_point()
-    defaults, installed = _read_defaults(name, directory)
+    defaults = validated_deploy_settings()
     web, port, drain_s = _web_options(web, port, drain_s, defaults)
     project = Project(
         name=_validate_name(name or defaults.name or directory.name, "--name"),
@@ -143,30 +135,13 @@ def inspect_project(
     if any((proxy, static_directories, defaults.requires_proxy)):
         _add_proxy(project, raft_settings, static_directories)
     _add_web_server(project, web, defaults)
-    _keep_own_asgi_server(project, installed)
     _add_jobs_and_processes(project, defaults, [sys.executable, *manage_arguments])
-    is_legacy = any((legacy, installed, defaults.legacy))
-    app = celery or defaults.celery or _find_app(project, installed, is_legacy=is_legacy)
-    _add_celery(project, app, defaults)
-    if is_legacy:
-        _assume_celery_runs_elsewhere(project)
+    package = project.environment[ENVIRONMENT_VARIABLE].partition(".")[0]
+    _add_celery(project, celery or defaults.celery or find_celery_app(package, directory), defaults)
     _check_web_server_version(project, web)
     _add_writable_directories(project, raft_settings)
     _add_backups_and_alerts(project, raft_settings, [sys.executable, *manage_arguments, "raftctl"])
     return project
-
-
-def _read_defaults(
-    name: str, directory: Path
-) -> tuple[DeploySettings, legacy_units.InstalledUnits | None]:
-    """Return the values in `DEPLOY` that apply, and the units that 0.5 may have generated."""
-    deploy = validated_deploy_settings()
-    installed = legacy_units.find(name, directory, deploy)
-    # Only release 0.5 ignored NAME, and it ignored the other keys too.
-    if installed and not name and deploy.name not in {"", installed.name}:
-        ignored = map(str.lower, ORIGINAL_KEYS)
-        deploy = replace(deploy, **{key: getattr(DEFAULTS, key) for key in ignored})
-    return deploy, installed
 
 
 def required_directories(project: Project) -> set[Path]:
@@ -466,17 +441,6 @@ def _is_missing_pkg_resources(name: str, pin: str) -> bool:
     return name == "gunicorn" and minimums.is_below(pin, "21") and not find_spec("pkg_resources")
 
 
-def _keep_own_asgi_server(project: Project, installed: legacy_units.InstalledUnits | None) -> None:
-    if project.proxy or not installed or ASGI_MODULE in installed.read("web"):
-        return
-    if ASGI_MODULE in project.commands.get("web", ()):
-        del project.commands["web"]
-        project.notes.append(
-            "No unit was generated for a web server, because the installed site does not use "
-            "raftdjango's ASGI server. To use that server, set DEPLOY['LEGACY'] to False."
-        )
-
-
 def _parse_command(command: str) -> list[str]:
     try:
         program, *arguments = shlex.split(command)
@@ -501,22 +465,6 @@ def _add_jobs_and_processes(project: Project, deploy: DeploySettings, manage: li
         schedule = " ".join(job["schedule"].split())
         raftonce = [*manage, "raftonce", f"--name={name}", f"--schedule={schedule}", "-v2"]
         project.jobs[name] = (Schedule.parse(schedule), [*raftonce, "--", *command])
-
-
-def _find_app(
-    project: Project, installed: legacy_units.InstalledUnits | None, *, is_legacy: bool
-) -> str:
-    package = project.environment[ENVIRONMENT_VARIABLE].partition(".")[0]
-    app = find_celery_app(package, project.directory)
-    if not is_legacy or app == package:
-        return app
-    # Release 0.5 found only PACKAGE/celery.py, so the operator runs any other app.
-    return app if installed and app in installed.read("celery").split() else ""
-
-
-def _assume_celery_runs_elsewhere(project: Project) -> None:
-    project.warnings += [text for text in project.problems if text != DUPLICATE_SCHEDULER]
-    project.problems = [text for text in project.problems if text == DUPLICATE_SCHEDULER]
 
 
 def _add_celery(project: Project, app: str, deploy: DeploySettings) -> None:

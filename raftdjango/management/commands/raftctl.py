@@ -24,12 +24,13 @@ from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
 from raftdjango.fileio.temporary import temporary_directory
 from raftdjango.hosting.container.operating import ContainerServices, stopping_for
 from raftdjango.hosting.container.restoring import RESTORE_LOCAL, RestoreLocal
-from raftdjango.hosting.subcommands.deploy import Deploy
 from raftdjango.hosting.subcommands.systemd import Systemd
 from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import CommandWithSubcommands
 from raftdjango.management.relayed_terminal import RelayedTerminal
+from raftdjango.management.removed import Removed, describe_replaced, reject_command
 from raftdjango.management.terminal import Terminal
+from raftdjango.messages.upgrades import REMOVAL_ADVICE
 from raftdjango.ops import subcommands
 from raftdjango.ops.arguments import JSON
 from raftdjango.ops.errors import EXIT_FAILED, EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
@@ -45,7 +46,6 @@ DEFAULT_TIMEOUT_S = 3.0
 TIMEOUT_MAX_S = 3600
 SUBCOMMANDS: dict[str, type[Operation]] = {
     **subcommands.SUBCOMMANDS,
-    Deploy.name: Deploy,
     Systemd.name: Systemd,
 }
 _OPERATIONS: dict[str, type[Operation]] = {
@@ -73,6 +73,15 @@ class Command(CommandWithSubcommands):
                 reject_repeated_options(subparser)  # These options select the data to restore.
             for argument in operation.arguments:
                 argument.add_to(subparser)
+        message = describe_replaced("raftctl deploy", "raftdjango deploy")
+        reject_command(subparsers.add_parser("deploy"), message)
+        subparsers.choices[Systemd.name].add_argument(
+            "--legacy",
+            action=Removed,
+            nargs=0,
+            const=f"--legacy has been removed. {REMOVAL_ADVICE}",
+            help=SUPPRESS,
+        )
 
     def _create_common_parser(self, operation: type[Operation]) -> CommandParser:
         """Create a parent parser with the options that the subcommands share."""
@@ -83,15 +92,16 @@ class Command(CommandWithSubcommands):
             metavar="ALIAS",
             help=f"Replicated database to operate on. {operation.default_databases}",
         )
-        timeout = parser.add_argument(
+        parser.add_argument(
             "--timeout",
             type=_parse_timeout,
+            default=DEFAULT_TIMEOUT_S,
             metavar="SECONDS",
             help=f"Number of seconds to wait for the raftnode. Defaults to {DEFAULT_TIMEOUT_S:g}.",
         )
-        # An unsupported option is still parsed, so that the error can say what to do instead.
-        for option in operation.unsupported_options:
-            {"database": database, "timeout": timeout}[option.name].help = SUPPRESS
+        # The option is still parsed, so that the error can say why it is rejected.
+        if not operation.accepts_database:
+            database.help = SUPPRESS
         self.repeat_base_arguments(parser)
         return parser
 
@@ -117,11 +127,8 @@ class Command(CommandWithSubcommands):
             self, wants_json=options["json"], assume_yes=bool(options.get("yes"))
         )
         try:
-            for option in operation.unsupported_options:
-                if options[option.name] is not None:
-                    raise UsageError(option.message.format(subcommand=verb))
-            if options["timeout"] is None:
-                options["timeout"] = DEFAULT_TIMEOUT_S
+            if options["database"] is not None and not operation.accepts_database:
+                raise UsageError(f"{verb} covers all databases, so it does not accept --database.")
             alias = _resolve_alias(options["database"])
             subcommands.check_node_can_run(operation)
             if options.get("missing_rows") or options.get("updated_by"):

@@ -1,4 +1,4 @@
-"""`manage.py raftcutover`, through which `raftctl deploy` runs `hosting/cutover/` in a release.
+"""`manage.py raftcutover`, through which `raftdjango deploy` runs `hosting/cutover/` in a release.
 
 A later version's deploy may call this command in a retained release, so keep its input and output
 compatible. `hosting/deploy/remote/cutover_command.py` defines both.
@@ -39,7 +39,7 @@ ACTIONS: dict[str, Callable[[Any], object]] = {
 
 
 class Command(BaseCommand):
-    help = "Performs one step of 'raftctl deploy' on a machine. Don't run this command yourself."
+    help = "Performs one step of a deploy on a machine. Don't run this command yourself."
     # The deploy has run the checks already, and visitors are waiting.
     requires_system_checks = ()
 

@@ -77,7 +77,7 @@ class Check:
     shown_after_s: float = 0.0
     """How long a problem must last before the status shows it. Only the alert service can tell."""
     affects_exit_status: bool = False
-    """Whether `status --check` fails. Scripts wait on it, so never set this for a new check."""
+    """Whether `status --check` fails. A rolling restart waits on it, so most checks must not."""
     targets: Callable[[], Iterable[str]] | None = None
     target: str = ""
     """The machine or job to inspect. `list_checks()` sets this field."""
@@ -130,7 +130,7 @@ CHECKS = (
             ProblemKind.STOPPED_UNIT: "A process keeps crashing on {}",
         },
         recovery="The container of {} has recovered",
-        affects_exit_status=True,  # No script is older than `raftdjango run`.
+        affects_exit_status=True,
     ),
     Check(
         "automatic-restore",

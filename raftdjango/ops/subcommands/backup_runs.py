@@ -26,7 +26,7 @@ from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.subcommands.archive_range import show_archive_range, show_other_timelines
 from raftdjango.ops.subcommands.backup_text import format_backup_age
 from raftdjango.ops.subcommands.formatting import format_table
-from raftdjango.ops.subcommands.operation import DATABASE_OPTION, NOTHING_CHANGED, Operation
+from raftdjango.ops.subcommands.operation import NOTHING_CHANGED, Operation
 from raftdjango.ops.text.times import local_time
 
 if TYPE_CHECKING:
@@ -134,7 +134,7 @@ class ListBackups(Operation):
             help="Also show the period that the archive covers, as 'raftdjango backups' does.",
         ),
     )
-    unsupported_options = (DATABASE_OPTION,)
+    accepts_database = False
     works_on_replica = True
     interrupt_message = NOTHING_CHANGED
 

@@ -20,7 +20,6 @@ from raftdjango.ops.restore.plan import NewClusterPlan, plan_new_cluster
 from raftdjango.ops.restore.source import SourceFile, SourceReader
 from raftdjango.ops.site_locations import check_locations_are_own
 from raftdjango.ops.subcommands.backups import AS_OF, STORAGE, FileOperation
-from raftdjango.ops.subcommands.operation import DATABASE_OPTION
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
 from raftdjango.ops.subcommands.upload_text import print_uploads
 from raftdjango.ops.text.times import parse_index
@@ -71,7 +70,7 @@ class Clone(FileOperation):
         STORAGE,
         YES,
     )
-    unsupported_options = (DATABASE_OPTION,)
+    accepts_database = False
     works_on_replica = True
     interrupt_message = "Run the command again to finish cloning."
 

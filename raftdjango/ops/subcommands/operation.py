@@ -49,19 +49,6 @@ An operation that declares this argument is run once per database. It must repor
 """
 
 
-class UnsupportedOption(NamedTuple):
-    """One of the options that all subcommands share, which a particular subcommand rejects."""
-
-    name: str
-    message: str
-    """The error message. `{subcommand}` is replaced with the name of the subcommand."""
-
-
-DATABASE_OPTION = UnsupportedOption(
-    "database", "{subcommand} covers all databases, so it does not accept --database."
-)
-
-
 class Field(NamedTuple):
     """An input field on the admin's confirmation form."""
 
@@ -124,8 +111,8 @@ class Operation:
     description: ClassVar[str | None] = None
     arguments: ClassVar[Sequence[Argument]] = ()
     """The subcommand's own arguments. `--json`, `--database` and `--timeout` are always added."""
-    unsupported_options: ClassVar[Sequence[UnsupportedOption]] = ()
-    """The shared options that the subcommand rejects, and omits from its help."""
+    accepts_database: ClassVar[bool] = True
+    """False if the subcommand always covers all databases, and therefore rejects `--database`."""
     default_databases: ClassVar[str] = ONE_BY_DEFAULT
     """The sentence of the help that says what the subcommand applies to without `--database`."""
     works_on_replica: ClassVar[bool] = False

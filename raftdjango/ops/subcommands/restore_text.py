@@ -78,6 +78,7 @@ class RestorePrinter(SourcePrinter):
         all_databases: bool,
         undo_needs_database: bool,
         holds_tasks: bool | None = False,
+        may_skip_undo: bool = False,
     ) -> None:
         """If `undo_needs_database` is true, the suggested undo command includes `--database`.
 
@@ -87,6 +88,7 @@ class RestorePrinter(SourcePrinter):
         self._all_databases = all_databases
         self._undo_needs_database = undo_needs_database
         self._holds_tasks = holds_tasks
+        self._may_skip_undo = may_skip_undo
 
     def begin(self, label: str) -> None:
         self._dialog.begin(label)
@@ -217,10 +219,9 @@ class RestorePrinter(SourcePrinter):
     def confirm_without_undo(self, alias: str, reason: OperationAborted) -> None:
         subject = f"The restore of database {alias}" if self._all_databases else "This restore"
         self._dialog.warn(f"{subject} cannot be undone. {reason}", is_error=True)
-        self._confirm_no_undo(alias)
-
-    def _confirm_no_undo(self, alias: str) -> None:
-        self._dialog.confirm("Continue anyway?")
+        # `--yes` is not enough, because the restore then destroys the only copy of the data.
+        if not self._may_skip_undo:
+            self._dialog.require("Continue without an undo point?", flag="--allow-no-undo")
 
     def files_set_aside(self, paths: list[Path]) -> None:
         """Do nothing, because a restore creates a cluster only on a machine without data."""

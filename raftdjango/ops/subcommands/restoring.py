@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar
 from raftdjango.conf import database_path, replicated_aliases
 from raftdjango.messages.advice import command, instruction
 from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
-from raftdjango.ops.arguments import HOLD_TASKS, YES, Argument
+from raftdjango.ops.arguments import ALLOW_NO_UNDO, HOLD_TASKS, YES, Argument
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.restore import missing_writes
 from raftdjango.ops.restore.execution import NO_PAUSE, execute
@@ -49,6 +49,7 @@ class Restore(FileOperation):
         *BACKUP_FILES,
         STORAGE,
         HOLD_TASKS,
+        ALLOW_NO_UNDO,
         YES,
     )
     skips_cache = True
@@ -128,6 +129,7 @@ class Restore(FileOperation):
             all_databases=request.all_databases,
             undo_needs_database=request.all_databases or bool(self.options.database),
             holds_tasks=self.options.hold_tasks,
+            may_skip_undo=self.options.allow_no_undo,
         )
 
     def _report(self) -> None:
@@ -185,6 +187,7 @@ class Adopt(Operation):
             help="SQLite file to adopt. Defaults to the database configured in DATABASES.",
         ),
         HOLD_TASKS,
+        ALLOW_NO_UNDO,
         STORAGE,
         YES,
     )

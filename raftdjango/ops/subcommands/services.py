@@ -40,7 +40,7 @@ from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.container import check_volume_is_current
 from raftdjango.ops.restore import rehearsal
-from raftdjango.ops.subcommands.operation import DATABASE_OPTION, Operation
+from raftdjango.ops.subcommands.operation import Operation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -71,7 +71,7 @@ class Alerts(Operation):
             help="Only run the site's checks for the status, the admin and the metrics.",
         ),
     )
-    unsupported_options = (DATABASE_OPTION,)
+    accepts_database = False
     interrupt_message = "This machine is no longer sending alerts."
 
     def run(self) -> None:
@@ -151,7 +151,7 @@ class AutoBackup(Operation):
             help="Only check that the BACKUPS and ARCHIVE locations accept a file.",
         ),
     )
-    unsupported_options = (DATABASE_OPTION,)
+    accepts_database = False
     interrupt_message = "Some databases may not have been backed up."
     _has_claimed_run = False
 

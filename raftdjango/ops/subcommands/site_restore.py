@@ -81,7 +81,6 @@ class RestoreSite(Restore):
         return SiteOptions(
             holds_tasks=options.hold_tasks if has_decided else None,
             may_skip_undo=options.allow_no_undo,
-            assumes_yes=options.yes,
             is_import=not (options.as_of or self.selects_run),
             is_before_deploy=options.before_deploy,
             may_be_copy=self._may_be_copy(),
@@ -141,7 +140,7 @@ class AwaitRestore(Operation):
         )
         if result is outcome.Outcome.RESTORED:
             self.dialog.say(f"\n{json.dumps({'misfit': _find_misfit()})}")
-        self.dialog.say(result.value)  # Release 0.8 reads only the last line.
+        self.dialog.say(result.value)  # The caller reads the outcome from the last line.
 
 
 def _find_misfit() -> str | None:

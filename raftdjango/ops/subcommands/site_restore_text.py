@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.ops.dialog import Dialog
+    from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.restore.plan import RestorePlan
     from raftdjango.ops.restore.preview import DatabasePreview
     from raftdjango.ops.restore.undo import ArchiveUndo
@@ -34,7 +35,6 @@ class SiteOptions(NamedTuple):
 
     holds_tasks: bool | None = None
     may_skip_undo: bool = False
-    assumes_yes: bool = False
     is_import: bool = False
     """Whether the operator has supplied the files, instead of choosing a time or a run."""
     is_before_deploy: bool = False
@@ -45,7 +45,7 @@ class SiteOptions(NamedTuple):
 
 
 class SiteRestorePrinter(RestorePrinter):
-    """Prints one undo command for all databases. `--yes` does not waive an undo point."""
+    """Prints one undo command for all databases."""
 
     def __init__(self, dialog: Dialog, options: SiteOptions) -> None:
         super().__init__(
@@ -54,10 +54,9 @@ class SiteRestorePrinter(RestorePrinter):
             all_databases=True,
             undo_needs_database=True,
             holds_tasks=options.holds_tasks,
+            may_skip_undo=options.may_skip_undo,
         )
         self._options = options
-        self._is_attended = False
-        """Whether there is a question anyway, so that a further question breaks no script."""
         self._undo_points: list[str] = []
         self._has_undo_backup = False
         self._aliases_without_undo: list[str] = []
@@ -98,8 +97,6 @@ class SiteRestorePrinter(RestorePrinter):
 
     def confirm_replacement(self, plan: ReplacementPlan, unmanaged_machines: list[str]) -> None:
         """Ask all questions. The operator has to stop the site on `unmanaged_machines`."""
-        question = self._final_question(plan)
-        self._is_attended = question is not None and not self._options.assumes_yes
         self.should_hold([database.preview.tasks for database in plan.databases])
         if unmanaged_machines:
             self._dialog.warn(
@@ -107,7 +104,7 @@ class SiteRestorePrinter(RestorePrinter):
                 "the web servers and workers there, and start them again afterward."
             )
             self._dialog.confirm("Have you stopped them?")
-        if question:
+        if question := self._final_question(plan):
             self._dialog.confirm(question)
 
     def _final_question(self, plan: ReplacementPlan) -> str | None:
@@ -119,16 +116,8 @@ class SiteRestorePrinter(RestorePrinter):
         return None if self._options.is_import else "Start the site with this data?"
 
     def should_hold(self, tasks: Sequence[RestoredTasks]) -> bool:
-        if self._holds_tasks is None:
-            has_runs = any(item.repeated_runs for item in tasks)
-            if any(item.repeated for item in tasks) or (has_runs and self._is_attended):
-                self._holds_tasks = self._ask_about_tasks()
-            elif has_runs:
-                # Scripts were written before periodic tasks caused a question, and must not fail.
-                self._dialog.warn(
-                    "These periodic runs will be skipped. To repeat them, add --run-tasks."
-                )
-                self._holds_tasks = True
+        if self._holds_tasks is None and any(item.repeated or item.repeated_runs for item in tasks):
+            self._holds_tasks = self._ask_about_tasks()
         return bool(self._holds_tasks)
 
     def _ask_about_tasks(self) -> bool:
@@ -152,9 +141,8 @@ class SiteRestorePrinter(RestorePrinter):
         self._print_failed_uploads(failures)
         self._dialog.say(f"Database {preview.alias} has been restored.")
 
-    def _confirm_no_undo(self, alias: str) -> None:
-        if not self._options.may_skip_undo:
-            self._dialog.require("Continue without an undo point?", flag="--allow-no-undo")
+    def confirm_without_undo(self, alias: str, reason: OperationAborted) -> None:
+        super().confirm_without_undo(alias, reason)
         self._aliases_without_undo.append(alias)
 
     def undo_point_archived(self, alias: str, undo: ArchiveUndo) -> None:

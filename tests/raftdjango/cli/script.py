@@ -25,9 +25,9 @@ def parse(name, *words):
     return Parser(COMMANDS[name]).parse(list(map(str, words)))
 
 
-def raftdjango(name, *words):
+def raftdjango(name, *words, stdout=None):
     options = parse(name, *words)
-    streams = {"stdout": io.StringIO(), "stderr": io.StringIO()}
+    streams = {"stdout": stdout or io.StringIO(), "stderr": io.StringIO()}
     variables = {}
     if COMMANDS[name].needs is Needs.SITE:
         variables[SITE_OPTION_VARIABLE] = f"--site {options.site}" if options.site else ""

@@ -101,3 +101,33 @@ def test_adopt_needs_only_the_app_and_the_engine(tmp_path):
     assert "add --local" in result.stderr
     result = run(project, "adopt", "--local")
     assert "db.sqlite3 has been adopted" in result.stdout, result.stderr
+
+
+def test_apps_get_a_secret_key_on_the_operators_computer(project):
+    project.append("mysite/production.py", 'assert SECRET_KEY, "The key is empty."')
+    assert "Site: production.test" in run(project, "releases").stderr
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "manage.py raftsite",
+        "manage.py raftsite status --settings mysite.production",
+        "manage.py raftsite manage shell --command pass",
+        "manage.py raftctl deploy --yes --release previous --settings mysite.production",
+        "manage.py raftctl systemd units --legacy",
+        "-m raftdjango raftsite status",
+        "-m raftdjango raftctl deploy --yes --settings mysite.settings",
+    ],
+)
+def test_a_removed_command_points_to_the_changelog(project, line):
+    result = subprocess.run(
+        [sys.executable, *line.split()],
+        cwd=project.root,
+        env={"PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 2, result.stderr
+    assert "has been removed" in result.stderr
+    assert '"To upgrade" in the changelog' in result.stderr

@@ -68,6 +68,15 @@ def test_user_can_keep_the_engine(site, monkeypatch, engine):
     assert "run init" not in output
 
 
+def test_script_must_agree_to_replace_the_engine(site):
+    use_engine(site)
+    site.sql(TABLE)
+    output = site.rejection("--dry-run")
+    assert "uses the ENGINE mysite.counting" in output
+    assert "Answer this question with --yes." in output
+    assert "uses the ENGINE mysite.counting" in site.plan()
+
+
 def test_engine_that_only_production_uses_is_named(site):
     site.add_module("production")
     use_engine(site, module="production")

@@ -59,9 +59,10 @@ def test_explicit_setting_is_kept(site):
     assert ATOMIC not in site.plan()
 
 
-def test_script_does_not_need_the_new_option(site):
+def test_script_must_decide_about_atomic_requests(site):
     options = ["--cache", "--no-uploads", "--keep-lock", "--no-production"]
-    assert ATOMIC in site.init("--dry-run", *options)
+    assert "with --atomic-requests or" in site.rejection("--dry-run", *options)
+    assert ATOMIC in site.init("--dry-run", "--atomic-requests", *options)
 
 
 def test_views_that_would_fail_must_be_exempted_first(site):

@@ -51,13 +51,13 @@ MAY_WRITE_OUT = {
     "ops/subcommands/history.py": "The text names the command.",
     "ops/subcommands/loading.py": "The text names the command.",
     "cli/commands/load.py": "The text names the command.",
+    "management/commands/raftsite.py": "The text names the removed command.",
     "settings/missing_variables.py": "The text names the command.",
     "messages/advice.py": "It spells the commands.",
 }
 NOT_COMMANDS = {
     "raftdjango deploy authority",  # The name of a certificate.
     "raftdjango restore --undo",
-    "manage.py raftsite COMMAND --settings MODULE",
 }
 
 

@@ -6,10 +6,10 @@ import pytest
 
 from raftdjango.hosting.deploy.remote.system import quote_output
 from raftdjango.settings.missing_variables import find_variable
+from tests.raftdjango.init.small_project import MANAGE_PY
 
 pytestmark = pytest.mark.extended
 
-IMPORT = "import raftdjango.settings\n"
 PLAIN = "import os; os.environ['SHOP_TOKEN']"
 DJANGO_ENVIRON = "import environ; environ.Env()('SHOP_TOKEN')"
 DECOUPLE = """
@@ -21,41 +21,33 @@ HANDLED = f"try: {PLAIN}\nexcept KeyError: "
 
 @pytest.fixture
 def run(tmp_path):
-    def run(settings, command, preparation=":"):
-        (tmp_path / "live.py").write_text(f"{settings}\nINSTALLED_APPS = ['raftdjango']\n")
-        script = f'{preparation}; "$0" -m {command} --settings live'
+    def run(settings, command="releases --site live", preparation=":"):
+        (tmp_path / "manage.py").write_text(MANAGE_PY)
+        (tmp_path / "live.py").write_text(f"{settings}\nINSTALLED_APPS = []\n")
+        script = f'{preparation}; "$0" -m raftdjango {command}'
         arguments = ["sh", "-c", script, sys.executable]
         return subprocess.run(arguments, cwd=tmp_path, capture_output=True, text=True, check=False)
 
     return run
 
 
-@pytest.mark.parametrize(
-    ("settings", "command"),
-    [
-        (IMPORT + DJANGO_ENVIRON, "django raftctl deploy"),
-        (IMPORT + DECOUPLE, "django raftsite status"),
-        (DJANGO_ENVIRON, "raftdjango raftsite status"),
-        (PLAIN, "raftdjango raftctl deploy"),
-    ],
-)
-def test_the_error_names_the_variable(run, settings, command):
-    result = run(settings, command)
+@pytest.mark.parametrize("settings", [PLAIN, DJANGO_ENVIRON, DECOUPLE])
+def test_the_error_names_the_variable(run, settings):
+    result = run(settings)
     assert result.returncode == 1
     assert result.stderr.startswith("The settings require the environment variable SHOP_TOKEN,")
 
 
 def test_the_advice_works(run, tmp_path):
     (tmp_path / "saved").write_text('SHOP_TOKEN="a b"\n')
-    arguments = (IMPORT + PLAIN, "django raftsite --help")
-    export, load = re.findall(r"^    (.+)", run(*arguments).stderr, re.MULTILINE)
+    export, load = re.findall(r"^    (.+)", run(PLAIN).stderr, re.MULTILINE)
     for preparation in (export, load.replace("/path/to/FILE", "./saved")):
-        assert run(*arguments, preparation).returncode == 0
+        # The command reports this only after it has loaded the settings.
+        assert "live do not use raftdjango" in run(PLAIN, preparation=preparation).stderr
 
 
-@pytest.mark.parametrize("command", ["check", "raftsite status --traceback"])
-def test_other_commands_keep_the_traceback(run, command):
-    assert run(IMPORT + PLAIN, f"django {command}").stderr.startswith("Traceback")
+def test_the_traceback_is_shown_on_request(run):
+    assert run(PLAIN, "releases --site live --traceback").stderr.startswith("Traceback")
 
 
 @pytest.mark.parametrize(

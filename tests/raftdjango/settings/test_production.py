@@ -14,6 +14,7 @@ from django.utils.module_loading import import_string
 
 from raftdjango.checks.production import check_email
 from raftdjango.fileio.privacy import exposure_reason
+from raftdjango.settings.missing_variables import REMOTE_SITE_OPTION
 from tests import ROOT
 from tests.raftdjango.settings.projects import (
     ALL_FEATURES,
@@ -62,12 +63,14 @@ def test_the_secret_key_comes_from_our_variable_or_from_the_projects(monkeypatch
     assert in_production(project(SECRET_KEY="own"))["SECRET_KEY"] == "own"
 
 
-@pytest.mark.parametrize("command", ["raftsite status", "raftctl deploy", "runserver"])
+@pytest.mark.parametrize(
+    "command", [f"raftctl {REMOTE_SITE_OPTION}", "raftctl status", "runserver"]
+)
 def test_only_remote_commands_get_a_key_without_the_variable(monkeypatch, command):
     monkeypatch.delenv("SECRET_KEY", raising=False)
     monkeypatch.setattr("sys.argv", ["manage.py", *command.split()])
     key = in_production(project(SECRET_KEY="development"))["SECRET_KEY"]
-    assert len(key) == (0 if command == "runserver" else 64)
+    assert len(key) == (64 if REMOTE_SITE_OPTION in command else 0)
 
 
 def test_the_projects_own_choices_stay():
@@ -210,6 +213,7 @@ def test_whitenoise_serves_local_static_files_if_there_is_no_proxy():
 FAILING_SITE = """
 import django, sys
 from django.conf import settings
+from raftdjango.settings.missing_variables import REMOTE_SITE_OPTION
 from tests.raftdjango.settings.projects import in_production, project
 
 own = project(INSTALLED_APPS=[], MIDDLEWARE=[], ROOT_URLCONF="__main__", **eval(sys.argv[1]))

@@ -103,7 +103,7 @@ def test_life_of_one_container(site, images):
     empty = site.start("renamed")
     command = advised_command(empty)
     assert empty.health() is None
-    assert "The site has been restored." in empty.run(f"{command} --yes --hold-tasks")
+    assert "The site has been restored." in empty.run(f"{command} --yes --hold-tasks --same-site")
     site.verify(empty.wait(), "renamed")
     assert empty.get("file?key=upload").text == "upload"
 

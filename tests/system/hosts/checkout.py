@@ -31,7 +31,7 @@ class Checkout:
         self.earlier_sources: Path | None = None
         """The sources of the release that runs the deploy, instead of the working tree."""
         self.uses_raftctl = False
-        """Whether to deploy with `manage.py raftctl deploy` instead of `raftdjango deploy`."""
+        """Whether the laptop's raftdjango is older than `raftdjango deploy`, as in a benchmark."""
         self.settings = "mysite.production"
         self.prelude = "cd mysite"
         """The shell commands that precede every script."""
@@ -75,11 +75,6 @@ class Checkout:
     def raftdjango(self, name: str, *arguments: str) -> Result:
         """Run a command without a terminal, as in CI."""
         with self.start(f"exec raftdjango {name} {shlex.join(arguments)}", name) as command:
-            return command.wait()
-
-    def raftsite(self, subcommand: str, *arguments: str) -> Result:
-        words = shlex.join([subcommand, f"--settings={self.settings}", *arguments])
-        with self.start(f"exec python manage.py raftsite {words}", subcommand) as command:
             return command.wait()
 
     def start_deploy(self, *options: str) -> closing[Command]:

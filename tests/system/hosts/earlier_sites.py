@@ -19,6 +19,7 @@ SECURE_SSL_REDIRECT = True
 SESSION_COOKIE_SECURE = True
 CSRF_COOKIE_SECURE = True
 """
+SITES = '[sites.production]\nsettings = "mysite.production"'
 
 
 class UpgradedSite(BalancedSite):
@@ -89,7 +90,8 @@ class LegacySite(UpgradedSite):
 
     def __init__(self, lab: Lab) -> None:
         super().__init__(lab, LEGACY_RELEASE)
-        self.checkout.uses_raftctl = True
+        # These settings don't call `configure_production()`, so the command cannot find them.
+        self.checkout.append("raftdjango.toml", SITES)
 
     def _use_earlier_settings(self) -> None:
         super()._use_earlier_settings()

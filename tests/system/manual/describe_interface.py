@@ -34,13 +34,19 @@ def setting_lines() -> Iterator[str]:
 
 
 def parser_lines(name: str, parser: argparse.ArgumentParser, djangos: set[str]) -> Iterator[str]:
+    from raftdjango.management.removed import Removed
+
+    positions = [action for action in parser._actions if not action.option_strings]
+    if any(isinstance(action, Removed) for action in positions):
+        return
     yield f"command {name}"
-    positions = (action for action in parser._actions if not action.option_strings)
     arguments = {action: f"ARGUMENT{number}" for number, action in enumerate(positions, 1)}
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for verb, of_verb in action.choices.items():
                 yield from parser_lines(f"{name} {verb}", of_verb, djangos)
+            continue
+        if isinstance(action, Removed):
             continue
         for spelling in set(action.option_strings or [arguments[action]]) - djangos:
             line = f"command {name} {spelling}"

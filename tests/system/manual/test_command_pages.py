@@ -69,6 +69,7 @@ def test_low_level_commands_are_listed() -> None:
 
 def test_every_management_command_has_a_section() -> None:
     ours = {path.stem for path in (ROOT / "raftdjango/management/commands").glob("[a-z]*.py")}
+    ours.remove("raftsite")  # This command only reports that it has been removed.
     assert sections(RAFTCTL_PAGE, "##").keys() == ours | {"dbshell"}
 
 
@@ -76,15 +77,6 @@ def test_every_management_command_has_a_section() -> None:
 def test_every_option_of_a_management_command_is_in_its_table(name: str) -> None:
     documented = options_in_tables(sections(RAFTCTL_PAGE, "##")[name])
     assert documented == options_of(management_parser(name)) - DJANGO_OPTIONS
-
-
-def test_every_option_of_raftsite_is_in_its_table() -> None:
-    section = sections(RAFTCTL_PAGE, "##")["raftsite"]
-    rows = re.findall(r"^\|([^|]+)\|([^|]+)\|", section, re.MULTILINE)
-    documented = {name: options_in(cell) for names, cell in rows for name in names_in(names)}
-    actions = management_parser("raftsite")._actions
-    (parsers,) = (action.choices for action in actions if action.dest == "subcommand")
-    assert documented == {name: options_of(parsers[name]) - DJANGO_OPTIONS for name in parsers}
 
 
 def raftctl_sections() -> dict[str, str]:

@@ -39,13 +39,14 @@ def test_the_index_from_history_brings_back_files_that_were_deleted_first(site):
     assert set(names) <= set(site.call("documents"))
 
 
-def test_a_script_holds_a_periodic_task_that_has_run_unless_it_says_otherwise(site):
+def test_a_script_must_decide_about_a_periodic_task_that_has_run(site):
     name = site.call("add_due_schedule", False)
     restore = ["restore-site", "--as-of", site.index(), "--yes"]
     site.work()
     site.await_archive()
 
-    output = site.output(*restore)
+    assert re.search(r"(?s)--hold-tasks.*--run-tasks", site.output(*restore, status=1))
+    output = site.output(*restore, "--hold-tasks")
     assert re.search(rf"will be held back:\n  \* {name}, which was due at", output)
     assert not site.work()
     site.output(*restore, "--run-tasks")

@@ -1,4 +1,4 @@
-"""The part of `raftctl deploy` that runs on the machines, as root.
+"""The part of `raftdjango deploy` that runs on the machines, as root.
 
 This package is sent over SSH at the start of each deploy. It runs in the machine's own Python,
 before anything is installed, so it may import only the standard library and, with relative imports,
@@ -12,13 +12,13 @@ system.py         running programs, reading files and reporting progress
 durable.py        writing and deleting files so that the change survives a power failure
 survey.py         the state of the machine and its network; changes nothing
 resources.py      the size of the machine's memory and disks
-inspection.py     the services, releases and logs, for `raftsite`
-access_log.py     reads the proxy's access log, for `raftsite`
-commands.py       runs the installed release's management commands, for `raftsite`
+inspection.py     the services, releases and logs
+access_log.py     reads the proxy's access log
+commands.py       runs the installed release's management commands
 pausing.py        pauses application processes, and makes sure that they start again
 lifecycle.py      stops, starts and restarts all services, for the operator
 resuming.py       one machine's part in a restore
-transfers.py      temporary directories for the backups that `raftsite` uploads and downloads
+transfers.py      temporary directories for the backups that are uploaded and downloaded
 ports.py          whether the ports for visitors are free, and temporary listeners on them
 network.py        where a domain or an address leads
 mail_server.py    whether the mail server can be reached

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from raftdjango.migration_analysis.reports import Step
 
-    from .cutover_command import CutoverJob, CutoverRestorePoint, CutoverResult
+    from .cutover_command import CutoverJob, CutoverResult
     from .records import Release
     from .site import Site
 
@@ -222,8 +222,8 @@ def describe_restore_points(site: Site, result: CutoverResult) -> list[str]:
     # Unlike a restore point, `--undo` names an exact state, and keeps the other databases.
     words = ["--undo"]
     for alias, point in points.items():
-        if not (match := UNDO_POINT.search(point["source"])):
-            return [_describe_backups_of_07(points, node)]
+        match = UNDO_POINT.search(point["source"])
+        assert match
         words.append(f"{alias}:{match[0]}")
     if node:
         words += ["--node", node]
@@ -233,16 +233,6 @@ def describe_restore_points(site: Site, result: CutoverResult) -> list[str]:
         "Afterward, the site stays in maintenance until you migrate again, deploy a fix, or run "
         f"'{site.command('rollback')}'.",
     ]
-
-
-def _describe_backups_of_07(points: dict[str, CutoverRestorePoint], node: str | None) -> str:
-    # `raftdjango restore` cannot read the directory in which release 0.7 stores them.
-    sources = [f"{point['source']} ({alias})" for alias, point in points.items()]
-    return (
-        "To restore the data from before this cutover, stop the web servers and workers on all "
-        f"machines. Then pass each of these to 'raftctl restore' on {node}, together with "
-        f"--database: {', '.join(sources)}"
-    )
 
 
 def finish(site: Site) -> None:

@@ -1,4 +1,4 @@
-"""Report a machine's services, releases and logs to `raftsite`. Nothing here changes them."""
+"""Report a machine's services, releases and logs. Nothing here changes them."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypedDict
 
 from . import building, releases, services
 from .project_process import Project
-from .site import LEGACY_OPTION, UNIT_DIRECTORY
+from .site import UNIT_DIRECTORY
 from .system import read_text, run, try_run
 
 if TYPE_CHECKING:
@@ -91,14 +91,11 @@ def _ask_for_version(code: Code) -> str:
     return ""
 
 
-def is_legacy(site: Site) -> bool | None:
-    """Return whether the installed release is hosted as in 0.5, or None if there is no release."""
-    code = find_code(site, site.web_unit) or find_code(site, site.raftnode_unit)
-    release_id = _release_at(site, Path(code["directory"])) if code else None
+def runs_legacy_release(site: Site) -> bool:
+    """Return whether the installed web server belongs to a release of a legacy site."""
+    release_id = web_release(site)
     build = releases.find_build(site, release_id) if release_id else None
-    if build is None:
-        return None
-    return LEGACY_OPTION in build["release"]["systemd_options"]
+    return build is not None and releases.is_legacy(build)
 
 
 def _release_at(site: Site, directory: Path) -> str | None:

@@ -30,6 +30,7 @@ NODE_READY_PATH = "/raft/v1/health/ready"
 NO_RESPONSE = "no response"
 PROXY_PATH = "/raft/proxy"
 PORT_COMMENT = "# raftctl deploy expects this server on port "
+"""Installed units contain this text, so it must not be reworded."""
 
 _rejected_tokens: set[str] = set()
 """These are not sent again, because the raftnode logs and limits failed logins."""

@@ -49,6 +49,11 @@ def version_of(site: Site, release_id: str) -> str:
     return match[1] if match else ""
 
 
+def is_legacy(build: Build) -> bool:
+    """Return whether an earlier raftdjango has built a release for the hosting of version 0.5."""
+    return "--legacy" in build["release"]["systemd_options"]
+
+
 def files_of(site: Site, release_id: str) -> Files:
     """Return the files that select a complete release."""
     record = find_build(site, release_id)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, TypedDict
 
 from . import commands, durable, holding, pausing, probes, services, visitors, watchdog, workers
 from .services import StartedUnit
-from .system import StepFailed, parse_json, progress, quote_output, read_text
+from .system import StepFailed, parse_json, progress, read_text
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -30,13 +30,6 @@ if TYPE_CHECKING:
 
 START_TIMEOUT_S = 30
 """The time in which a restore commits its first entry, as in `ops/restore/outcome.py`."""
-FIND_MISFIT_IN_08 = """
-import json
-from raftdjango.ops.health.release_fit import find_release_problems
-steps = [item.next_step for item in find_release_problems() if item.code == "unfit_release"]
-print("\\n" + json.dumps({"misfit": steps[0] if steps else None}))
-"""
-"""A script for release 0.8, whose `await-restore` does not report whether the code fits."""
 
 
 class Outcome(StrEnum):
@@ -149,7 +142,7 @@ def _examine(
         return outcome, record["earlier_problem"]
     if outcome == Outcome.INCOMPLETE:
         return outcome, _describe_incomplete_restore(site)
-    if misfit := warning or (report or _ask_release_08(site))["misfit"]:
+    if misfit := warning or report["misfit"]:
         return Outcome.UNFIT, f"A restore has left this machine in maintenance. {misfit}"
     return outcome, None
 
@@ -165,18 +158,7 @@ def _ask(site: Site, versions: dict[str, int], wait_s: int) -> tuple[Outcome, di
     last_line = result["stdout"].strip().rpartition("\n")[2]
     if last_line not in {Outcome.RESTORED, Outcome.UNCHANGED}:
         return Outcome.INCOMPLETE, {}
-    report = parse_json(result["stdout"])
-    return Outcome(last_line), report if "misfit" in report else {}
-
-
-def _ask_release_08(site: Site) -> dict[str, str]:
-    result = commands.manage(site, ["shell", "--command", FIND_MISFIT_IN_08])
-    if "misfit" in (report := parse_json(result["stdout"])):
-        return report
-    return {
-        "misfit": f"The installed release fails to load:\n{quote_output(result['stderr'])}\nOn "
-        f"your computer, run '{site.command('deploy')}' or '{site.command('rollback')}'."
-    }
+    return Outcome(last_line), parse_json(result["stdout"])
 
 
 def _return_to_stop(site: Site, explanation: str) -> None:

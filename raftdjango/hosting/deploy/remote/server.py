@@ -1,4 +1,4 @@
-"""Execute the function calls that `raftctl deploy` sends over standard input.
+"""Execute the function calls that `raftdjango deploy` sends over standard input.
 
 Each request is one line of JSON, and an empty line is a heartbeat. A call that has begun always
 runs to its end, even if the connection breaks, so an interrupted deploy never leaves a machine

@@ -8,8 +8,6 @@ from pathlib import Path
 from .paths import SitePaths
 
 UNIT_DIRECTORY = Path("/etc/systemd/system")
-LEGACY_OPTION = "--legacy"
-"""The option of `raftctl systemd` that also marks the records of a legacy site's releases."""
 HTTP_PORT = 80
 HTTPS_PORT = 443
 NUMBERED_LINKS = ("1", "2", "3", "4", "5", "6")

@@ -11,7 +11,7 @@ import socket
 import sys
 from typing import TYPE_CHECKING, TypedDict
 
-from . import activation, caddy_package, installed, probes, services, visitors
+from . import activation, caddy_package, probes, services, visitors
 from .site import UNIT_DIRECTORY
 from .system import StepFailed, read_text, try_run
 
@@ -36,8 +36,6 @@ class MachineState(TypedDict):
     """Whether the raftnode's unit is installed. If it is not, the machine is new."""
     has_web_server: bool
     has_proxy: bool
-    is_legacy: bool | None
-    """Whether the site is hosted as in release 0.5, or None if the machine has no release."""
     proxy_ports: dict[str, int]
     """The port of each server in the proxy's installed configuration."""
     is_raftnode_running: bool
@@ -62,7 +60,6 @@ def get_state(site: Site, packages: list[str]) -> MachineState:
         "has_raftnode": (UNIT_DIRECTORY / site.raftnode_unit).exists(),
         "has_web_server": (UNIT_DIRECTORY / site.web_unit).exists(),
         "has_proxy": probes.uses_proxy(site),
-        "is_legacy": False if probes.uses_proxy(site) else installed.is_legacy(site),
         "proxy_ports": probes.proxy_ports(site),
         "is_raftnode_running": is_raftnode_running(site),
         "is_serving": probes.is_serving(site),

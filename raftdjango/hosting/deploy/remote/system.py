@@ -30,7 +30,7 @@ class StepFailed(Exception):
 
 
 def send(message: Mapping[str, object]) -> None:
-    """Send a message to `raftctl deploy`. Do nothing if the connection is broken."""
+    """Send a message to `raftdjango deploy`. Do nothing if the connection is broken."""
     line = f"\n{MESSAGE_PREFIX}{json.dumps(message)}\n".encode()
     with _send_lock, suppress(OSError):
         while line:

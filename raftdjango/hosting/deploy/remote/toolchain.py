@@ -37,7 +37,7 @@ class Dependencies(TypedDict):
     requires_python: str
     """The lock file's version specifiers for Python, which may exclude some patch releases."""
     uv: str
-    """The requirement that installs uv. If empty, the system's Python and pip are used."""
+    """The requirement that installs uv."""
     sync_options: list[str]
     """uv's options for installing a lock file. This list is empty for a requirements file."""
     index_options: list[str]
@@ -55,20 +55,18 @@ class Dependencies(TypedDict):
 class Tools(NamedTuple):
     """The programs that build a release's virtual environment, and their configuration."""
 
-    uv: Path | None
+    uv: Path
     python: Path
     pip_settings: dict[str, str]
 
     def directory_names(self, site: Site) -> list[str]:
         """Return the names of the directories in `site.toolchain` that contain these tools."""
-        paths = [path for path in (self.uv, self.python) if path and path != SYSTEM_PYTHON]
+        paths = [path for path in (self.uv, self.python) if path != SYSTEM_PYTHON]
         return [path.relative_to(site.toolchain).parts[0] for path in paths]
 
 
 def provide(site: Site, release: Release) -> Tools:
     """Return the tools for an unpacked release, after installing any that are missing."""
-    if not release["dependencies"]["uv"]:
-        return Tools(None, SYSTEM_PYTHON, {})
     directory = _directory(site, "uv", release, SYSTEM_PYTHON.resolve().name)
     if not is_complete(directory):
         progress("Installing uv.")

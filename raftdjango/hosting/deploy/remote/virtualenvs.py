@@ -86,8 +86,6 @@ class Virtualenv:
 
     def install(self, constraints: str) -> str:
         """Create or complete the environment, and return the versions of its packages."""
-        if self.tools.uv is None:
-            return self._install_without_uv(constraints)
         # The scripts of a relocatable environment don't contain its path, so they can be shared.
         options = ["--relocatable", "--allow-existing", "--no-project", "--no-config"]
         self._uv("venv", *options, f"--python={self.tools.python}", str(self.directory))
@@ -115,15 +113,6 @@ class Virtualenv:
         with self._temporary_file(poetry_lock.requirements(lock, lock_path.parent)) as path:
             self._uv("pip", "install", "--exact", *options, "-r", path)
 
-    def _install_without_uv(self, constraints: str) -> str:
-        self._run([self.tools.python, "-m", "venv", "--without-pip", self.directory], {})
-        self._install_with_pip(constraints)
-        versions = self._installed_versions()
-        # These packages come with the machine's Python, so their versions may differ.
-        for name in ("pip", "setuptools"):
-            versions.pop(name, None)
-        return format_versions(versions)
-
     def _install_with_pip(self, constraints: str) -> None:
         python = self.directory / "bin/python"
         variables = self._release["environment"]
@@ -139,7 +128,6 @@ class Virtualenv:
 
     def _add_setuptools(self) -> None:
         """Imitate Python 3.11's `venv`, because old packages assume that `pkg_resources` exists."""
-        assert self.tools.uv
         wheel = max(SYSTEM_WHEELS.glob("setuptools-*.whl"), default=None)
         if wheel and self._dependencies["python"] == "3.11" and not self._is_locked:
             options = ["--no-config", "--no-cache", "--link-mode=copy", "--no-index"]
@@ -181,7 +169,6 @@ class Virtualenv:
         }
 
     def _uv(self, *arguments: str) -> str:
-        assert self.tools.uv
         shutil.rmtree(self._cache, ignore_errors=True)
         self._cache.mkdir(mode=0o700)
         shutil.chown(self._cache, self._user)

@@ -1,6 +1,7 @@
 """The safe defaults of `raftdjango deploy` and `raftdjango rollback`, on simulated machines."""
 
 import shlex
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -14,6 +15,7 @@ from raftdjango.hosting.deploy.remote.system import StepFailed
 from raftdjango.hosting.raftsite.downloads import default_secrets_path, save_secrets
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
+from tests.raftdjango.cli.script import parse
 from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB, Interrupted
 from tests.raftdjango.hosting.deploy.operator import Operator
 
@@ -186,7 +188,6 @@ def test_dropping_data_needs_more_than_yes(operator, answer, applied):
     operator.type("rollback", "y", answer)
     assert fleet.schema.applied == applied
     fleet.assert_runs(1)
-    fleet.deploy(2, schema=1)  # `raftctl deploy` does not ask.
 
 
 @pytest.mark.parametrize("answers", [["y"], ["n"], []])
@@ -204,15 +205,15 @@ def test_first_successful_deploy_offers_to_save_the_secrets(operator, answers):
     assert "secrets" not in operator.type("deploy")
 
 
-@pytest.mark.parametrize("command", [["deploy"], ["deploy --yes", "n"]])
-def test_sql_that_drops_data_stops_no_script(operator, command):
-    fleet = operator.fleet
-    operator.release(1)
-    fleet.project |= {"version": 2, "schema": 1}
-    fleet.schema.sql_drops = ["the table legacy"]
-    with pytest.raises(OperationAborted):
-        operator.type("deploy", "n")
-    assert fleet.schema.applied == 0
-    assert "A script only gets a warning" in operator.type("deploy --dry-run")
-    assert "will drop the data in the table legacy" in operator.type(*command)
-    assert fleet.schema.applied == 1
+@pytest.mark.parametrize(
+    ("release", "options"),
+    [
+        ("", ""),
+        ("", "--skip n1 --skip n2 --allow-downtime --reverse-migrations --drop-data"),
+        ("0123456789ab", "--dry-run --rolling --keep-migrations --keep-raftnodes"),
+    ],
+)
+def test_a_rollback_is_a_deploy_of_a_retained_release(release, options):
+    deploy = parse("deploy", *options.split()).request
+    expected = replace(deploy, release=release or "previous", reverted_variables=[])
+    assert parse("rollback", *release.split(), *options.split()).request == expected

@@ -309,16 +309,6 @@ class TestRestart:
         world.run(9)
         assert is_serving(site)
 
-    def test_does_not_wait_for_a_raftnode_of_the_previous_release(self, world, site, monkeypatch):
-        site.kill()
-        world.run(600)
-        site.cut_off = EVERY_NODE
-        site.start()
-        for container in site.containers.values():
-            monkeypatch.setattr(container, "archive_status", dict)
-        world.run(9)
-        assert is_serving(site)
-
 
 class TestStoppedServices:
     def stop_services(self, site):

@@ -1,9 +1,6 @@
 """The backups of a cutover. tests/system/cluster/test_cutover.py restores them."""
 
-from types import SimpleNamespace
-
 from raftdjango.hosting.cutover import restore_points
-from raftdjango.hosting.deploy.remote.cutover import describe_restore_points
 
 
 def test_only_the_newest_backups_are_kept(tmp_path, monkeypatch):
@@ -16,11 +13,3 @@ def test_only_the_newest_backups_are_kept(tmp_path, monkeypatch):
     restore_points.prune("default")
 
     assert sorted(path.name for path in tmp_path.rglob("*.sqlite3")) == names[1:]
-
-
-def test_a_backup_of_release_07_is_still_named():
-    path = "/data/before-migration/default/20270101-120000-7.sqlite3"
-    result = {"restore_points": {"default": {"node": "n2", "source": path}}}
-    (advice,) = describe_restore_points(SimpleNamespace(), result)
-    assert path in advice
-    assert "stop the web servers and workers" in advice

@@ -113,6 +113,7 @@ REAL_CALLS = {
     installed.find_code,
     installed.find_other_sites,
     installed.find_versions,
+    installed.runs_legacy_release,
     installed.web_release,
     lifecycle.get_state,
     lifecycle.keep_stopped,
@@ -346,8 +347,6 @@ class Host:
         files[str(self.site.env_file)] = release["env_file"]
         files[str(self.site.manage_script)] = release["id"]
         tls = dict.fromkeys(["ca_file", "cert_file", "key_file"], "")
-        if "--legacy" in release["systemd_options"]:
-            project["port"] = self.fleet.config.port
         if project["port"]:
             files[str(self.unit_directory / WEB)] += f"\n--bind 0.0.0.0:{project['port']}"
         else:

@@ -19,25 +19,25 @@ MISFIT = "Run 'raftdjango deploy --site shop.production' on your computer."
 class Restorer:
     """Restores a site that has a database of uploads, and a main database with migrations."""
 
-    def __init__(self, fleet, monkeypatch, *, is_release_08=False):
+    def __init__(self, fleet, monkeypatch):
         self.fleet = fleet
         self.versions = {"files": 0, "default": 0}
         self.is_half_restored = False
-        self._is_release_08 = is_release_08
-        """Release 0.8 does not retire the code, and its `await-restore` reports no misfit."""
         monkeypatch.setattr(restore_steps, "run_raftctl", self._run_restore)
         monkeypatch.setattr(commands, "manage", self._manage)
 
-    def restore(self, schema, *, skip=(), failing_alias=None):
+    def restore(self, schema, *, skip=(), failing_alias=None, drop_data=False):
         """Restore data that has `schema` migrations."""
         fleet = self.fleet
         self._schema = schema
         self._failing_alias = failing_alias
         with ExitStack() as cleanup:
             session = Session(fleet.config, Console(fleet.dialog), cleanup)
-            request = DeployRequest(skipped_nodes=skip, safe_defaults=True)
+            request = DeployRequest(skipped_nodes=skip, drop_data=drop_data)
             with restore_steps.locked_machines(session, request) as machines:
-                restore_steps.restore_running_site(session, machines, machines[0], [], fleet.dialog)
+                restore_steps.restore_running_site(
+                    session, machines, machines[0], [], fleet.dialog, request=request
+                )
 
     def _run_restore(self, session, machine, arguments, dialog, events):
         events[CONFIRMED_EVENT](None)
@@ -50,7 +50,7 @@ class Restorer:
             self.is_half_restored = alias != "default"
         schema = self.fleet.schema
         schema.applied = self._schema
-        schema.retired = {} if fits or self._is_release_08 else {release: "restore"}
+        schema.retired = {} if fits else {release: "restore"}
         return Result(0, "", {"release_warning": None if fits else MISFIT})
 
     def _reach_commit(self, machine, alias):
@@ -72,10 +72,7 @@ class Restorer:
         schema = self.fleet.schema
         is_unfit = project["release"] in schema.retired or project["schema"] > schema.applied
         report = json.dumps({"misfit": MISFIT if is_unfit else None})
-        if arguments[0] == "shell":
-            assert self._is_release_08
-            return {"stdout": report}
         before = json.loads(arguments[2])
         count = sum(self.versions[alias] > before[alias] for alias in before)
         outcome = "" if host.raftnode_problem() else ["unchanged", "incomplete", "restored"][count]
-        return {"stdout": outcome if self._is_release_08 else f"{report}\n{outcome}"}
+        return {"stdout": f"{report}\n{outcome}"}

@@ -34,26 +34,20 @@ class Schema:
         self.failing_migration = None
         self.is_atomic = True
         self.drops = []
-        self.sql_drops = []
         self.retired = {}
         self.preloaded = None
         self.applied_on = {}
         """The migrations that each node has waited for. A slow node may not have applied any others."""
         self._results = {}
 
-    def make_plan(self, machine, config, release_id, *, keep_migrations=False, warn_only=False):
+    def make_plan(self, machine, config, release_id, *, keep_migrations=False):
         projects = self.fleet.projects
         wanted = projects.get(release_id, self.fleet.project)["schema"]
-        if wanted >= self.applied or keep_migrations or warn_only:
+        if wanted >= self.applied or keep_migrations:
             numbers = range(self.applied + 1, wanted + 1)
             return MigrationPlan(
                 [
-                    migration_step(
-                        number,
-                        is_atomic=self.is_atomic,
-                        drops=self.drops + self.sql_drops,
-                        sql_drops=self.sql_drops,
-                    )
+                    migration_step(number, is_atomic=self.is_atomic, drops=self.drops)
                     for number in numbers
                 ]
             )

@@ -37,7 +37,7 @@ def test_page_check_looks_like_a_visitor(configure, settings):
         ({"NAME": "shop\n"}, "valid user name"),
         ({"PORT": 80}, "port number"),
         ({"PORT": 7002, "BALANCER": []}, "port 7002 for two purposes"),
-        ({"LEGACY": True, "BALANCER": []}, "Remove LEGACY"),
+        ({"LEGACY": True}, r"Convert the site with raftdjango 0\.9 first.*changelog"),
         ({"PROXY_PORT": 7001}, "port 7001 for two purposes"),
         ({"WEB": "daphne", "DOMAINS": ["shop.invalid"]}, "Remove WEB"),
         ({"WEB": "daphne", "BALANCER": []}, "Remove WEB"),
@@ -62,29 +62,10 @@ def test_invalid_settings(configure, values, message):
         configure(**values)
 
 
-@pytest.mark.parametrize(
-    ("values", "legacy", "suits_legacy"),
-    [
-        ({"PORT": 7002}, None, True),
-        ({"WEB": "daphne"}, None, True),
-        ({"EXTERNAL": ["beat"]}, None, False),
-        ({"BALANCER": []}, False, False),
-        ({"MAX_UPLOAD_MB": 5}, False, False),
-        ({"LEGACY": False}, False, False),
-        ({"LEGACY": True}, True, False),
-    ],
-)
-def test_settings_that_ask_for_the_proxy(configure, settings, values, legacy, suits_legacy):
-    settings.STATIC_URL = "https://bucket.invalid/"
-    config = configure(**values)
-    assert config.legacy is legacy
-    assert config.suits_legacy is suits_legacy
-
-
-def test_release_0_5_could_not_run_asgi_without_a_command(configure, settings):
-    settings.STATIC_URL = "https://bucket.invalid/"
-    settings.ASGI_APPLICATION = "shop.asgi.application"
-    assert not configure().suits_legacy
+@pytest.mark.parametrize("values", [{}, {"LEGACY": False}], ids=["new", "converted"])
+def test_site_gets_the_proxy_unless_it_has_its_own_server(configure, values):
+    assert configure(**values).has_proxy
+    assert not configure(WEB="daphne", **values).has_proxy
 
 
 def test_health_url_is_required(configure, settings):

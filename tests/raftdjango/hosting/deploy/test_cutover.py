@@ -260,7 +260,8 @@ def test_machines_outside_the_deploy_need_a_confirmation(new_fleet):
     fleet = new_fleet(5)
     fleet.deploy(1)
     del fleet.config.nodes["n5"]
-    fleet.dialog.confirm = mock.Mock(side_effect=OperationAborted("Nothing was changed."))
+    # The first question is about changing both the machines and the code.
+    fleet.dialog.confirm = mock.Mock(side_effect=[None, OperationAborted("Nothing was changed.")])
     with pytest.raises(OperationAborted, match="Nothing was changed"):
         fleet.deploy(2, schema=1)
     assert "cannot stop the previous code on n5" in fleet.dialog.messages[-1]
@@ -318,13 +319,14 @@ def test_a_rollback_does_not_silently_undo_other_changes(fleet, monkeypatch):
         fleet.deploy(1, release="0" * 12)
     monkeypatch.setenv("API_KEY", "a new key")
     fleet.deploy(2, copied_variables=["API_KEY"])
-    fleet.deploy(2, release="previous")
-    assert "This also undoes your later changes to API_KEY." in "".join(fleet.dialog.messages)
-
     monkeypatch.setenv("SECRET_KEY", "replaces a leaked key")
     fleet.deploy(2, copied_variables=["SECRET_KEY"])
-    with pytest.raises(OperationAborted, match="earlier SECRET_KEY"):
-        fleet.deploy(2, release="previous")
+    fleet.deploy(2, release="previous")
+    for host in fleet.hosts.values():
+        variables = host.site.env_file.read_text()
+        assert "a new key" in variables
+        assert "replaces a leaked key" in variables
+
     fleet.configure(port=8001)
     with pytest.raises(OperationAborted, match="other machines, ports"):
         fleet.deploy(2, release="previous")

@@ -1,13 +1,13 @@
 """Tests of complete deploys to simulated machines."""
 
 import itertools
-import json
 import random
 from contextlib import nullcontext, suppress
 from types import SimpleNamespace
 
 import pytest
 
+from raftdjango.hosting.deploy import live_data
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import probes, services
@@ -345,13 +345,12 @@ def test_databases_are_not_added_and_removed_at_once(new_fleet):
 # -- Live data -------------------------------------------------------------------------------------
 
 
-def delete_recorded_layouts(fleet):
+def ignore_recorded_layouts(monkeypatch):
     """Make the deploy load the settings, as it does for code that was installed by hand."""
-    for host in fleet.hosts.values():
-        for path in host.site.records.glob("*.json"):
-            record = json.loads(path.read_text())
-            del record["layout"]
-            path.write_text(json.dumps(record))
+    layout_of = live_data._layout_of
+    monkeypatch.setattr(
+        live_data, "_layout_of", lambda machine, code: layout_of(machine, code | {"layout": None})
+    )
 
 
 @pytest.mark.parametrize(
@@ -364,8 +363,8 @@ def delete_recorded_layouts(fleet):
         ({"others": {"RAFTDJANGO['DATA_DIR']": "/new/raft"}}, "/data/raft"),
     ],
 )
-def test_replicated_data_is_never_left_behind(fleet, layout, location):
-    delete_recorded_layouts(fleet)
+def test_replicated_data_is_never_left_behind(fleet, monkeypatch, layout, location):
+    ignore_recorded_layouts(monkeypatch)
     fleet.layout = layout
     kinds = set()
     fleet.on_step = kinds.add
@@ -402,11 +401,11 @@ def test_other_data_is_left_behind_only_on_request(fleet, kind, key, old, new):
     fleet.assert_runs(3)
 
 
-def test_installed_settings_that_cannot_be_loaded_do_not_prevent_a_repair(fleet):
+def test_installed_settings_that_cannot_be_loaded_do_not_prevent_a_repair(fleet, monkeypatch):
     def read_layout(code, environment):
         raise OperationAborted("The settings cannot be loaded.")
 
-    delete_recorded_layouts(fleet)
+    ignore_recorded_layouts(monkeypatch)
     fleet.hosts["n1"].read_layout = read_layout
     with pytest.raises(OperationAborted, match="--leave-behind") as error:
         fleet.deploy(2)
@@ -443,7 +442,7 @@ def test_replaces_a_machine(fleet, url):
     fleet.require_availability()
     fleet.deploy(1)
     fleet.assert_runs(1)
-    assert len(questions) == (1 if url else 0)
+    assert sum("Replace the former n1" in text for text in questions) == (1 if url else 0)
 
 
 def test_only_a_site_of_one_machine_is_reminded_of_its_risk(new_fleet):

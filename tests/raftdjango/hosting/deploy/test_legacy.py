@@ -1,78 +1,53 @@
-"""A site keeps the hosting of the release that deployed it, until its settings ask for a change."""
+"""A site that is still hosted as in release 0.5 has to be converted with release 0.9."""
+
+import json
+import re
 
 import pytest
 
-from raftdjango.hosting.deploy.legacy import NOTICE
-from raftdjango.hosting.deploy.remote import releases
+from raftdjango.manual.topics import Manual
 from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.hosting.deploy.test_old_versions import rejection
 
 
-def nodes_with_proxy(fleet):
-    return [node for node, host in fleet.hosts.items() if host.caddy.loaded]
+def mark_as_legacy(hosts, release_id):
+    """Give a release the record that 0.9 writes for a legacy site."""
+    for host in hosts:
+        path = host.site.records / f"{release_id}.json"
+        record = json.loads(path.read_text())
+        record["packages"] = "raftdjango==0.9.0\n"
+        record["release"]["systemd_options"].append("--legacy")
+        path.write_text(json.dumps(record))
 
 
-@pytest.fixture
-def old_fleet(new_fleet):
-    """Three machines of a legacy site, with the settings of release 0.5."""
-    fleet = new_fleet()
-    fleet.configure(legacy=True)
-    fleet.deploy(1)
-    fleet.configure(legacy=None)
-    return fleet
+@pytest.mark.parametrize("options", [{}, {"dry_run": True}, {"release": "previous"}], ids=str)
+@pytest.mark.parametrize("nodes", [["n1", "n2", "n3"], ["n2"]], ids=["all", "partly converted"])
+def test_legacy_machines_are_named_before_anything_changes(fleet, nodes, options):
+    mark_as_legacy([fleet.hosts[node] for node in nodes], fleet.deploy(2)["release"])
+    error = rejection(fleet, **options)
+    assert error.startswith(f"{', '.join(nodes)}: This machine hosts the site as raftdjango 0.5")
+    assert "Convert the site with raftdjango 0.9 first" in error
+    assert "changelog" in error
+    topic = re.search(r"help ([\w/-]+)", error)[1]
+    assert 'DEPLOY["LEGACY"]` to `False' in Manual().find(topic).markdown
 
 
-@pytest.mark.parametrize("web", ["", "daphne"])
-def test_script_of_release_0_5_runs_unchanged(old_fleet, web, monkeypatch):
-    fleet = old_fleet
-    output = []
-    monkeypatch.setattr(type(fleet.dialog), "say", lambda self, text: output.append(text))
-    fleet.configure(web=web)
-    fleet.require_availability()
-    fleet.deploy(2, schema=1)
-    fleet.add_host("n4")
-    release = fleet.deploy(3, schema=0)["release"]
-    assert fleet.schema.applied == 1
-    assert NOTICE in output
-    assert "READMIT_S" not in "".join(output)
-    assert nodes_with_proxy(fleet) == []
-    for host in fleet.hosts.values():
-        assert host.missing_packages == {"caddy"}
-        assert releases.find_build(host.site, release)["release"]["dependencies"]["uv"] == ""
-
-
-def test_converted_site_keeps_its_proxy_on_a_replaced_machine(old_fleet):
-    fleet = old_fleet
-    fleet.configure(legacy=False)
-    fleet.deploy(2)
-    fleet.configure(legacy=None, suits_legacy=True)
-    fleet.add_host("n1")
-    fleet.deploy(2)
-    fleet.assert_deployed(2)
-    assert not fleet.hosts["n1"].missing_packages
-
-
-def test_failed_conversion_leaves_a_legacy_site(old_fleet):
-    fleet = old_fleet
-    fleet.configure(legacy=False)
-    with pytest.raises(OperationAborted):
-        fleet.deploy(2, page=500)
-    fleet.configure(legacy=None)
+def test_converted_site_is_upgraded_but_does_not_return_to_its_earlier_hosting(fleet):
+    legacy = fleet.deploy(2)["release"]
     fleet.deploy(3)
-    assert nodes_with_proxy(fleet) == []
+    mark_as_legacy(fleet.hosts.values(), legacy)
+    assert "built before the site was converted" in rejection(fleet, release=legacy)
+
+    fleet.on_step = lambda kind: None
+    fleet.deploy(4)
+    fleet.assert_deployed(4)
+    fleet.deploy(0, release="previous")
+    fleet.assert_runs(3)
 
 
-def test_site_of_release_0_6_with_its_own_server_still_rejects_a_breaking_migration(new_fleet):
+def test_site_with_its_own_server_rejects_a_breaking_migration(new_fleet):
     fleet = new_fleet()
     fleet.configure(web="daphne")
     fleet.deploy(1)
-    fleet.configure(legacy=None, suits_legacy=True)
     with pytest.raises(OperationAborted, match="need a cutover"):
         fleet.deploy(2, schema=1)
-
-
-@pytest.mark.parametrize(("suits_legacy", "nodes"), [(True, []), (False, ["n1"])])
-def test_settings_decide_if_all_machines_are_empty(new_fleet, suits_legacy, nodes):
-    fleet = new_fleet(1)
-    fleet.configure(legacy=None, suits_legacy=suits_legacy)
-    fleet.deploy(1)
-    assert nodes_with_proxy(fleet) == nodes

@@ -4,7 +4,11 @@ import sys
 import pytest
 
 from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
+from raftdjango.hosting.deploy import strategy
+from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.migration_plan import MigrationPlan, record_kept
+from raftdjango.hosting.deploy.request import DeployRequest
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.hosting.deploy.tiny_shop import (
     ADD_NOTE,
@@ -98,17 +102,6 @@ def test_kept_migrations_are_remembered_until_the_code_has_them_again(site):
     assert "added by shop.0003" in site.plan(later).steps[0]["hazard"]
     record_kept([site], site.plan(new))
     assert summary(site.plan(old)) == ["-0003"]
-
-
-def test_legacy_site_stops_only_if_queries_would_fail(site):
-    old = site.build(V2)
-    site.deploy(V2 | migration("shop.0003", "RunSQL('SELECT 1')", after=["shop.0002"]))
-    plan = site.plan(old, warn_only=True)
-    assert "shop.0003" in plan.warnings.pop()
-    assert plan == MigrationPlan()
-    site.sql("DELETE FROM django_migrations WHERE name = '0003'")
-    site.deploy(V3)
-    assert summary(site.plan(old, warn_only=True)) == ["-0003"]
 
 
 def test_removed_required_field_can_only_be_restored_in_an_empty_table(site):
@@ -223,7 +216,7 @@ def test_renamed_migration(site):
     site.deploy(V2)
     base = V1 | model("shop.Order", TOTAL, NOTE)
     renamed = site.build(base | migration("shop.new", ADD_NOTE, after=["shop.0001"]))
-    for options in ({}, {"keep_migrations": True}, {"warn_only": True}):
+    for options in ({}, {"keep_migrations": True}):
         with pytest.raises(OperationAborted, match=r"code uses: the column shop\.Order\.note"):
             site.plan(renamed, **options)
     fixed = migration("shop.new", ADD_NOTE, after=["shop.0001"], replaces=["shop.0002"])
@@ -432,11 +425,14 @@ def test_plan_lists_data_that_is_dropped_indirectly(site):
     assert plan.steps[0]["drops"] == ["the column shop.Line._order", "the column shop.Order.total"]
 
 
-def test_plan_lists_data_that_sql_drops(site):
+def test_a_script_needs_an_option_for_sql_that_drops_data(site):
     site.deploy(V1)
     drop = migration("shop.0002", "RunSQL('DROP TABLE legacy')", after=["shop.0001"])
-    (step,) = site.plan(site.build(V1 | drop)).steps
-    assert step["drops"] == step["sql_drops"] == ["the table legacy"]
+    plan = site.plan(site.build(V1 | drop))
+    console = Console(Dialog())  # This dialog answers as `--yes` does without a terminal.
+    with pytest.raises(OperationAborted, match=r"Pass --drop-data .* the table legacy"):
+        strategy.confirm_drops(plan, DeployRequest(), console, is_cutover=True)
+    strategy.confirm_drops(plan, DeployRequest(drop_data=True), console, is_cutover=True)
 
 
 def test_nested_irreversible_operation_prevents_the_reversal(site):

@@ -82,11 +82,14 @@ def test_operator_can_decline_and_replace_only_the_machine(project, fleet):
     fleet.assert_deployed(2)
 
 
-def test_script_is_warned_about_committed_code_and_proceeds(project, fleet):
+def test_script_needs_yes_to_change_the_machines_and_committed_code(project, fleet):
     fleet.add_host("n2")
     project.edit_code()
     project.commit()
-    assert "views.py" in project.warnings()[0]
+    with pytest.raises(OperationAborted, match=r"Pass --yes .* both the machines and the code"):
+        project.operator.type("deploy")
+    assert not fleet.hosts["n2"].running
+    assert "views.py" in project.operator.type("deploy --yes")
     fleet.assert_deployed(3)
 
 
@@ -134,8 +137,11 @@ def test_operator_can_decline_uncommitted_changes_and_leave_them_out(project, fl
     assert "uncommitted" not in project.operator.type("deploy", "n")
 
 
-@pytest.mark.parametrize("line", [["deploy"], ["deploy --yes", "n"], ["deploy", "y"]])
-def test_uncommitted_changes_are_deployed_by_a_script_or_after_a_yes(project, fleet, line):
+@pytest.mark.parametrize("line", [["deploy --yes"], ["deploy --yes", "n"], ["deploy", "y"]])
+def test_uncommitted_changes_are_deployed_only_after_a_yes(project, fleet, line):
     project.edit_code()
+    with pytest.raises(OperationAborted, match=r"Pass --yes .* uncommitted changes"):
+        project.operator.type("deploy")
+    fleet.assert_deployed(2)
     assert "uncommitted changes: views.py. " in project.operator.type(*line)
     fleet.assert_deployed(3)

@@ -76,19 +76,24 @@ def test_a_second_site_can_be_recovered(staging, tmp_path, proof):
         staging.type(line)
 
     if proof == "option":
-        line += " --same-site"
+        staging.type(f"{line} --same-site")
     else:
         file.write_text(own_files[proof])
-    staging.type(line)
+        staging.type(line, "y")
     staging.fleet.deploy(1)
     staging.fleet.assert_runs(1)
 
 
-def test_production_continues_unless_the_operator_declines(production):
+@pytest.mark.parametrize(
+    "agreement", [["deploy --raftnodes-only", "y"], ["deploy --raftnodes-only --same-site"]]
+)
+def test_production_replaces_another_cluster_only_on_request(production, agreement):
     with pytest.raises(OperationAborted, match="Nothing was changed"):
-        production.type("deploy --raftnodes-only", "n")
+        production.type("deploy --raftnodes-only --yes", "n")
+    with pytest.raises(OperationAborted, match="Pass --same-site"):
+        production.type("deploy --raftnodes-only --yes")
     assert not has_started(production)
-    assert "must stay turned off" in production.type("deploy --raftnodes-only")
+    production.type(*agreement)
     assert "another cluster" not in production.type("deploy")
     production.fleet.assert_runs(1)
 

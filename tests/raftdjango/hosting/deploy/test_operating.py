@@ -168,7 +168,8 @@ def test_the_deploy_lock_of_every_machine_is_taken_first(fleet, command):
     with mock.patch.object(Host, "call", autospec=True, side_effect=Host.call) as call:
         succeed(fleet, f"{command} --node n2")
     calls = [(item.args[1].__name__, item.args[0].node) for item in call.call_args_list]
-    calls = [item for item in calls if item[0] not in {"read_env_file", "find_versions"}]
+    checks = {"read_env_file", "find_versions", "runs_legacy_release"}
+    calls = [item for item in calls if item[0] not in checks]
     assert calls[:3] == [("lock", "n1"), ("lock", "n2"), ("lock", "n3")]
 
 
@@ -409,7 +410,7 @@ class TestRestore:
         succeed(fleet, "stop --yes")
         succeed(fleet, "start --raftnodes-only")
         with pytest.raises(OperationAborted, match="stays in maintenance"):
-            Restorer(fleet, monkeypatch, is_release_08=True).restore(0)
+            Restorer(fleet, monkeypatch).restore(0)
         assert run(fleet, "start").status == 1
         self.assert_no_code_runs(fleet)
         fleet.deploy(2, schema=1)
@@ -516,10 +517,11 @@ class TestRepairs:
         assert "stay stopped" in succeed(fleet, f"{name} --node n1 --yes").stdout
         assert_stopped(fleet.hosts["n1"])
 
-    def test_a_script_that_stops_the_raftnode_itself_meets_no_question(self, fleet, raftctl):
+    def test_a_raftnode_that_was_stopped_by_hand_stays_stopped(self, fleet, raftctl):
         host = fleet.hosts["n2"]
         host.run(["systemctl", "stop", RAFTNODE])
-        succeed(fleet, "vacuum --node n2")
+        assert "Pass --yes" in run(fleet, "vacuum --node n2").stderr
+        succeed(fleet, "vacuum --node n2 --yes")
         assert set(host.running) == {WEB, CELERY}
         host.run(["systemctl", "start", RAFTNODE])
         assert_in_service(fleet)

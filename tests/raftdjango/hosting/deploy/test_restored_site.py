@@ -35,9 +35,9 @@ def saved_fleet(tmp_path_factory):
         return SavedFleet(fleet)
 
 
-@pytest.fixture(params=[False, True], ids=["current", "0.8"])
-def restorer(request, fleet, monkeypatch):
-    restorer = Restorer(fleet, monkeypatch, is_release_08=request.param)
+@pytest.fixture
+def restorer(fleet, monkeypatch):
+    restorer = Restorer(fleet, monkeypatch)
     fleet.on_step = lambda kind: assert_code_fits(restorer)
     return restorer
 
@@ -90,7 +90,7 @@ def hold(restorer, schema=DOLLARS, **options):
 
 def follow_rollback_advice(fleet, message):
     options = parse(*re.search(r"raftdjango (rollback .*)", message)[1].split())
-    fleet.deploy(0, release=options.release, skipped_nodes=options.skipped, safe_defaults=True)
+    fleet.deploy(0, release=options.release, skipped_nodes=options.skipped)
 
 
 def test_data_that_fits_needs_no_question(fleet, restorer):
@@ -106,6 +106,21 @@ def test_the_site_resumes_only_after_it_has_migrated(fleet, restorer):
     assert fleet.schema.applied == CENTS
     fleet.assert_deployed(2)
     assert not any("--undo" in message for message in fleet.dialog.messages)
+
+
+@pytest.mark.parametrize("way", ["restore", "deploy"])
+def test_yes_does_not_drop_the_restored_data_again(fleet, restorer, way):
+    fleet.schema.drops = ["the column shop.Order.dollars"]
+    with pytest.raises(OperationAborted, match="stays in maintenance"):
+        restorer.restore(DOLLARS)  # The fleet's dialog answers as `--yes` does.
+    assert "add --drop-data" in fleet.dialog.messages[-1]
+    assert (fleet.schema.applied, states(fleet)) == (DOLLARS, {"maintenance"})
+
+    if way == "restore":
+        restorer.restore(DOLLARS, drop_data=True)
+    else:
+        fleet.deploy(2, schema=CENTS, drop_data=True)
+    assert (fleet.schema.applied, states(fleet)) == (CENTS, {2})
 
 
 @pytest.mark.parametrize("way", ["deploy", "fix", "advised rollback", "rollback", "undo"])
@@ -174,7 +189,7 @@ def test_a_skipped_machine_serves_only_once_the_code_fits(fleet, monkeypatch):
 
 
 @pytest.mark.parametrize("way", ["restore", "rollback"])
-def test_the_hold_of_release_08_can_be_ended(fleet, restorer, way):
+def test_a_hold_without_a_record_can_be_ended(fleet, restorer, way):
     for host in fleet.hosts.values():
         host.site.restoring_file.write_text("The site may be partly restored.")
         host.site.maintenance_file.write_text("The site may be partly restored.")
@@ -220,25 +235,22 @@ def interrupt(restorer, schema, fault, count):
 @pytest.mark.extended
 @pytest.mark.parametrize("schema", [DOLLARS, CENTS])
 @pytest.mark.parametrize(
-    ("fault", "stride", "is_release_08"),
+    ("fault", "stride"),
     [
-        ("laptop", 3, True),
-        ("machine", 11, False),
-        ("everything", 13, False),
+        ("laptop", 3),
+        ("machine", 11),
+        ("everything", 13),
         *(
-            pytest.param(fault, 1, is_release_08, marks=pytest.mark.slow)
+            pytest.param(fault, 1, marks=pytest.mark.slow)
             for fault in ("laptop", "machine", "everything")
-            for is_release_08 in (False, True)
         ),
     ],
 )
-def test_an_interrupted_restore_ends_by_itself(
-    saved_fleet, monkeypatch, schema, fault, stride, is_release_08
-):
+def test_an_interrupted_restore_ends_by_itself(saved_fleet, monkeypatch, schema, fault, stride):
     outcomes = set()
     for count in itertools.count(step=stride):
         fleet = saved_fleet.restore(monkeypatch)
-        restorer = Restorer(fleet, monkeypatch, is_release_08=is_release_08)
+        restorer = Restorer(fleet, monkeypatch)
         if not interrupt(restorer, schema, fault, count):
             break
         if fault == "everything":

@@ -1,4 +1,4 @@
-"""Machines that `raftsite` reaches with the real `ssh`. Each is a directory, without systemd."""
+"""Machines that `raftdjango` reaches with the real `ssh`. Each is a directory, without systemd."""
 
 import io
 import json
@@ -14,14 +14,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import paramiko
-from django.core.management import call_command
 
 from raftdjango import __version__
 from raftdjango.hosting.deploy import machine
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.remote import bundle
 from raftdjango.hosting.raftsite import manage
-from raftdjango.management.commands import raftsite
+from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.deploy.ssh_server import REMOTE_PYTHON, Server, configure_client
 
 OLD = "a" * 12
@@ -171,7 +170,6 @@ def start_hosts(directory, monkeypatch, cleanup, count=2):
     addresses = {node: f"127.0.0.1:{host.server.port}" for node, host in hosts.items()}
     nodes = {node: f"http://{address}" for node, address in addresses.items()}
     config = Config(name="shop", nodes=nodes, ssh=addresses, ssh_user="admin")
-    monkeypatch.setattr(raftsite, "read_config", lambda: config)
     monkeypatch.setattr("raftdjango.cli.context.read_config", lambda: config)
     monkeypatch.setattr(machine.Machine, "check_system", lambda self: True)
     # The interpreter starts faster outside the virtual environment.
@@ -185,5 +183,15 @@ def start_hosts(directory, monkeypatch, cleanup, count=2):
     return list(hosts.values())
 
 
-def run(*arguments):
-    call_command("raftsite", *arguments)
+def run(*words):
+    """Run a command that must succeed, and return its result."""
+    result = raftdjango(*words)
+    assert result.status == 0, result.stderr
+    return result
+
+
+def error_of(*words):
+    """Run a command that must fail, and return its standard error."""
+    result = raftdjango(*words)
+    assert result.status != 0, result.stdout
+    return result.stderr

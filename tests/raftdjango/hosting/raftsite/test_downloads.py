@@ -1,15 +1,16 @@
-import pytest
-from django.core.management import CommandError
+import re
 
+import pytest
+
+from raftdjango.cli import context
 from raftdjango.hosting.deploy import environment
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.raftsite import downloads
-from raftdjango.management.commands import raftsite
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.wire.relay import MESSAGE_PREFIX
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite.machines import run
+from tests.raftdjango.hosting.raftsite.machines import error_of, run
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("ssh")
@@ -21,14 +22,14 @@ echo The latest writes may be missing. >&2
 """
 
 
-def test_a_backup_is_private_and_shows_warnings(hosts, tmp_path, capfd):
+def test_a_backup_is_private_and_shows_warnings(hosts, tmp_path):
     hosts[0].go_down()
     hosts[1].on_manage(BACKUP % 4)
     hosts[1].write("var/lib/shop.transfers/earlier-boot/default.sqlite3", "data")
-    run("backup", tmp_path / "saved")
+    result = run("backup", tmp_path / "saved")
     assert (tmp_path / "saved/default.sqlite3").read_text() == "data"
     assert (tmp_path / "saved").stat().st_mode & 0o777 == 0o700
-    assert "may be missing" in capfd.readouterr().err
+    assert "may be missing" in result.stderr
     assert not hosts[1].transfers()
 
 
@@ -42,16 +43,14 @@ def test_a_backup_is_private_and_shows_warnings(hosts, tmp_path, capfd):
 )
 def test_a_failed_backup_leaves_nothing(hosts, tmp_path, script, error):
     hosts[0].on_manage(script)
-    with pytest.raises(CommandError, match=error):
-        run("backup", tmp_path / "saved")
+    assert error in error_of("backup", tmp_path / "saved")
     assert not list(tmp_path.glob("*saved*"))
     wait_until(lambda: not hosts[0].transfers(), "the deletion of the machine's copy")
 
 
 @pytest.mark.parametrize("subcommand", ["backup", "secrets"])
 def test_nothing_is_overwritten(hosts, tmp_path, subcommand):
-    with pytest.raises(CommandError, match="already exists"):
-        run(subcommand, tmp_path)
+    assert "already exists" in error_of(subcommand, tmp_path)
 
 
 def test_the_secrets_of_another_site_are_not_replaced(hosts, tmp_path, monkeypatch):
@@ -67,8 +66,7 @@ def test_saved_secrets_are_given_to_new_machines(hosts, tmp_path):
     text = environment.format_env_file({**secrets, "RAFTDJANGO_SERVICE": "shop-raftnode"})
     hosts[1].write("etc/shop.env", text)
     file = tmp_path / "shop.env"
-    with pytest.raises(CommandError, match=r"different values on n1 and n2.*add --node"):
-        run("secrets", file)
+    assert re.search(r"different values on n1 and n2.*add --node", error_of("secrets", file))
     run("secrets", file, "--node=n2")
     assert file.stat().st_mode & 0o777 == 0o600
     assert environment.read_saved(str(file), ()) == secrets
@@ -79,7 +77,7 @@ def test_default_locations_are_private_and_keep_earlier_secrets(hosts, tmp_path,
     hosts[0].on_manage(BACKUP % 4)
     assert "raftdjango import " in raftdjango("backup").stdout
     assert raftdjango("secrets", "--node=n1").status == 0
-    config = raftsite.read_config()
+    config = context.read_config()
     for key in ("second", "second", "third"):
         downloads.save_secrets(config, Console(Dialog()), {"n1": {"SECRET_KEY": key}})
 

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 from django.contrib.sessions.backends.db import SessionStore
 from django.core import signing
-from django.core.management import CommandError, call_command
+from django.core.management import call_command
 from django.db import connection
 
 from raftdjango.hosting.cutover import records
@@ -15,14 +15,16 @@ from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite import restore_script
-from tests.raftdjango.hosting.raftsite.machines import run
+from tests.raftdjango.hosting.raftsite.machines import error_of, run
 from tests.raftdjango.hosting.raftsite.restore_script import AFTER
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("ssh")
 
 MIGRATIONS = [["shop", "0001"], ["shop", "0002"]]
-RESTORE = "restore default.sqlite3 --run-tasks --allow-no-undo"
+RESTORE = "restore default.sqlite3 --yes"
+NEW_SITE_STEPS = ["raftnodes", f"{RESTORE} --before-deploy", "deploy"]
+FOR_NEW_SITE = ("--yes", "--new-secret-key", "--skip=n2")
 
 
 @pytest.fixture
@@ -60,62 +62,62 @@ def site(hosts, monkeypatch):
     monkeypatch.setattr(restore_steps, "deploy", deploy)
 
 
-def steps(capfd):
-    lines = map(str.strip, capfd.readouterr().out.splitlines())
+def steps(result):
+    lines = map(str.strip, result.stdout.splitlines())
     return [line for line in lines if re.fullmatch("raftnodes|deploy|restore .*", line)]
 
 
-def test_a_new_site_starts_only_after_a_successful_restore(hosts, backup, capfd):
+def assert_rejected(message, *words):
+    """Assert that an import fails before any of its steps."""
+    result = raftdjango("import", *words)
+    assert (result.status, steps(result)) == (1, [])
+    assert message in result.stderr
+
+
+def test_a_new_site_starts_only_after_a_successful_restore(hosts, backup):
     hosts[1].go_down()
     (hosts[0].root / "units/shop-web.service").unlink()
-    run("import", backup, "--yes", "--skip=n2")
-    assert steps(capfd) == ["raftnodes", RESTORE, "deploy"]
+    result = run("import", backup, *FOR_NEW_SITE)
+    assert steps(result) == NEW_SITE_STEPS
     hosts[0].on_manage("exit 2")
-    with pytest.raises(CommandError, match="does not have your data") as failure:
-        run("import", backup, "--skip=n2")
-    assert failure.value.returncode == 1
-    assert steps(capfd) == ["raftnodes"]
+    result = raftdjango("import", backup, *FOR_NEW_SITE)
+    assert (result.status, steps(result)) == (2, ["raftnodes"])
+    assert "does not have your data" in result.stderr
     wait_until(lambda: not hosts[0].transfers(), "the upload to be deleted")
 
 
-def test_import_is_repeated_if_the_machines_could_not_be_set_up(hosts, backup, monkeypatch, capfd):
+def test_import_is_repeated_if_the_machines_could_not_be_set_up(hosts, backup, monkeypatch):
     def fail(request, dialog):
         raise OperationAborted("Fix the cause, and deploy again.")
 
     (hosts[0].root / "units/shop-web.service").unlink()
     with monkeypatch.context() as patch:
         patch.setattr(restore_steps, "deploy", fail)
-        with pytest.raises(CommandError, match=r"Fix the cause\.\n.*by repeating the import"):
-            run("import", backup, "--skip=n2")
-    run("import", backup, "--yes", "--skip=n2")
-    assert steps(capfd) == ["raftnodes", RESTORE, "deploy"]
+        assert re.search(
+            r"Fix the cause\.\n.*by repeating the import", error_of("import", backup, *FOR_NEW_SITE)
+        )
+    result = run("import", backup, *FOR_NEW_SITE)
+    assert steps(result) == NEW_SITE_STEPS
 
 
-def test_a_started_site_is_replaced_only_on_request(hosts, backup, capfd):
-    with pytest.raises(CommandError, match="add: --replace"):
-        run("import", backup, "--yes")
-    run("import", backup, "--yes", "--replace")
-    assert steps(capfd) == [RESTORE]
+def test_a_started_site_is_replaced_only_on_request(hosts, backup):
+    assert "add: --replace" in error_of("import", backup, "--yes")
+    result = run("import", backup, "--yes", "--replace")
+    assert steps(result) == [RESTORE]
     assert [host.actions() for host in hosts] == [AFTER["restored"]] * 2
 
 
-def test_the_machine_knows_that_it_must_not_add_a_question(backup):
-    output = raftdjango("import", backup, "--yes", "--replace", "--skip=n2").stdout
-    assert "restore default.sqlite3 --yes" in output
-
-
-def test_only_the_new_command_fails_if_a_failed_deploy_does_not_fit(hosts, backup):
+def test_import_fails_if_a_failed_deploy_does_not_fit(hosts, backup):
     hosts[0].write("var/lib/shop.maintenance", "The migration failed.")
     install(hosts, warning="Deploy now.")
-    run("import", backup, "--yes", "--replace", "--skip=n2")
-    assert raftdjango("import", backup, "--yes", "--replace", "--skip=n2").status == 1
+    assert "Deploy now." in error_of("import", backup, "--yes", "--replace", "--skip=n2")
 
 
-def test_stopped_code_is_not_started(hosts, backup, capfd):
+def test_stopped_code_is_not_started(hosts, backup):
     hosts[0].write("states/shop-celery.service", "inactive")
     hosts[1].write("var/lib/shop.maintenance", "The migration failed.")
-    run("import", backup, "--yes", "--replace")
-    assert "n2: The site was not running on this machine" in capfd.readouterr().out
+    result = run("import", backup, "--yes", "--replace")
+    assert "n2: The site was not running on this machine" in result.stdout
     assert "start web" in hosts[0].actions()
     assert "start celery" not in hosts[0].actions()
     assert not any("start" in action for action in hosts[1].actions())
@@ -165,14 +167,15 @@ def test_a_running_site_asks_if_it_has_another_key(hosts, backup, monkeypatch):
     assert raftdjango("import", backup, "--replace", "--skip=n2").status == 0
 
 
-def test_a_script_is_only_warned_about_the_key(hosts, backup, monkeypatch):
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_script_needs_an_option_to_import_data_without_its_key(hosts, backup, is_new):
     add_session(backup, "the-live-key")
-    (hosts[0].root / "units/shop-web.service").unlink()
-    hosts[0].on_manage("true")
-    result = raftdjango("import", backup, "--skip=n2")
-    assert (result.status, "logged out" in result.stderr) == (0, True)
-    answer_no(monkeypatch)
-    assert raftdjango("import", backup, "--skip=n2", "--yes").status == 0
+    if is_new:
+        (hosts[0].root / "units/shop-web.service").unlink()
+    words = [backup, "--replace", "--yes", "--skip=n2"]
+    assert_rejected("Pass --new-secret-key", *words)
+    result = run("import", *words, "--new-secret-key")
+    assert steps(result) == (NEW_SITE_STEPS if is_new else [RESTORE])
 
 
 @pytest.mark.parametrize("is_new", [False, True])
@@ -181,7 +184,7 @@ def test_only_production_gets_schedules_without_a_warning(hosts, backup, monkeyp
         (hosts[0].root / "units/shop-web.service").unlink()
     table = "django_celery_beat_periodictask"
     execute(backup, f"CREATE TABLE {table} AS SELECT 'charge' name, 'shop.charge' task, 1 enabled")
-    arguments = ["import", backup, "--replace", "--yes", "--skip=n2"]
+    arguments = ["import", backup, "--replace", *FOR_NEW_SITE]
     assert "charge" not in raftdjango(*arguments).stderr
 
     monkeypatch.setattr(importing, "is_production", lambda: False)
@@ -221,11 +224,9 @@ def test_the_site_keeps_its_own_retired_releases(backup, monkeypatch):
         ("INSERT INTO django_migrations VALUES ('shop', '0003')", "not applied: shop.0003"),
     ],
 )
-def test_running_code_never_gets_another_schema(backup, capfd, change, error):
+def test_running_code_never_gets_another_schema(backup, change, error):
     execute(backup, change)
-    with pytest.raises(CommandError, match=error):
-        run("import", backup, "--yes", "--replace", "--skip=n2")
-    assert steps(capfd) == []
+    assert_rejected(error, backup, "--yes", "--replace", "--skip=n2")
 
 
 @pytest.mark.parametrize(
@@ -239,43 +240,36 @@ def test_running_code_never_gets_another_schema(backup, capfd, change, error):
 )
 def test_an_unusable_backup_is_rejected_before_any_login(hosts, backup, name, error):
     (backup / name).write_text("Some text. " * 20)
-    with pytest.raises(CommandError, match=error):
-        run("import", backup)
+    assert error in error_of("import", backup)
     assert not hosts[0].server.commands
 
 
-def test_a_site_that_starts_during_the_import_is_not_replaced(hosts, backup, capfd, monkeypatch):
+def test_a_site_that_starts_during_the_import_is_not_replaced(hosts, backup, monkeypatch):
     unit = hosts[0].root / "units/shop-web.service"
     unit.unlink()
     monkeypatch.setattr(restore_steps, "deploy", lambda *args: unit.write_text("\n[Install]"))
-    with pytest.raises(CommandError, match="Another deploy has started the site"):
-        run("import", backup, "--yes", "--skip=n2")
-    assert steps(capfd) == []
+    assert_rejected("Another deploy has started the site", backup, *FOR_NEW_SITE)
 
 
-def test_a_failed_preparation_prevents_the_restore(backup, hosts, capfd):
+def test_a_failed_preparation_prevents_the_restore(backup, hosts):
     migrations = json.dumps({"applied": {"default": MIGRATIONS}, "in_code": MIGRATIONS})
     hosts[0].on_manage(f"case $3 in *DROP*) exit 1; esac; echo '{migrations}'")
-    with pytest.raises(CommandError, match="The backup could not be prepared"):
-        run("import", backup, "--yes", "--replace", "--skip=n2")
-    assert steps(capfd) == []
+    assert_rejected("The backup could not be prepared", backup, "--yes", "--replace", "--skip=n2")
 
 
-def test_a_partly_replaced_backup_is_imported_on_request(backup, capfd):
+def test_a_partly_replaced_backup_is_imported_on_request(backup):
     (backup / "INCOMPLETE").touch()
-    run("import", backup, "--replace", "--newest-files", "--yes", "--skip=n2")
-    assert steps(capfd) == [RESTORE]
+    result = run("import", backup, "--replace", "--newest-files", "--yes", "--skip=n2")
+    assert steps(result) == [RESTORE]
 
 
-def test_tasks_are_held_on_request(backup, capfd):
-    run("import", backup, "--replace", "--hold-tasks", "--yes", "--skip=n2")
-    assert steps(capfd) == ["restore default.sqlite3 --hold-tasks --allow-no-undo"]
+def test_tasks_are_held_on_request(backup):
+    result = run("import", backup, "--replace", "--hold-tasks", "--yes", "--skip=n2")
+    assert steps(result) == ["restore default.sqlite3 --hold-tasks --yes"]
 
 
 def test_the_main_database_cannot_be_omitted(hosts, backup):
     (backup / "default.sqlite3").unlink()
-    with pytest.raises(CommandError, match="does not exist"):
-        run("import", backup)
-    with pytest.raises(CommandError, match="default cannot be excluded"):
-        run("import", backup, "--exclude=default")
+    assert "does not exist" in error_of("import", backup)
+    assert "default cannot be excluded" in error_of("import", backup, "--exclude=default")
     assert not hosts[0].server.commands

@@ -1,12 +1,13 @@
+import io
 import json
 from types import SimpleNamespace
 
 import pytest
-from django.core.management import CommandError
 
 from raftdjango.hosting.deploy.remote import inspection
 from raftdjango.hosting.raftsite import logs
-from tests.raftdjango.hosting.raftsite.machines import run
+from tests.raftdjango.cli.script import raftdjango
+from tests.raftdjango.hosting.raftsite.machines import error_of, run
 
 pytestmark = pytest.mark.needs("ssh")
 
@@ -21,8 +22,8 @@ def journals(hosts, monkeypatch):
     hosts[1].log(6, "staging-web", "another site")
 
 
-def shown(capfd):
-    return [line.split(" ", 2)[2] for line in capfd.readouterr().out.splitlines()]
+def shown(output):
+    return [line.split(" ", 2)[2] for line in output.splitlines()]
 
 
 ALL = ["n1 web: one", "n2 web: key=[hidden]", r"n1 celery: \x1b[0m", "n1 web: five"]
@@ -35,9 +36,8 @@ ALL = ["n1 web: one", "n2 web: key=[hidden]", r"n1 celery: \x1b[0m", "n1 web: fi
         (["--since=2023-11-14T22:13:23Z", "--service=web"], ALL[3:]),
     ],
 )
-def test_entries_are_selected_and_merged(capfd, options, expected):
-    run("logs", *options)
-    assert shown(capfd) == expected
+def test_entries_are_selected_and_merged(options, expected):
+    assert shown(run("logs", *options).stdout) == expected
 
 
 def requests(*seconds):
@@ -50,35 +50,34 @@ def requests(*seconds):
 
 
 @pytest.mark.parametrize("option", ["--lines=5", "--since=2023-11-14T22:13:22Z"])
-def test_the_access_log_includes_rotated_files(hosts, capfd, option):
+def test_the_access_log_includes_rotated_files(hosts, option):
     hosts[0].write("var/lib/shop-proxy/access-1.log", requests(1, 2) + "corrupt\n")
     hosts[0].write("var/lib/shop-proxy/access-2.log", requests(3, 5))
     current = hosts[0].write("var/lib/shop-proxy/access.log", requests(6, 7).rstrip())
     current.with_name("access-3.log").symlink_to(hosts[0].write("private", requests(8)))
     hosts[1].write("var/lib/shop-proxy/access.log", requests(4))
-    run("logs", "--service=access", option)
-    lines = shown(capfd)
+    lines = shown(run("logs", "--service=access", option).stdout)
     assert [line.split()[4] for line in lines] == ["/2", "/3", "/4", "/5", "/6"]
     assert lines[2] == "n2 access: 192.0.2.1 GET /4 200 5 B 10 ms"
 
 
 def test_an_unknown_service_is_rejected():
-    with pytest.raises(CommandError, match="Choose from: backup, celery"):
-        run("logs", "--service=worker", "--node=n1")
+    assert "Choose from: backup, celery" in error_of("logs", "--service=worker", "--node=n1")
 
 
-def test_following_continues_until_the_last_machine_is_lost(hosts, capfd, monkeypatch):
-    lines = []
+def test_following_continues_until_the_last_machine_is_lost(hosts, monkeypatch):
+    output = io.StringIO()
 
     def steps():
         hosts[0].go_down()
         hosts[1].log(7, "web", "new")
-        while "n2 web: new" not in lines:
-            yield lines.extend(shown(capfd))
+        while "n2 web: new" not in output.getvalue():
+            yield
         hosts[1].go_down()
 
     script = steps()
     monkeypatch.setattr(logs, "time", SimpleNamespace(sleep=lambda seconds: next(script, None)))
-    with pytest.raises(CommandError, match="No machine is available"):
-        run("logs", "--follow")
-    assert lines + shown(capfd) == [*ALL, "n2 web: new"]
+    result = raftdjango("logs", "--follow", stdout=output)
+    assert result.status == 1
+    assert "No machine is available" in result.stderr
+    assert shown(result.stdout) == [*ALL, "n2 web: new"]

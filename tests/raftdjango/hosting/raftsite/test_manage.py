@@ -2,17 +2,17 @@ import json
 import os
 
 import pytest
-from django.core.management import CommandError
 
-from tests.raftdjango.hosting.raftsite.machines import python_script, run
+from tests.raftdjango.cli.script import raftdjango
+from tests.raftdjango.hosting.raftsite.machines import error_of, python_script, run
 
 pytestmark = pytest.mark.needs("ssh")
 
 
-def test_arguments_stay_text_and_local_options_are_removed(hosts, capfd):
+def test_arguments_stay_text(hosts, capfd):
     hosts[0].on_manage(python_script("import json, sys; print(json.dumps(sys.argv[1:]))"))
     words = ["shell", "-c", "'$HOME' \"a b\"\\\né; *", "", "--help", "--s", "--node=x", "-v", "2"]
-    run("manage", *words, "--settings", "local", "--pythonpath=.", "--", "--settings=kept")
+    run("manage", "--", *words, "--", "--settings=kept")
     assert json.loads(capfd.readouterr().out) == [*words, "--", "--settings=kept"]
 
 
@@ -32,11 +32,9 @@ def test_binary_input_and_output_pass_unchanged(hosts, capfdbinary, tmp_path):
 @pytest.mark.parametrize("status", [3, 255])
 def test_a_failed_command_is_not_repeated(hosts, capfd, status):
     hosts[0].on_manage(f"echo ran; exit {status}")
-    with pytest.raises(SystemExit, match=str(status)):
-        run("manage", "charge")
-    output = capfd.readouterr()
-    assert output.out == "ran\n"
-    assert ("may have run" in output.err) == (status == 255)
+    result = raftdjango("manage", "charge")
+    assert (result.status, capfd.readouterr().out) == (status, "ran\n")
+    assert ("may have run" in result.stderr) == (status == 255)
     assert not hosts[1].server.commands
 
 
@@ -49,7 +47,6 @@ def test_a_machine_in_service_is_preferred(hosts, capfd, file):
 
 def test_a_machine_that_is_down_is_avoided_unless_it_was_named(hosts, capfd):
     hosts[0].go_down()
-    with pytest.raises(CommandError, match="No machine is available"):
-        run("manage", "--node=n1", "check")
+    assert "No machine is available" in error_of("manage", "--node=n1", "check")
     run("manage", "check")
     assert capfd.readouterr().out == "Healthy on n2\n"

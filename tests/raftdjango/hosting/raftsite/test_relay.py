@@ -6,11 +6,11 @@ from contextlib import ExitStack
 
 import pytest
 
+from raftdjango.cli import context
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.remote import inspection
 from raftdjango.hosting.raftsite.relay import run_raftctl
 from raftdjango.hosting.raftsite.session import Session
-from raftdjango.management.commands import raftsite
 from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import UsageError
@@ -46,7 +46,7 @@ def session(hosts, dialog, monkeypatch):
     monkeypatch.setenv(SITE_OPTION_VARIABLE, "--site staging")
     hosts[0].write("etc/shop.env", "SECRET_KEY=top-secret\nSTAGE=staging\n")
     with ExitStack() as cleanup:
-        yield Session(raftsite.read_config(), Console(dialog), cleanup)
+        yield Session(context.read_config(), Console(dialog), cleanup)
 
 
 def test_output_progress_and_questions_arrive_while_the_command_runs(hosts, session, dialog):
@@ -71,21 +71,16 @@ def test_output_progress_and_questions_arrive_while_the_command_runs(hosts, sess
     assert "Pass --skip" in result.report["reason"]
 
 
-def test_plain_output_is_redacted_and_advice_for_a_machine_is_explained(hosts, session, dialog):
+def test_plain_output_is_redacted_and_an_error_names_its_machine(hosts, session, dialog):
     machine = next(session.machines())
-    hosts[0].on_manage(
-        "printf top-; printf secret; echo CommandError: On n2, run shop-manage x >&2; exit 2"
-    )
-    with pytest.raises(
-        UsageError, match=r"^n1: On n2, run shop-manage x\n.*staging --node n1 COMMAND$"
-    ):
+    hosts[0].on_manage("printf top-; printf secret; echo CommandError: Not now. >&2; exit 2")
+    with pytest.raises(UsageError, match=r"^n1: Not now\.$"):
         run_raftctl(session, machine, ["history"], dialog).check()
     assert dialog.messages == ["[hidden]"]
 
 
-def test_commands_that_store_their_messages_do_not_get_the_site_option(hosts, session, capfd):
+def test_commands_that_store_their_messages_do_not_get_the_site_option(hosts, capfd):
     hosts[0].on_manage(f'echo "${{{SITE_OPTION_VARIABLE}-unset}}"')
-    run("manage", "raftctl", "status")
-    run("manage", "raftctl", "alerts")
-    run("manage", "shell")
+    for command in ("raftctl status", "raftctl alerts", "shell"):
+        run("manage", "--site=staging", *command.split())
     assert capfd.readouterr().out.splitlines() == ["--site staging", "unset", "unset"]

@@ -124,7 +124,7 @@ def test_an_incomplete_restore_does_not_change_the_target_of_a_rollback(hosts, m
     install(hosts, "incomplete")
     raftdjango("restore", "latest", "--yes", "--skip=n2")
 
-    def find_target(session, machines, *_):
+    def find_target(session, machines, *args, **kwargs):
         targets.append(retained._previous_release(machines))
 
     monkeypatch.setattr(restore_steps, "restore_running_site", find_target)
@@ -154,17 +154,14 @@ def test_a_machine_that_is_down_must_be_skipped(hosts):
     assert hosts[1].actions() == AFTER["restored"]
 
 
-@pytest.mark.parametrize("source", ["warning", "misfit", "release 0.8", "broken release 0.8"])
+@pytest.mark.parametrize("source", ["warning", "misfit"])
 def test_code_that_does_not_fit_is_not_started(hosts, source):
     misfit = json.dumps({"misfit": "Deploy now."})
-    old = "[ $2 = await-restore ] && echo restored && exit\n[ $1 = shell ] &&"
-    first_lines = {
-        "misfit": f"[ $2 = await-restore ] && echo '{misfit}' && echo restored && exit",
-        "release 0.8": f"{old} echo '{misfit}' && exit",
-        "broken release 0.8": f"{old} echo Deploy now. >&2 && exit 1",
-    }
-    warning = "Deploy now." if source == "warning" else None
-    install(hosts, warning=warning, first_line=first_lines.get(source, ""))
+    if source == "warning":
+        install(hosts, warning="Deploy now.")
+    else:
+        line = f"[ $2 = await-restore ] && echo '{misfit}' && echo restored && exit"
+        install(hosts, first_line=line)
     result = raftdjango("restore", "latest", "--yes", "--skip=n2")
     assert result.status == 1
     assert re.search(r"(?s)has been restored.*maintenance on n1.*raftdjango deploy", result.stderr)

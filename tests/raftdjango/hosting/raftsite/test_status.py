@@ -2,9 +2,7 @@ import fcntl
 import json
 
 import pytest
-from django.core.management import CommandError
 
-from raftdjango.management.commands import raftsite
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.services import describe_maintenance, describe_stopped_unit
@@ -19,15 +17,10 @@ pytestmark = pytest.mark.needs("ssh")
 PRINT_ANSWER = 'echo Printed by the settings; cat "$MACHINE/answer"'
 
 
-@pytest.fixture(autouse=True)
-def _same_site_for_both_spellings(hosts, monkeypatch):
-    monkeypatch.setattr("raftdjango.cli.context.read_config", raftsite.read_config)
-
-
-def answer(host, *problems, cluster=None, exit_status=0):
+def answer(host, *problems, cluster=None):
     site = build_site_view([Overview("default", cluster or status(), "n1")])
     host.write("answer", json.dumps(to_json(add_problems(site, problems))))
-    host.on_manage(f"{PRINT_ANSWER}; exit {exit_status}")
+    host.on_manage(PRINT_ANSWER)
 
 
 def read_problems(state="degraded"):
@@ -63,23 +56,14 @@ def test_a_stopped_machine_is_shown_with_the_command_that_starts_it(hosts):
     assert "after a reboot. To start it, run 'raftdjango start --node n2'." in result.stdout
 
 
-def test_a_new_check_fails_only_the_new_spelling(hosts, capfd):
+def test_any_problem_fails_the_command(hosts):
     one_server = status(members=[member("n1")])
     answer(hosts[0], Problem.create(ProblemKind.FAILED_JOB, "Bad: top-secret."), cluster=one_server)
     assert read_problems() == [("failed_job", None)]
-    run("status", "--node=n1")
-    output = capfd.readouterr().out
+    output = raftdjango("status").stdout
     assert output.startswith("Degraded: Bad: [hidden].")
     assert "does not yet survive the loss of that machine" in output
     assert "Healthy" not in output
-
-
-@pytest.mark.parametrize(("exit_status", "backup"), [(1, "inactive"), (0, "failed")])
-def test_raftsite_keeps_its_reasons_to_fail(hosts, exit_status, backup):
-    answer(hosts[0], exit_status=exit_status)
-    hosts[0].write("states/shop-backup.service", backup)
-    with pytest.raises(CommandError, match="problems shown above"):
-        run("status", "--node=n1")
 
 
 def test_a_stopped_service_is_listed_once_whether_or_not_it_was_recorded(hosts):
@@ -154,10 +138,9 @@ def test_the_health_is_unknown_if_no_machine_is_reached(hosts):
     assert len(result.stderr.splitlines()) == 1
 
 
-def test_the_latest_release_comes_first_although_a_machine_missed_it(hosts, capfd):
+def test_the_latest_release_comes_first_although_a_machine_missed_it(hosts):
     hosts[1].install(NEW, release={"description": "commit 1234567"})
-    run("releases")
-    assert capfd.readouterr().out.splitlines() == [
+    assert run("releases").stdout.splitlines() == [
         f"{NEW}  current on n2  commit 1234567",
         f"{OLD}  current on n1; retained on n2",
     ]

@@ -19,7 +19,7 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.hosting.deploy.remote.site import QUEUE_WORKER_COMMENT, ownership_line
-from raftdjango.hosting.systemd import celery_needs, legacy_units, project
+from raftdjango.hosting.systemd import celery_needs, project
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text import systemd_quoting
 from tests.raftdjango.hosting.systemd.units import NODES, Write, as_systemd_reads, out, write
@@ -119,31 +119,13 @@ def test_celery_app_is_found_in_any_module_that_the_project_loads(
     assert "-A shop_worker:app worker" in (out / "shop-celery.service").read_text()
 
 
-def test_legacy_site_leaves_celery_to_the_operator(
-    write: Write, out: Path, settings: Any, monkeypatch: Any
-) -> None:
-    settings.CELERY_BROKER_URL = "raftdjango://"
-    monkeypatch.setattr(project, "find_celery_app", lambda *args: "shop_worker:app")
-    report = json.loads(write("--json", "--legacy"))
-    assert report["problems"] == []
-    assert report["warnings"] == [celery_needs.MISSING_WORKER]
-    assert not list(out.glob("*-celery.service"))
-
-
-def test_units_of_release_0_5_are_regenerated_without_new_names_or_services(
-    write: Write, out: Path, tmp_path: Path, settings: Any, monkeypatch: Any
-) -> None:
-    write()
-    monkeypatch.setattr(legacy_units, "UNIT_DIRECTORY", out.rename(tmp_path / "installed"))
-    settings.ASGI_APPLICATION = "mysite.asgi.application"
-    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"NAME": "shop"}}
-    assert "DEPLOY['LEGACY']" in write()
-    assert [path.name for path in out.glob("*.service")] == ["mysite-raftnode.service"]
-
-    shutil.rmtree(out)
+def test_only_a_converted_legacy_site_gets_units(write: Write, out: Path, settings: Any) -> None:
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"LEGACY": True}}
+    with pytest.raises(CommandError, match="Convert the site"):
+        write()
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"LEGACY": False}}
     write()
-    assert (out / "mysite-web.service").exists()
+    assert (out / "mysite-raftnode.service").exists()
 
 
 def test_a_node_id_in_the_settings_is_pointed_out(write: Write, settings: Any) -> None:

@@ -396,8 +396,6 @@ def test_ages_are_shown_in_words(milliseconds: int | None, words: str) -> None:
         (["alerts", "--database=default"], "does not accept --database"),
         (["autobackup", "--database=default"], "does not accept --database"),
         (["clone", "--database=default"], "does not accept --database"),
-        (["deploy", "--database=default"], "does not accept --database"),
-        (["deploy", "--timeout=3"], r"does not accept --timeout.*\['DEPLOY'\]\['TIMEOUT_S'\]"),
     ],
 )
 def test_option_that_would_have_no_effect_is_rejected(arguments: list[str], error: str) -> None:
@@ -415,5 +413,4 @@ def test_help_lists_only_the_options_that_a_subcommand_accepts(capsys: Any) -> N
         with pytest.raises(SystemExit):
             parser.parse_args([name, "--help"])
         text = capsys.readouterr().out
-        omitted = {option for option in ("database", "timeout") if f"[--{option} " not in text}
-        assert omitted == {option.name for option in operation.unsupported_options}, name
+        assert ("[--database " in text) == operation.accepts_database, name

@@ -94,6 +94,14 @@ sys.stdin.isatty = lambda: True
     site.raftctl("restore db.sqlite3.before", setup=setup.format("yes\nyes\n"))
     assert site.names() == {"pen", "ink"}
 
+    site.write("INSERT INTO shop_item (name) VALUES ('nib')")
+    in_script = setup.format("") + "sys.stdin.isatty = lambda: False\n"
+    for line in ("restore db.sqlite3.before --yes", "adopt db.sqlite3.before --yes"):
+        assert "Pass --allow-no-undo" in site.raftctl(line, setup=in_script, status=1)
+    assert site.names() == {"pen", "ink", "nib"}
+    site.raftctl("restore db.sqlite3.before --yes --allow-no-undo", setup=in_script)
+    assert site.names() == {"pen", "ink"}
+
 
 def test_live_database_is_not_restored_over_itself(site):
     """Such a restore would lose the writes that are made while the file is being copied."""

@@ -75,7 +75,7 @@ def test_rename_removal_and_data_migration_wait_for_a_task_and_are_rolled_back(
     site.assert_no_write_is_lost()
     site.assert_tasks_run()
 
-    rollback = site.checkout.raftsite("rollback", "--yes", "--reverse-migrations")
+    rollback = site.checkout.raftdjango("rollback", "--yes", "--reverse-migrations")
 
     site.revert()
     site.assert_deployed(rollback)

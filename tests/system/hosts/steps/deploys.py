@@ -36,7 +36,6 @@ def test_migration_and_stylesheet_are_deployed_from_a_second_laptop(site: Site) 
     path = f"/notes/{site.clients.acknowledged[0]}/"
     old_stylesheet = site.get(site.hosts[0], path)["stylesheet"]
     checkout = Checkout(site.lab.second_laptop, site.lab.logs)
-    checkout.uses_raftctl = True
     checkout.commands = site.checkout.commands  # Report the figures of this deploy too.
     checkout.laptop.run(f"git clone {site.checkout.directory} mysite")
     # The column has no default in the database, so the inserts of the old code would fail.

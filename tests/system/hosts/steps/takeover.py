@@ -1,23 +1,16 @@
-"""A site that release 0.5 has installed keeps its hosting, until its settings ask for the proxy."""
+"""A site that release 0.5 has installed is converted with 0.9, and then upgraded."""
 
 from __future__ import annotations
 
 from raftdjango import __version__
 from raftdjango.wire.releases import OLDEST_SUPPORTED, upgrade_path
-from tests.system.hosts.deployment import CUTOVER_PLAN, PROXY, nothing_restarts
+from tests.system.hosts.deployment import PROXY, current_release, nothing_restarts
 from tests.system.hosts.earlier_sites import LEGACY_RELEASE, LegacySite
 
-DATA_MIGRATION = """\
-from django.db import migrations
-
-
-def publish_nothing(apps, schema_editor):
-    apps.get_model("notes", "Note").objects.filter(key="").update(published=True)
-
-
-class Migration(migrations.Migration):
-    dependencies = [("notes", "0001_initial")]
-    operations = [migrations.RunPython(publish_nothing)]
+CONVERSION = """
+RAFTDJANGO["DEPLOY"]["LEGACY"] = False
+RAFTDJANGO["DEPLOY"]["READMIT_S"] = 5
+RAFTDJANGO["DEPLOY"]["CADDY"] = "system"  # The machines cannot download the pinned Caddy.
 """
 
 
@@ -61,42 +54,35 @@ def test_unsupported_release_is_upgraded_as_the_error_advises(site: LegacySite) 
     assert_hosting_is_unchanged(site)
 
 
-def test_site_keeps_its_hosting_with_its_earlier_settings(site: LegacySite) -> None:
+def test_legacy_site_is_converted_and_upgraded_as_the_error_advises(site: LegacySite) -> None:
     upgrade_to_the_oldest_supported_release(site)
-    site.checkout.append("notes/migrations/0002_publish_nothing.py", DATA_MIGRATION)
-    site.commit_new_version()
+    checkout = site.checkout
+    legacy_release = current_release(site.hosts[0]).name
+    with nothing_restarts(site):
+        result = checkout.deploy()
 
-    output = site.deploy()
-
-    assert "Applying notes.0002_publish_nothing" in output
-    assert CUTOVER_PLAN not in output
-    assert site.installed_versions() == {__version__}
+    assert result.status == 1, result.output
+    assert "Convert the site with raftdjango 0.9 first" in result.output
     assert_hosting_is_unchanged(site)
+
+    site.use_raftdjango("0.9")
+    checkout.append("mysite/production.py", CONVERSION)
+    site.commit_new_version()
+    site.deploy()
+    site.use_raftdjango(None)
+    site.commit_new_version()
+    site.deploy()
+
+    assert site.installed_versions() == {__version__}
+    assert_proxies_serve_the_site(site)
     site.assert_tasks_run()
 
     with nothing_restarts(site):
-        rollback = site.checkout.raftsite("rollback", site.first_release, "--yes")
+        rollback = checkout.raftdjango("rollback", legacy_release, "--yes")
 
     assert rollback.status == 1, rollback.output
-    assert f"raftdjango {LEGACY_RELEASE}" in rollback.output
+    assert "before the site was converted" in rollback.output
 
-
-def test_proxy_takes_over_when_the_settings_ask(site: LegacySite) -> None:
-    upgrade_to_the_oldest_supported_release(site)
-    if site.installed_versions() != {__version__}:
-        site.deploy()
-    checkout = site.checkout
-    checkout.uses_raftctl = False
-    assert "raftdjango.toml" in checkout.deploy().output
-    checkout.append("raftdjango.toml", '[sites.production]\nsettings = "mysite.production"')
-    checkout.append("mysite/production.py", 'RAFTDJANGO["DEPLOY"]["LEGACY"] = False')
-    checkout.append("mysite/production.py", 'RAFTDJANGO["DEPLOY"]["READMIT_S"] = 5')
-    site.commit_new_version()
-
-    site.deploy()
-
-    assert_proxies_serve_the_site(site)
-    site.assert_tasks_run()
     # The current settings call `configure_production()`, and name the load balancer.
     site.use_current_settings()
     checkout.replace("requirements.txt", "whitenoise\n", "")

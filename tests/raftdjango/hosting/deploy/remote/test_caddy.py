@@ -212,5 +212,5 @@ def test_rollback_with_other_variables_keeps_the_chosen_caddy(fleet, publish, mo
     caddy = fleet.hosts["n1"].caddy
     chosen = (caddy.program, caddy.loaded)
     monkeypatch.setenv("API_KEY", "rotated")
-    fleet.deploy(2, release=release, copied_variables=["API_KEY"], safe_defaults=True)
+    fleet.deploy(2, release=release, copied_variables=["API_KEY"])
     assert (caddy.program, caddy.loaded) == chosen

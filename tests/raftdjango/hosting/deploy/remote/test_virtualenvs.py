@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.hosting.deploy import dependencies, legacy, source
+from raftdjango.hosting.deploy import dependencies, source
 from raftdjango.hosting.deploy.remote import building, durable, pip_settings, releases, virtualenvs
 from raftdjango.hosting.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
@@ -312,20 +312,6 @@ def test_pips_indexes_are_used(builder, root):
 def test_pip_installs_what_uv_does_not_support(builder):
     builder.require("lib==2 --prefer-binary")
     assert value_of(builder.build(), "lib") == "2"
-
-
-@pytest.mark.slow
-def test_legacy_site_uses_only_the_machines_python_and_pip(builder, monkeypatch):
-    read = dependencies.read
-    monkeypatch.setattr(
-        dependencies, "read", lambda *args: legacy.adapt_dependencies(read(*args), "")
-    )
-    builder.write(".python-version", "3.99")
-    builder.require("lib==2")
-    release = builder.build()
-    assert value_of(release, "lib") == "2"
-    assert (release / ".venv/bin/python").samefile("/usr/bin/python3")
-    assert (release / ".venv/bin/pip").exists()
 
 
 def test_setuptools_is_present_as_in_pythons_own_environments(builder, root, monkeypatch):

@@ -1,0 +1,4 @@
+"""Texts that point to the upgrade steps in the changelog."""
+
+UPGRADE_STEPS = '"To upgrade" in the changelog of raftdjango 0.10'
+REMOVAL_ADVICE = f"Delete it, and follow {UPGRADE_STEPS}."

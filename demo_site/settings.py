@@ -131,7 +131,7 @@ else:
         "schedule": crontab(minute="0"),  # Every hour.
     }
 
-    configure(globals(), uploads=True, celery=True, keep_lock=True)
+    configure(globals(), uploads=True, celery=True)
 
     # The demo has its own error pages, and lets you browse a machine that you have killed.
     MIDDLEWARE.remove("raftdjango.middleware.ClusterErrorMiddleware")

@@ -95,13 +95,8 @@ class Settings:
     heartbeat_ms: int = 150
     transaction_bytes_max: int = 64 * 1024 * 1024
     """Maximum size of a log entry. Committing a larger transaction raises `TransactionTooLarge`."""
-    keep_lock: bool = False
+    keep_lock: bool = True
     """Whether transactions of the default mode keep the write lock before their first write."""
-    lock_yield_ms: int = 200
-    """How long a transaction may be idle before it yields the write lock to waiting transactions.
-
-    See `backends/sqlite3/lock_hold.py` for the exact rules.
-    """
     default_consistency: str = "request"
     """The consistency level for reads that do not specify one. See `raftdjango.consistency`."""
     verify_hours: float = 24.0

@@ -107,8 +107,13 @@ class Site(ABC):
 
     @property
     def has_site_defaults(self) -> bool:
-        """Whether the release has `defaults=`, which adds an access log and a current Caddy."""
+        """Whether the release needs `defaults=` for an access log and a current Caddy."""
         return (self.root / "raftdjango/settings/site_defaults.py").exists()
+
+    @property
+    def supports_current_caddy(self) -> bool:
+        """Whether the release can run its proxy with a Caddy that it has downloaded."""
+        return (self.root / "raftdjango/hosting/deploy/remote/caddy_download.py").exists()
 
     def _configure(self, machine: Machine) -> None:
         """Set the command of a machine's web server."""
@@ -163,7 +168,7 @@ class Site(ABC):
         for machine in self.machines:
             wait_until(machine.web.is_healthy, f"{machine.name} to pass its health check")
         for machine in self.machines:
-            if self.has_site_defaults:
+            if self.supports_current_caddy:
                 machine.caddy.use_current_version()
             machine.caddy.start(own_session=True)
 
@@ -264,7 +269,7 @@ class RaftDjango(Site):
         path = str(self.cluster.database(name))
         return {
             "DATABASES": {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": path}},
-            # Earlier releases accept this version too. Later versions differ only in containers.
+            # Releases 0.7 to 0.9 accept this version. Their later values differ only in containers.
             "PRODUCTION": {"defaults": "0.7"} if self.has_site_defaults else {},
         }
 

@@ -255,7 +255,7 @@ def main(options: argparse.Namespace) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, file_limit))
     with ExitStack() as cleanup:
         directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="web-")))
-        cluster = Cluster(directory, 1, django_settings="benchmarks.web.settings", KEEP_LOCK=True)
+        cluster = Cluster(directory, 1, django_settings="benchmarks.web.settings")
         cleanup.enter_context(cluster).start_and_migrate()
         machine = Machine(cluster, cleanup)
         machine.serve("WSGI", workers=1)

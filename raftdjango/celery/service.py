@@ -1,7 +1,7 @@
 """Run `celery worker` or `celery beat` with less memory. The arguments are Celery's own.
 
-The generated units use this module if `DEPLOY["CELERY_CONCURRENCY"]` is set. It works with any
-broker. Under `raftdjango run`, the worker also starts the scheduler (see `forked_beat.py`).
+The generated units use this module, which works with any broker. Under `raftdjango run`, the worker
+also starts the scheduler (see `forked_beat.py`).
 """
 
 from __future__ import annotations

@@ -20,24 +20,21 @@ if TYPE_CHECKING:
 def check_development_values(**kwargs: Any) -> list[CheckMessage]:
     """Report a development key and other leftovers in production (E043-E045, W050)."""
     module = getattr(settings, "SETTINGS_MODULE", None)
-    deploy = deploy_settings()
-    if not module or not deploy.is_set:
+    if not module or not deploy_settings().is_set:
         return []
     from raftdjango.settings.leftovers.search import find_leftovers
 
     with suppress(Exception):  # Django's own checks report a broken URLconf.
         _ = get_resolver().url_patterns  # Import the views, because only imported code is searched.
-    return [
-        _message(finding, is_strict=deploy.strict_settings) for finding in find_leftovers(module)
-    ]
+    return [_message(finding) for finding in find_leftovers(module)]
 
 
-def _message(finding: Finding, *, is_strict: bool) -> CheckMessage:
+def _message(finding: Finding) -> CheckMessage:
     match finding.kind:
         case "old key":
             return error("E043", finding.message, finding.advice)
-        case "written key" if is_strict:
+        case "written key":
             return error("E044", finding.message, finding.advice)
-        case "debug" if is_strict:
+        case "debug":
             return error("E045", finding.message, finding.advice)
     return warning("W050", finding.message, finding.advice)

@@ -20,19 +20,21 @@ from raftdjango.checks.validators import (
 )
 from raftdjango.client.in_raftnode import is_replica_command
 from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.settings.deploy import deploy_settings
+from raftdjango.messages.upgrades import REMOVAL_ADVICE
+from raftdjango.settings.deploy import REMOVED_DEPLOY_KEYS, deploy_settings
 from raftdjango.testing.creation import has_test_databases
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
+REMOVED_KEYS = frozenset({"LOCK_YIELD_MS"})
 TIMER_HINT = "Set ELECTION_TIMEOUT_MS to between five and ten times HEARTBEAT_MS."
 
 
 @register(Tags.compatibility)
 def check_settings(**kwargs: Any) -> list[CheckMessage]:
-    """Check the `RAFTDJANGO` setting and its prerequisites (E001-E009, W001-W004, W056)."""
+    """Check the `RAFTDJANGO` setting and its prerequisites (E001-E008, W001-W004, W056)."""
     settings = LenientSettings()
     if not settings.is_dictionary:
         message = "RAFTDJANGO must be a dictionary."
@@ -45,14 +47,15 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
         *_check_nodes(settings),
         *_check_mixed_loopback(settings),
         *_check_timers(settings),
-        *_check_keep_lock(settings),
         *_check_prerequisites(),
     ]
 
 
 def _check_keys(settings: LenientSettings) -> Iterator[CheckMessage]:
     for key, value in settings.raw.items():
-        if key not in VALIDATORS:
+        if key in REMOVED_KEYS:
+            yield _removed_key(f"RAFTDJANGO[{key!r}]")
+        elif key not in VALIDATORS:
             if suggestions := difflib.get_close_matches(str(key).upper(), VALIDATORS, n=1):
                 hint = f"Did you mean {suggestions[0]}?"
             else:
@@ -69,19 +72,17 @@ def _check_keys(settings: LenientSettings) -> Iterator[CheckMessage]:
             yield error("E003", message, VALIDATORS[key].hint)
 
 
-def _check_keep_lock(settings: LenientSettings) -> Iterator[CheckMessage]:
-    if settings.raw.get("KEEP_LOCK") and "LOCK_YIELD_MS" in settings.raw:
-        yield error(
-            "E009",
-            "RAFTDJANGO['KEEP_LOCK'] has no effect, because LOCK_YIELD_MS is also set.",
-            "Remove LOCK_YIELD_MS, and call yield_lock() where a transaction waits for a service.",
-        )
-
-
 def _check_deploy_keys() -> Iterator[CheckMessage]:
     hint = "Correct the setting. Until then, the site ignores that key, and a deploy rejects it."
-    for message in deploy_settings().errors.values():
-        yield warning("W056", message, hint)
+    for key, message in deploy_settings().errors.items():
+        if key in REMOVED_DEPLOY_KEYS:
+            yield _removed_key(f"DEPLOY[{key!r}]")
+        else:
+            yield warning("W056", message, hint)
+
+
+def _removed_key(name: str) -> CheckMessage:
+    return error("E002", f"{name} has been removed.", REMOVAL_ADVICE)
 
 
 def _check_listen(settings: LenientSettings) -> Iterator[CheckMessage]:

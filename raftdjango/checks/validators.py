@@ -113,10 +113,6 @@ VALIDATORS: dict[str, Validator] = {
         "The value must be an integer between 65536 and 1073741824 (bytes).",
     ),
     "KEEP_LOCK": Validator(lambda value: type(value) is bool, "The value must be True or False."),
-    "LOCK_YIELD_MS": Validator(
-        _is_integer_between(1, 600_000),
-        "The value must be an integer between 1 and 600000 (milliseconds).",
-    ),
     "DEFAULT_CONSISTENCY": Validator(_is_consistency_level, f"The value must be {LEVEL_SYNTAX}."),
     "VERIFY_HOURS": Validator(
         lambda value: _is_number(value) and 0 <= value <= 8784,

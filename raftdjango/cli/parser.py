@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 from raftdjango.cli.catalog import LOW_LEVEL, Needs
+from raftdjango.messages.upgrades import REMOVAL_ADVICE
 from raftdjango.ops.errors import UsageError
 
 if TYPE_CHECKING:
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from raftdjango.cli.catalog import Command
 
 WIDTH_MAX = 100
+REMOVED_OPTIONS = frozenset({"--keep-lock", "--no-keep-lock"})
 
 
 class Help(NamedTuple):
@@ -76,6 +78,8 @@ class Parser(ArgumentParser):
         options, unknown = self.parse_known_args(words)
         if self._command in LOW_LEVEL:
             options.raftctl_arguments = [self._command.name, *unknown]
+        elif unknown and unknown[0] in REMOVED_OPTIONS:
+            self.error(f"{unknown[0]} has been removed. {REMOVAL_ADVICE}")
         elif unknown:
             self.error(f"unexpected argument {unknown[0]!r}.{self._suggest(unknown[0])}")
         if check := getattr(self._module, "check", None):

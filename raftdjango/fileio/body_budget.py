@@ -10,7 +10,6 @@ The budget also shrinks with the free disk space, which accounts for the other p
 
 from __future__ import annotations
 
-import math
 import threading
 from collections import Counter
 from contextlib import suppress
@@ -40,9 +39,9 @@ class BodyTooLarge(Exception):
 class BodyBudget:
     """Counts the bytes that each visitor's requests have stored."""
 
-    def __init__(self, max_upload_mb: int | None) -> None:
+    def __init__(self, max_upload_mb: int) -> None:
         self._max_upload_mb = max_upload_mb
-        self._body_bytes_max = max_upload_mb * 1_000_000 if max_upload_mb else math.inf
+        self._body_bytes_max = max_upload_mb * 1_000_000
         self.limit = max(BUDGET_BYTES_MIN, UPLOADS_PER_BUDGET * self._body_bytes_max)
         self._used: Counter[str] = Counter()
         self._lock = PerProcess(threading.Lock)

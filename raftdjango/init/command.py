@@ -31,7 +31,6 @@ SWITCHES = {
     "--uploads": "Keeps uploaded files in the cluster, and imports the existing files.",
     "--celery": "Uses the cluster as Celery's broker, result backend and scheduler.",
     "--channels": "Uses the cluster as the channel layer.",
-    "--keep-lock": "Lets a slow transaction delay other writers instead of risking a conflict.",
     "--atomic-requests": "Runs each view in a transaction on the default database.",
     "--migrate": "Also applies the project's own pending migrations.",
     "--production": "Configures production. Each production option implies this.",

@@ -27,12 +27,6 @@ QUESTIONS = {
     ),
     "celery": "Use the cluster as Celery's broker, result backend and scheduler?",
     "channels": "Use the cluster as the channel layer?",
-    "keep_lock": (
-        "Let transactions keep the write lock while they wait? This is recommended, because a "
-        "view that reads, charges a card and then writes does not lose the lock to another "
-        "writer and fail after the charge. In exchange, a slow transaction in a POST request "
-        "delays other writers even if it only reads, unless it calls yield_lock()."
-    ),
     "atomic_requests": (
         "Run each view in a transaction (ATOMIC_REQUESTS)? This is recommended for Wagtail, "
         "because editors who add pages at the same time can otherwise get errors or duplicate "
@@ -115,7 +109,6 @@ def _is_relevant(name: str, survey: Survey) -> bool:
     relevance = {
         "celery": survey.site.uses_celery,
         "channels": bool(packages & {"channels", "daphne"}),
-        "keep_lock": not survey.settings.has_lock_policy,
         "atomic_requests": needs_atomic_requests(survey.settings),
     }
     return not survey.is_set_up and relevance.get(name, True)

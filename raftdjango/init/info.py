@@ -78,8 +78,6 @@ class SettingsInfo:
     name: str
     """The site's name."""
     port: int
-    has_lock_policy: bool
-    """Whether the project has already chosen how transactions hold the write lock."""
     sets_atomic_requests: bool
     """Whether the default database has the key `ATOMIC_REQUESTS`, with any value."""
     uses_asgi: bool

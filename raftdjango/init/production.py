@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from raftdjango.init.errors import InitError
 from raftdjango.init.text import format_arguments
-from raftdjango.settings.site_defaults import LATEST_DEFAULTS
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -33,10 +32,6 @@ OPTIONS = (
 """The options that imply `--production`."""
 MANIFEST_OPTIONS = {"container", "kubernetes", "production_settings"}
 """The options with which a site that is already configured asks for its manifest."""
-DEFAULTS_COMMENT = (
-    "# The 'defaults' argument selects the settings that this version of raftdjango",
-    "# recommends, such as the upload limit. An upgrade does not change them.",
-)
 STORAGE_EXTRAS = {"s3": "s3", "gs": "google", "azure": "azure"}
 """The extra of django-storages for each kind of bucket."""
 LINE_LENGTH = 100
@@ -106,7 +101,6 @@ class Production:
             network["balancer"] = self.balancer
         if self.mail:
             operations["mail"] = self.mail
-        operations["defaults"] = LATEST_DEFAULTS
         opening = "configure_production("
         indent = " " * len(opening)
         groups = [
@@ -117,7 +111,7 @@ class Production:
         ]
         rows = [row for group in groups for row in _fill(group, LINE_LENGTH - len(opening))]
         call = opening + f",\n{indent}".join(rows) + ")"
-        return [*DEFAULTS_COMMENT, *call.split("\n")]
+        return call.split("\n")
 
 
 def _fill(arguments: list[str], width: int) -> list[str]:

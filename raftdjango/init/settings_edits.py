@@ -40,9 +40,6 @@ if TYPE_CHECKING:
 
 FALLBACK_MODULE = "cluster_settings"
 ATOMIC_REQUESTS = 'DATABASES["default"]["ATOMIC_REQUESTS"] = True  # noqa: F405'
-KEEP_LOCK_COMMENT = (
-    "# With keep_lock, slow transactions delay other writers instead of risking conflicts."
-)
 THIS_FILE = "pathlib.Path(__file__).resolve()"
 """The class is qualified, because the settings may import another `Path`, as from `environ`."""
 
@@ -319,7 +316,8 @@ class SettingsEditor:
             arguments["database"] = self._database_argument(base, path, is_new_site=is_new_site)
         if replacement := describe_replacement(base):
             self.notes.append(replacement)
-        return [*replacement_lines(base), *_configure_call(arguments), *assignments]
+        call = f"configure({', '.join(['globals()', *format_arguments(arguments)])})"
+        return [*replacement_lines(base), call, *assignments]
 
     def _database_argument(self, base: SettingsInfo, path: Path, *, is_new_site: bool) -> str:
         """Return the database's path in a form that does not depend on the checkout's location."""
@@ -388,12 +386,6 @@ class SettingsEditor:
                 "'Set up your project'."
             )
         return "\n\n".join(paragraphs)
-
-
-def _configure_call(arguments: dict[str, object]) -> list[str]:
-    """Return the source code of a call to `configure()`, and any comment above it."""
-    call = f"configure({', '.join(['globals()', *format_arguments(arguments)])})"
-    return [KEEP_LOCK_COMMENT, call] if "keep_lock" in arguments else [call]
 
 
 def _imports_for(statements: list[str]) -> list[str]:

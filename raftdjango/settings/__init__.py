@@ -7,7 +7,6 @@ once. They run before Django is set up, so they must not read `django.conf.setti
     production.py   `configure_production()`: the machines, secrets, HTTPS and static files
     proxy.py        the domains or the load balancer that the proxy serves
     containers.py   the environment variables that configure a container
-    site_defaults.py  the recommended deploy settings of each version
     backups.py      the locations of the archive and the daily backups
     aliases.py      finds the other aliases of a replicated database
     data_paths.py   moves data files out of the checkout

@@ -56,7 +56,6 @@ EXPECTED = {
         'jobs={"report": {"schedule": "30 2 * * *", "command": "manage.py report"}}'
     ),
     "processes": 'a dictionary, as in processes={"chat": "manage.py runworker chat"}',
-    "defaults": '"0.6", "0.7" or "0.9", as in defaults="0.9"',
     "ssh_user": 'a user name, as in ssh_user="admin"',
     "data_dir": 'an absolute path, as in data_dir="/var/lib/mysite"',
 }

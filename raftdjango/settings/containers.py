@@ -38,6 +38,9 @@ PRIVATE_NETWORKS = (
 """The networks from which a platform's load balancer connects."""
 DRAIN_S = 5
 """With several nodes, this is the default drain time. Docker kills a container after 10 seconds."""
+MAX_AUTO_WORKERS = 2
+"""A container often sees a plan's ceiling or a whole shared node, rather than memory that has been
+bought for it. Each idle process then adds to the bill, or crowds out other containers."""
 PEER = re.compile(r"(?:(?P<id>[^='\"]+)=)?(?:(?P<scheme>https?)://)?(?P<address>[^/=]+)/?")
 
 
@@ -142,6 +145,7 @@ def use_container(settings: Namespace, balancer: object) -> None:
     use_platform_proxy(settings)
     deploy.setdefault("BALANCER", list(PRIVATE_NETWORKS))
     deploy.setdefault("DRAIN_S", DRAIN_S if len(nodes) > 1 else 0)
+    deploy.setdefault("MAX_AUTO_WORKERS", MAX_AUTO_WORKERS)
     node = options.setdefault("NODE_ID", _find_node_id(nodes))
     if node not in nodes:
         raise ImproperlyConfigured(

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import ENGINE
+from raftdjango.hosting.deploy.remote.layout import HUEY_DEFAULT_PATH, find_huey_path
 from raftdjango.settings.aliases import Aliases, record_address
 from raftdjango.settings.namespace import editable
 
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
 SQLITE_ENGINES = ("django.db.backends.sqlite3", ENGINE)
 FILE_STORAGE = "django.core.files.storage.FileSystemStorage"
 FILE_CACHE = "django.core.cache.backends.filebased.FileBasedCache"
-HUEY_PATH_KEYS = {"SqliteHuey": "filename", "CySqliteHuey": "filename", "FileHuey": "path"}
 
 
 def is_file_name(value: object) -> bool:
@@ -84,11 +84,11 @@ def move_huey_queue(settings: Namespace, destination: Path) -> None:
     if not isinstance(settings.get("HUEY"), dict):
         return
     huey = editable(settings, "HUEY")
-    key = HUEY_PATH_KEYS.get(str(huey.get("huey_class")).rpartition(".")[2])
-    if key is None:
+    queue = find_huey_path(huey)
+    if queue is None:
         return
-    options = huey["connection"] if key in huey.get("connection", ()) else huey
-    path = options.get(key, "huey.db")
+    options, key = queue
+    path = options.get(key, HUEY_DEFAULT_PATH)
     if not is_file_name(path) or not is_in_checkout(settings, Path(path)):
         return
     options[key] = str(destination / _new_name(settings, Path(path), key))

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings
 
 from raftdjango.machine.sizing import AUTO, PROCESSES_MAX, WEB_WORKERS_MIN
+from raftdjango.messages.upgrades import REMOVAL_ADVICE
 from raftdjango.settings.proxy import DOMAIN_PATTERN
 
 if TYPE_CHECKING:
@@ -121,8 +122,6 @@ class DeploySettings:
     )
     requirements: str = _key("", _is_text, "a string with a path relative to manage.py")
     include: list[str] = _list(_is_text, "a list of strings with paths")
-    strict_files: bool = _flag(default=False)
-    strict_settings: bool = _flag(default=False)
     optional_files: list[str] = _list(_is_text, "a list of strings with paths or patterns")
     build: list[str] = _list(_is_text, 'a list such as ["manage.py compilemessages"]')
     packages: list[str] = _list(
@@ -142,7 +141,7 @@ class DeploySettings:
         {}, _is_dictionary_of(_is_text), 'a dictionary such as {"chat": "manage.py runworker chat"}'
     )
     pause_workers: bool | list[str] = _key(
-        [],
+        True,  # noqa: FBT003
         lambda value: isinstance(value, bool) or _is_list_of(_is_text)(value),
         "True, False, or a list of names in PROCESSES",
     )
@@ -154,8 +153,8 @@ class DeploySettings:
     )
     port: int = _key(8000, *_PORT)
     proxy_port: int = _key(7002, *_PORT)
-    caddy: str | dict[str, str] | None = _key(
-        None,
+    caddy: str | dict[str, str] = _key(
+        "pinned",
         _is_caddy,
         '"pinned", "system", or a dictionary with the "url" of an archive and, optionally, its '
         '"sha512" in lowercase hexadecimal',
@@ -182,21 +181,17 @@ class DeploySettings:
         _is_header_networks,
         'a dictionary of header names and networks, such as {"X-Real-IP": ["10.0.0.0/24"]}',
     )
-    workers: int | str = _key(4, *_PROCESS_COUNT)
-    celery_concurrency: int | str | None = _key(None, *_PROCESS_COUNT)
+    workers: int | str = _key(AUTO, *_PROCESS_COUNT)
+    celery_concurrency: int | str = _key(AUTO, *_PROCESS_COUNT)
     max_auto_workers: int = _key(
         PROCESSES_MAX,
         _is_integer_between(WEB_WORKERS_MIN, 256),
         f"a number of processes from {WEB_WORKERS_MIN} to 256",
     )
-    max_upload_mb: int | None = _key(
-        None, _is_integer_between(1, 10**9), "a whole number of megabytes"
-    )
+    max_upload_mb: int = _key(25, _is_integer_between(1, 10**9), "a whole number of megabytes")
     readmit_s: int = _key(180, _is_integer_between(0, 3600), "a whole number of seconds up to 3600")
-    access_log: bool = _flag(default=False)
+    access_log: bool = _flag(default=True)
     drain_s: int = _key(10, _is_integer_between(0, 600), "a whole number of seconds up to 600")
-    site_checks: bool = _flag(default=False)
-    pause_skipped: bool = _flag(default=False)
     hold_s: int = _key(20, _is_integer_between(1, 600), "a whole number of seconds from 1 to 600")
     finish_s: int = _key(10, _is_integer_between(1, 60), "a whole number of seconds from 1 to 60")
     timeout_s: int = _key(
@@ -213,6 +208,7 @@ class DeploySettings:
 
 RULES = {key.name.upper(): key.metadata["rule"] for key in fields(DeploySettings) if key.metadata}
 DEFAULTS = DeploySettings()
+REMOVED_DEPLOY_KEYS = frozenset({"PAUSE_SKIPPED", "SITE_CHECKS", "STRICT_FILES", "STRICT_SETTINGS"})
 
 
 def deploy_settings() -> DeploySettings:
@@ -234,6 +230,8 @@ def _find_error(key: str, value: object) -> str | None:
     if key in RULES:
         is_valid, hint = RULES[key]
         return None if is_valid(value) else f"DEPLOY[{key!r}] must be {hint}."
+    if key in REMOVED_DEPLOY_KEYS:
+        return f"DEPLOY[{key!r}] has been removed. {REMOVAL_ADVICE}"
     suggestions = difflib.get_close_matches(str(key).upper(), RULES, n=1)
     hint = (
         f"Did you mean {suggestions[0]}?" if suggestions else f"Valid keys are: {', '.join(RULES)}."

@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.conf import ENGINE, RESERVED_FOR
 from raftdjango.hosting.deploy.remote.paths import SitePaths
+from raftdjango.messages.upgrades import UPGRADE_STEPS
 from raftdjango.settings import containers
 from raftdjango.settings.arguments import HOST, is_host_name, reject, settings_helper, string_list
 from raftdjango.settings.backups import use_backups
@@ -30,7 +31,6 @@ from raftdjango.settings.namespace import (
     has_app,
 )
 from raftdjango.settings.proxy import use_cdn, use_proxy
-from raftdjango.settings.site_defaults import use_defaults
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -65,16 +65,17 @@ def configure_production(
     container: bool = False,
     jobs: Mapping[str, Mapping[str, str]] | None = None,
     processes: Mapping[str, str] | None = None,
-    defaults: str = "0.6",
+    defaults: str = "0.9",
 ) -> None:
     """Turn a project's settings into the settings of a cluster in production.
 
     Call this function at the end of the production settings, and pass `globals()` as `settings`.
     """
+    _check_defaults(defaults)
     _check_replicated(settings)
     settings["DEBUG"] = False
     _use_site(settings, name, ssh_user)
-    use_defaults(settings, defaults, container=container)
+    settings["RAFTDJANGO"].setdefault("CLEAR_SESSIONS", True)
     _add_entries(settings, "jobs", jobs)
     _add_entries(settings, "processes", processes)
     if container:
@@ -93,8 +94,7 @@ def configure_production(
         _use_proxy(settings, hosts, balancer, https=https, proxy=proxy)
     use_cdn(settings, cdn)
     move_data(settings, _data_directory(name, data_dir))
-    if defaults != "0.6":  # A site that is deployed by hand may already have tasks in the file.
-        move_huey_queue(settings, _data_directory(name, data_dir))
+    move_huey_queue(settings, _data_directory(name, data_dir))
     log_errors(settings)
     use_mail_server(settings, mail)
     if alerts is not None:
@@ -105,6 +105,15 @@ def configure_production(
         _require_https(settings)
     if has_app(settings, "django.contrib.staticfiles"):
         _use_static_files(settings, serve=container or not proxy)
+
+
+def _check_defaults(defaults: object) -> None:
+    if defaults != "0.9":
+        raise ImproperlyConfigured(
+            f"configure_production() does not support defaults={defaults!r}, because all sites "
+            "have the same defaults. Remove the argument. To see which values change, read "
+            f"{UPGRADE_STEPS}."
+        )
 
 
 def _use_proxy(

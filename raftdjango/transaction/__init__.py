@@ -3,15 +3,12 @@
 from raftdjango.transaction.modes import transaction_mode
 from raftdjango.transaction.resolving import resolve
 from raftdjango.transaction.retry import Retry, atomic_retry
-from raftdjango.transaction.serializable import Serializable, serializable
 from raftdjango.transaction.yielding import yield_lock
 
 __all__ = [
     "Retry",
-    "Serializable",
     "atomic_retry",
     "resolve",
-    "serializable",
     "transaction_mode",
     "yield_lock",
 ]

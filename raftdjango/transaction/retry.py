@@ -18,7 +18,6 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from raftdjango.backends.sqlite3 import modes
 from raftdjango.exceptions import TransactionConflict
-from raftdjango.transaction.serializable import serializable
 from raftdjango.transaction.waiting import wait_applied
 
 if TYPE_CHECKING:
@@ -50,7 +49,6 @@ def atomic_retry(
     attempts: int = DEFAULT_ATTEMPTS,
     exclusive_after: int | None = DEFAULT_EXCLUSIVE_AFTER,
     durable: bool = True,
-    serializable: bool = False,
 ) -> Retry: ...
 def atomic_retry(
     using: Callable[..., Any] | str | None = None,
@@ -58,7 +56,6 @@ def atomic_retry(
     attempts: int = DEFAULT_ATTEMPTS,
     exclusive_after: int | None = DEFAULT_EXCLUSIVE_AFTER,
     durable: bool = True,
-    serializable: bool = False,
 ) -> Any:
     """Run the decorated function in `atomic()`, and retry after a `TransactionConflict`.
 
@@ -68,8 +65,7 @@ def atomic_retry(
     conflicts, the exception is re-raised. After `exclusive_after` conflicts, the transaction runs
     in IMMEDIATE mode so that other transactions must wait for it. Pass 0 to use that mode from the
     first attempt, or None to never switch to it. A transaction with slow statements switches after
-    its first conflict. `durable` has the same meaning as in `atomic()`. If `serializable` is true,
-    `serializable()` is used instead of `atomic()`.
+    its first conflict. `durable` has the same meaning as in `atomic()`.
 
     The function must not be called inside another `atomic()` block on the same database, because
     only a complete transaction can be retried.
@@ -78,9 +74,7 @@ def atomic_retry(
         return Retry(None, DEFAULT_ATTEMPTS, exclusive_after=DEFAULT_EXCLUSIVE_AFTER, durable=True)(
             using
         )
-    return Retry(
-        using, attempts, exclusive_after=exclusive_after, durable=durable, serializable=serializable
-    )
+    return Retry(using, attempts, exclusive_after=exclusive_after, durable=durable)
 
 
 class Retry:
@@ -93,7 +87,6 @@ class Retry:
         *,
         exclusive_after: int | None,
         durable: bool,
-        serializable: bool = False,
     ) -> None:
         if attempts < 1:
             raise ValueError(f"atomic_retry requires at least one attempt, but got {attempts}.")
@@ -101,7 +94,6 @@ class Retry:
         self.attempts = attempts
         self.exclusive_after = exclusive_after
         self.durable = durable
-        self.serializable = serializable
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         _reject_async_or_generator(function)
@@ -130,7 +122,10 @@ class Retry:
         policy = RetryPolicy(self.attempts, self.exclusive_after)
         while True:
             try:
-                with policy.transaction_mode(self.using), self._atomic():
+                with (
+                    policy.transaction_mode(self.using),
+                    transaction.atomic(using=self.using, durable=self.durable),
+                ):
                     _track_commit(connection, committed)
                     result = function(*args, **kwargs)
                     if inspect.isawaitable(result):
@@ -146,10 +141,6 @@ class Retry:
                 policy.prepare_retry(connection, conflict)
             else:
                 return result
-
-    def _atomic(self) -> AbstractContextManager[object]:
-        atomic = serializable if self.serializable else transaction.atomic
-        return atomic(using=self.using, durable=self.durable)
 
 
 class RetryPolicy:

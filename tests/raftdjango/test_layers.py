@@ -82,6 +82,7 @@ HOSTING_LAYERS = [
 ]
 SHARED = {
     "raftdjango.celery.due_times": ("raftdjango.ops.restore.periodic_tasks",),
+    "raftdjango.hosting.deploy.remote.layout": ("raftdjango.settings.data_paths",),
     "raftdjango.hosting.deploy.remote.paths": ("raftdjango.",),
     "raftdjango.hosting.deploy.remote.site": ("raftdjango.ops.health.",),
     "raftdjango.management.migration_lease": (

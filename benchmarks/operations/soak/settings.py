@@ -9,4 +9,4 @@ MIDDLEWARE: list[str] = []
 RAFTDJANGO = {**RAFTDJANGO, "CLEAR_SESSIONS": True}
 SCRIPTS = "benchmarks.operations.soak.workload"
 
-configure(globals(), cache=True, uploads=True, celery=True, keep_lock=True)
+configure(globals(), cache=True, uploads=True, celery=True)

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.client.callers import current_caller
-from raftdjango.conf import get_settings, raw_settings
+from raftdjango.conf import get_settings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -19,6 +19,8 @@ SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 """The HTTP methods whose requests are not expected to write."""
 HOLD_LIMIT_S = 30.0
 """Maximum time that a busy transaction may hold the write lock while others are waiting."""
+YIELD_TIMEOUT_S = 0.2
+"""How long a transaction that does not keep the write lock may be idle while others are waiting."""
 READER_HOLD_LIMIT_S = 1.0
 """Maximum time that a transaction may block other transactions before its first write.
 
@@ -32,7 +34,7 @@ class Mode(NamedTuple):
     name: str | None = None
     """IMMEDIATE, DEFERRED, or None if the application has not set a mode."""
     idle_s: float | None = None
-    """Maximum idle time while other transactions are waiting. If None, the settings apply."""
+    """Maximum idle time while other transactions are waiting. If None, the defaults apply."""
     limit_s: float = HOLD_LIMIT_S
     """Maximum time for holding the write lock while other transactions are waiting."""
     keeps_lock: bool = False
@@ -51,7 +53,7 @@ class Mode(NamedTuple):
     @property
     def has_reader_limits(self) -> bool:
         """Whether shorter time limits apply until the transaction's first write."""
-        return self in _DEFAULT_MODES and "LOCK_YIELD_MS" not in raw_settings()
+        return self in _DEFAULT_MODES
 
 
 _DEFAULT_MODES = {Mode(), Mode(DEFERRED)}
@@ -70,7 +72,7 @@ def default_mode() -> Mode:
 def keep_lock_applies() -> bool:
     """Return whether `KEEP_LOCK` would affect a transaction of the default mode that began now."""
     method = getattr(current_caller.get(), "method", None)
-    return method not in SAFE_METHODS and "LOCK_YIELD_MS" not in raw_settings()
+    return method not in SAFE_METHODS
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from django.db import OperationalError
 
 from raftdjango.backends.sqlite3 import lock_queue, row_lease, row_requests, watchdog
 from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase, LockHold
-from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, READER_HOLD_LIMIT_S
+from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, READER_HOLD_LIMIT_S, YIELD_TIMEOUT_S
 from raftdjango.client import callers, proposal_ids, waits
 from raftdjango.conf import get_settings
 from raftdjango.entries import WaitPolicy
@@ -121,9 +121,8 @@ class WriteLock:
         `KEEP_LOCK`, wait as long as a write would, because a transaction that began without the
         lock during a restart or an election could conflict after a payment.
         """
-        settings = get_settings()
         phase = _initial_phase(mode)
-        limits = self._limits_for(mode, phase, yield_timeout_s=settings.lock_yield_ms / 1000)
+        limits = self._limits_for(mode, phase)
         self._gives_up_soon = optional and not mode.keeps_lock
         timeout_s = _outage_timeout_s(gives_up_soon=self._gives_up_soon)
         self._drop_hold()
@@ -170,14 +169,14 @@ class WriteLock:
             or thread_id in row_requesters.values()
         )
 
-    def _limits_for(self, mode: Mode, phase: HoldPhase, *, yield_timeout_s: float) -> HoldLimits:
+    def _limits_for(self, mode: Mode, phase: HoldPhase) -> HoldLimits:
         if mode.idle_s is not None:
             idle_s = mode.idle_s
         elif phase is HoldPhase.SOFT:
-            idle_s = yield_timeout_s
+            idle_s = YIELD_TIMEOUT_S
         else:
             idle_s = self.timeout_s
-        return HoldLimits(idle_s=idle_s, total_s=mode.limit_s, reader_idle_s=yield_timeout_s)
+        return HoldLimits(idle_s=idle_s, total_s=mode.limit_s, reader_idle_s=YIELD_TIMEOUT_S)
 
     def _build_request(self, limits: HoldLimits, *, optional: bool) -> LockRequest:
         self.token = self.token or proposal_ids.next()

@@ -71,11 +71,9 @@ def find_shortages(config: Config, resources: Resources) -> Iterator[str]:
 
 
 def _needed_memory(config: Config, size: MachineSize) -> int:
-    services = ["raftnode", "web", *config.processes]
+    services = ["raftnode", "web", "alerts", *config.processes]
     workers = config.workers
     forked = size.web_workers(config.max_auto_workers) if workers == AUTO else int(workers)
-    if settings.ADMINS or config.site_checks:
-        services.append("alerts")
     if config.celery or getattr(settings, "CELERY_BROKER_URL", ""):
         services.append("celery")
         forked += _task_processes(config, size)
@@ -88,5 +86,4 @@ def _task_processes(config: Config, size: MachineSize) -> int:
     for count in (config.celery_concurrency, getattr(settings, "CELERY_WORKER_CONCURRENCY", None)):
         if isinstance(count, int) and count:
             return count
-    is_automatic = config.celery_concurrency == AUTO
-    return size.task_processes(config.max_auto_workers) if is_automatic else size.cores
+    return size.task_processes(config.max_auto_workers)

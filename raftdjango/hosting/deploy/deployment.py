@@ -223,7 +223,7 @@ class _Deployment:
         config = self._config
         paths = source.list_files(self._checkout, include=config.include)
         self._dependencies = dependencies.read(self._checkout, config, paths, self._console.warn)
-        source.check_files(self._checkout, paths, self._console.warn, is_strict=config.strict_files)
+        source.check_files(self._checkout, paths, self._console.warn)
         missing = missing_files.find(self._checkout, config, paths, self._console.warn)
         if config.build:
             self._unbuilt = missing
@@ -244,7 +244,7 @@ class _Deployment:
                 self._console.confirm("Deploy the uncommitted changes?")
 
     def _report_missing(self, missing: list[missing_files.Missing]) -> None:
-        is_strict = self._config.strict_files and not self._request.raftnodes_only
+        is_strict = not self._request.raftnodes_only
         missing_files.report(missing, self._console.warn, is_strict=is_strict)
 
     def _survey(self, machines: Sequence[Machine]) -> dict[str, MachineState]:

@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import installed
-from raftdjango.hosting.deploy.remote.layout import DATA_DIR, REPLICATED_PREFIX
+from raftdjango.hosting.deploy.remote.layout import DATA_DIR, HUEY, REPLICATED_PREFIX
 from raftdjango.manual import help_command
+from raftdjango.messages.advice import command
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -120,12 +121,17 @@ class _Comparison:
         changes.new_locations = set(dict(self._new["others"].items() - in_use))
         if self._problems:
             raise OperationAborted("\n".join([*self._problems.values(), _MOVE_ADVICE]))
+        if web:
+            self._check_huey_queue(web["others"].get(HUEY, ""), self._new["others"].get(HUEY, ""))
         return changes
 
     def _installed_layout(self, unit: str) -> Layout | None:
         code = self._machine.call(installed.find_code, unit)
         if code is None:
             return None
+        recorded = code["layout"]
+        if recorded and HUEY in self._new["others"] and HUEY not in recorded["others"]:
+            code["layout"] = None  # Release 0.9 did not record the queue, so load its settings.
         try:
             return _layout_of(self._machine, code)
         except OperationAborted as error:
@@ -175,6 +181,7 @@ class _Comparison:
 
     def _check_other_locations(self, old: Layout, imports: dict[str, str]) -> None:
         new_locations = _locations(self._new)
+        new_locations.pop(HUEY, None)
         for setting, location in _locations(old).items():
             # Removing a setting is deliberate, whereas a derived path can change unnoticed.
             if setting in new_locations and location not in {*self._left_behind, *imports.values()}:
@@ -183,6 +190,17 @@ class _Comparison:
                     f"--leave-behind {shlex.quote(location)}"
                 )
                 self._check(setting, location, new_locations[setting], advice)
+
+    def _check_huey_queue(self, old: str, new: str) -> None:
+        """Stop if the queue moves. It cannot stay in a release, so the usual advice would fail."""
+        if new and old not in self._left_behind and self._is_left_behind(old, new):
+            raise OperationAborted(
+                f"huey's queue would move from {old} to {new}, so its waiting tasks would never "
+                f"run. The site was not changed. To keep the tasks, run '{command('stop')}', and "
+                "move the queue and any -wal file beside it to the new path on each machine. When "
+                "you have done so, or if no task is waiting or scheduled, deploy with "
+                f"--leave-behind {shlex.quote(old)}"
+            )
 
     def _check(self, setting: str, old: str, new: str, advice: str = "") -> None:
         if old not in self._problems and self._is_left_behind(old, new):

@@ -1,7 +1,7 @@
 """Name the files that the site uses, but that a release would not have because Git ignores them.
 
-Such a file is not uploaded by default, because it may hold secrets or be out of date. Its absence
-does not prove that the site is broken, so the deploy stops only with `STRICT_FILES`.
+Such a file is not uploaded by default, because it may hold secrets or be out of date. The deploy
+stops only if the site cannot work without the file.
 
 If the site has build commands, the report waits until they have run, and omits what they produced.
 A generated directory counts as one item, because the names of its files may change with each build.

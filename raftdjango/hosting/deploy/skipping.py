@@ -27,7 +27,7 @@ def pausing_skipped(rollout: RolloutContext) -> Iterator[None]:
     The pause should begin before the new code sends its first task. But if fewer than two other
     machines are serving, the site may need the skipped machines until the block has succeeded.
     """
-    if not (rollout.request.skipped_nodes and rollout.config.pause_skipped):
+    if not rollout.request.skipped_nodes:
         yield
         return
     serving = [machine for machine in rollout.machines if machine.call(probes.is_serving)]
@@ -53,5 +53,5 @@ def _pause(rollout: RolloutContext, machine: Machine) -> None:
     else:
         rollout.console.say(
             f"Any other release on {', '.join(nodes)} will leave its visitors and tasks to the "
-            "remaining machines, provided that it was deployed with DEPLOY['PAUSE_SKIPPED']."
+            "remaining machines."
         )

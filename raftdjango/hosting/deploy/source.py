@@ -164,10 +164,8 @@ def write_archive(checkout: Checkout, paths: Sequence[Path], archive_path: Path)
     return digest.hexdigest()
 
 
-def check_files(
-    checkout: Checkout, paths: Sequence[Path], warn: Callable[[str], None], *, is_strict: bool
-) -> None:
-    """Report the links and Git LFS pointers whose contents the archive does not include."""
+def check_files(checkout: Checkout, paths: Sequence[Path], warn: Callable[[str], None]) -> None:
+    """Warn about links that leave the archive. Raise `OperationAborted` for a Git LFS pointer."""
     pointers = []
     for path in paths:
         if path.is_symlink():
@@ -175,14 +173,11 @@ def check_files(
         elif _is_lfs_pointer(path):
             pointers.append(path.relative_to(checkout.root))
     if pointers:
-        message = (
+        raise OperationAborted(
             f"{pointers[0]} is a Git LFS pointer, and its contents have not been downloaded. "
             "Install Git LFS, and run this in the file's repository: git lfs install --local "
             "&& git lfs pull"
         )
-        if is_strict:
-            raise OperationAborted(message)
-        warn(message)
 
 
 def _is_lfs_pointer(path: Path) -> bool:

@@ -190,11 +190,8 @@ def choose_caddy(
     config: Config,
     console: Console,
 ) -> None:
-    """Give a staged release a current Caddy, if the site has opted in."""
+    """Give a staged release a current Caddy, unless the site uses the distribution's."""
     if not config.has_proxy or config.caddy == "system":
-        return
-    if config.caddy is None:
-        console.say('To install a current Caddy, set DEPLOY["CADDY"] to "pinned".')
         return
     source = cast("Source", {} if isinstance(config.caddy, str) else config.caddy)
     warnings = on_each(

@@ -21,7 +21,6 @@ from raftdjango.settings.deploy import DEFAULTS
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-DEFAULT_MAX_UPLOAD_MB = 1000
 SPECIAL_CHARACTERS = "{}*?[]\\"
 """Caddy reads these as placeholders or wildcards, and its versions escape them differently."""
 
@@ -53,14 +52,13 @@ class Proxy(SitePaths):
     """The networks of the load balancer, or None if the settings don't mention a load balancer."""
     cdn: list[str] = field(default_factory=list)
     forwarding: Forwarding | None = None
-    max_upload_mb: int | None = None
-    access_log: bool = False
+    max_upload_mb: int = DEFAULTS.max_upload_mb
+    access_log: bool = DEFAULTS.access_log
     ssl_header: tuple[str, str] | None = None
     """The name and the value of the HTTP header in `SECURE_PROXY_SSL_HEADER`."""
     allowed_host: str = "localhost"
     static_url: str = "/static/"
     static_directories: list[str] = field(default_factory=list)
-    pause_skipped: bool = False
     hold_s: int = DEFAULTS.hold_s
     loopback_address: str = "127.0.0.1"
     http_port: int = 80
@@ -91,8 +89,6 @@ def read_proxy(
             f"The proxies cannot use port {deploy.proxy_port}, because the site already uses it. "
             "Set RAFTDJANGO['DEPLOY']['PROXY_PORT'] to a free port."
         )
-    # A site that release 0.5 deployed has had no limit, and its uploads must keep working.
-    default_limit = DEFAULT_MAX_UPLOAD_MB if deploy.requires_proxy else None
     return Proxy(
         name=name,
         hosts={str(node): _host(url) for node, url in raft_settings.nodes.items()},
@@ -103,9 +99,8 @@ def read_proxy(
         balancer=None if deploy.balancer is None else _networks(deploy.balancer),
         cdn=_networks(deploy.cdn),
         forwarding=forwarding,
-        max_upload_mb=deploy.max_upload_mb or default_limit,
+        max_upload_mb=deploy.max_upload_mb,
         access_log=deploy.access_log,
-        pause_skipped=deploy.pause_skipped,
         hold_s=deploy.hold_s,
         ssl_header=_ssl_header(),
         allowed_host=_allowed_host(),

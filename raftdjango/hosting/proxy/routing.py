@@ -102,7 +102,7 @@ def visitor_routes(proxy: Proxy, node: str) -> list[JSON]:
     )
     # Caddy trusts a server until a check has failed. After a boot, visitors would therefore wait
     # in the socket for code that may have missed a deploy.
-    is_up_to_date = file_exists(proxy.up_to_date_file) if proxy.pause_skipped else None
+    is_up_to_date = file_exists(proxy.up_to_date_file)
     return [
         cutover.hold_route(proxy),
         route(subroute(first_choice), when=is_up_to_date, unless=cutover.is_in_maintenance(proxy)),

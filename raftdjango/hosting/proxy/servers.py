@@ -109,8 +109,6 @@ def _site_routes(proxy: Proxy, node: str) -> list[JSON]:
 
 
 def _upload_limit_routes(proxy: Proxy) -> list[JSON]:
-    if proxy.max_upload_mb is None:
-        return []
     limit = proxy.max_upload_mb * 1_000_000
     has_length = {"header": {"Content-Length": ["*"]}}
     is_too_long = {"expression": f"int({{http.request.header.Content-Length}}) > {limit}"}

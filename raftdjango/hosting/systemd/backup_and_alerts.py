@@ -91,11 +91,10 @@ def process_directives(project: Project, env_file: str, protection: str) -> str:
 def render_backup_and_alert_units(project: Project, process: str) -> dict[str, str]:
     """Return the units that the project's settings call for, by file name."""
     name = project.name
-    units = {}
-    if project.alerts_command:
-        units[f"{name}-alerts.service"] = ALERTS_TEMPLATE.format(
-            name=name, command=format_command_line(project.alerts_command), process=process
-        )
+    alerts = format_command_line(project.alerts_command)
+    units = {
+        f"{name}-alerts.service": ALERTS_TEMPLATE.format(name=name, command=alerts, process=process)
+    }
     if project.backup_command:
         command = project.backup_command
         units |= _render_backup(project, process, DAILY_BACKUP, command)

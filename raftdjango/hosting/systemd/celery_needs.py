@@ -81,20 +81,20 @@ class CeleryApp:
                 "app with DEPLOY['CELERY'] or --celery, using the same value as for celery -A."
             ) from None
 
-    def worker_command(self, concurrency: int | str | None) -> list[str]:
+    def worker_command(self, concurrency: int | str) -> list[str]:
         """Return the worker's command line for the given `DEPLOY["CELERY_CONCURRENCY"]`."""
-        command = [*self._program(concurrency), "worker", "--loglevel", "INFO"]
+        command = [*self._program(), "worker", "--loglevel", "INFO"]
         if isinstance(concurrency, int):
             command += ["--concurrency", str(concurrency)]
         return command
 
-    def beat_command(self, concurrency: int | str | None) -> list[str]:
-        """Return the scheduler's command line for the given `DEPLOY["CELERY_CONCURRENCY"]`."""
+    def beat_command(self) -> list[str]:
+        """Return the scheduler's command line."""
         # --skip-checks would save memory, but the modules that the checks import may declare tasks.
-        return [*self._program(concurrency), "beat", "--loglevel", "INFO"]
+        return [*self._program(), "beat", "--loglevel", "INFO"]
 
-    def _program(self, concurrency: int | str | None) -> list[str]:
-        return [sys.executable, "-m", SERVICE_MODULE if concurrency else "celery", "-A", self._name]
+    def _program(self) -> list[str]:
+        return [sys.executable, "-m", SERVICE_MODULE, "-A", self._name]
 
     def has_raftdjango_scheduler(self) -> bool:
         """Return whether `celery beat` can run on every machine."""

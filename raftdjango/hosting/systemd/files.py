@@ -238,7 +238,7 @@ def graceful_signal(command: list[str]) -> str:
 
 def _pausing(project: Project, service: str, command: list[str]) -> str:
     """Return the directive that makes a service pause after the machine has missed a deploy."""
-    if not project.pause_skipped or service == "raftnode":
+    if service == "raftnode":
         return ""
     if service == "web":
         marker = project.paths.up_to_date_file

@@ -30,11 +30,10 @@ from raftdjango.hosting.systemd.celery_app import find_celery_app
 from raftdjango.hosting.systemd.celery_needs import MISSING_WORKER, CeleryApp, sends_tasks
 from raftdjango.hosting.systemd.commands import find_program, resolve_command
 from raftdjango.messages.advice import OWN_TOOLS
-from raftdjango.ops.alerts.heartbeat import heartbeat_url
 from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings import minimums
-from raftdjango.settings.deploy import DEFAULTS, DeploySettings, deploy_settings
+from raftdjango.settings.deploy import DEFAULTS, DeploySettings
 from raftdjango.web.command import ASGI_MODULE, server_command
 
 if TYPE_CHECKING:
@@ -73,7 +72,7 @@ class Project:
     backup_command: list[str] = field(default_factory=list)
     """The command line of the backup service, or an empty list if `BACKUPS` is not set."""
     alerts_command: list[str] = field(default_factory=list)
-    """The command line of the alert service, or an empty list if the site has none."""
+    """The command line of the alert service."""
     notes: list[str] = field(default_factory=list)
     """Messages for the operator about the generated configuration."""
     warnings: list[str] = field(default_factory=list)
@@ -88,8 +87,6 @@ class Project:
     """How long the web server fails its health check before it is stopped."""
     request_timeout_s: int = 0
     """The minimum request timeout for the web server."""
-    pause_skipped: bool = False
-    """Whether the workers pause after the machine has missed a deploy."""
 
     @property
     def paths(self) -> SitePaths:
@@ -127,7 +124,6 @@ def inspect_project(
         data_directories=_data_directories(raft_settings),
         port=port,
         drain_s=drain_s,
-        pause_skipped=defaults.pause_skipped,
         request_timeout_s=_request_timeout_s(raft_settings),
     )
     project.commands["raftnode"] = [sys.executable, *manage_arguments, "raftnode"]
@@ -278,11 +274,10 @@ def _add_writable_directories(project: Project, raft_settings: LenientSettings) 
 def _add_backups_and_alerts(
     project: Project, raft_settings: LenientSettings, raftctl: list[str]
 ) -> None:
-    if settings.ADMINS:
-        # A failing check keeps the raftnode from starting, which this service has to report.
-        project.alerts_command = [*raftctl, "alerts", "--skip-checks"]
-    elif deploy_settings().site_checks or heartbeat_url():
-        project.alerts_command = [*raftctl, "alerts", "--skip-checks", "--no-email"]
+    # A failing check keeps the raftnode from starting, which this service has to report.
+    project.alerts_command = [*raftctl, "alerts", "--skip-checks"]
+    if not settings.ADMINS:
+        project.alerts_command.append("--no-email")
     if backups := raft_settings.valid.get("BACKUPS"):
         project.backup_command = [*raftctl, "autobackup"]
         project.backup_directories = _local_directories([backups])
@@ -482,7 +477,7 @@ def _add_celery(project: Project, app: str, deploy: DeploySettings) -> None:
     project.commands["celery"] = celery_app.worker_command(concurrency)
     project.problems += celery_app.find_problems(project.processes.values(), external)
     if celery_app.has_raftdjango_scheduler():
-        project.commands["beat"] = celery_app.beat_command(concurrency)
+        project.commands["beat"] = celery_app.beat_command()
     else:
         project.notes.append(
             "No unit was generated for celery beat, because its scheduler is not "

@@ -70,7 +70,6 @@ def describe(*, use_placeholders: bool) -> SettingsInfo:
         is_container=parse_deploy(raft).container,
         name=parse_deploy(raft).name,
         port=parse_deploy(raft).port,
-        has_lock_policy=bool(raft.keys() & {"KEEP_LOCK", "LOCK_YIELD_MS"}),
         sets_atomic_requests="ATOMIC_REQUESTS" in default,
         uses_asgi=bool(values.get("ASGI_APPLICATION")),
         compression=_compression(values),
@@ -161,8 +160,6 @@ def _features(values: Values) -> frozenset[str]:
     if not has_app(values, "raftdjango.celery"):
         # Applications such as pretix take the broker's URL from their own configuration.
         features.discard("celery")
-    if values.get("RAFTDJANGO", {}).get("KEEP_LOCK"):
-        features.add("keep_lock")
     if values["DATABASES"]["default"].get("ATOMIC_REQUESTS"):
         features.add("atomic_requests")
     return frozenset(features)

@@ -21,7 +21,6 @@ from raftdjango.models import JobRun
 from raftdjango.ops.cron.job_process import run_program
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, Job, JobNotRun
 from raftdjango.ops.cron.schedule import Schedule
-from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
     from django.core.management.base import CommandParser
@@ -119,7 +118,7 @@ def _parse_schedule(text: str) -> Schedule:
 
 def _has_missed_deploy() -> bool:
     release = retirement.current_release()
-    if release is None or not deploy_settings().pause_skipped:
+    if release is None:
         return False
     if not worker_pause.catch_up():
         raise CommandError(

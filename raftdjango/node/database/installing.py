@@ -52,8 +52,8 @@ POLL_DELAY_S = 0.05
 """Initial delay between requests while the sender is preparing a snapshot."""
 POLL_DELAY_MAX_S = 0.2
 PROGRESS_INTERVAL_S = 5.0
-EXTRA_LOCK_TIMEOUT_S = 2.0
-"""Time to wait for SQLite's write lock, in addition to the `lock_yield_ms` setting."""
+LOCK_TIMEOUT_S = 2.2
+"""Time to wait for SQLite's write lock, which an idle transaction yields much sooner."""
 
 
 class SnapshotUnconfirmed(OSError):
@@ -303,4 +303,4 @@ def _install_by_copying(context: Context) -> None:
         match_page_size(target, source)
         # The result must be durable because a member's log does not contain the snapshot's entries.
         # Only a leader could resend them, and electing a leader may require this node's vote.
-        copy_into(target, source, context.settings.lock_yield_ms / 1000 + EXTRA_LOCK_TIMEOUT_S)
+        copy_into(target, source, LOCK_TIMEOUT_S)

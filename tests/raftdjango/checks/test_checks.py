@@ -143,7 +143,7 @@ class TestSettings:
             "LISTEN": "7001",
             "HEARTBEAT": 5,
             "HEARTBEAT_MS": 2000,
-            "LOCK_YIELD_MS": "soon",
+            "COMMIT_TIMEOUT_S": "soon",
             "SECRET_FALLBACKS": ["x"],
             "DATA_DIR": __file__,
         }

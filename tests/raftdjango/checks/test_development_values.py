@@ -16,14 +16,14 @@ DEVELOPMENT_KEY = "not for the diff"
 
 
 class Project(SmallProject):
-    def write(self, *lines, before="", defaults="0.7"):
+    def write(self, *lines, before=""):
         self.add_settings(*lines, "from raftdjango.settings import *", "configure(globals())")
         self.add_module(
             "production",
             before,
             "configure_production(globals(), name='shop', domain='shop.test', backups=None,",
             "    alerts=None, machines={'n1': 'http://127.0.0.1'},",
-            f"    data_dir='{self.root.parent}/data', defaults='{defaults}')",
+            f"    data_dir='{self.root.parent}/data')",
         )
 
     def check(self, **variables):
@@ -71,7 +71,6 @@ def test_every_setting_that_depends_on_the_development_key_is_named(project):
         "GET_KEY = lambda: SECRET_KEY",
         "CLOSURE = functools.partial((lambda key: lambda: key)(SECRET_KEY))",
         "STARTED_AT, SENTINEL, LAZY = time.time(), object(), SimpleLazyObject(lambda: 1 / 0)",
-        defaults="0.6",
     )
     message = project.check()["E043"]
     assert named(message) == [
@@ -101,13 +100,12 @@ def test_old_key_can_be_kept_for_encrypted_data(project):
     assert project.check(FIELD_KEY=DEVELOPMENT_KEY) == {}
 
 
-def test_copy_of_a_key_that_the_next_line_replaces_is_a_warning_for_an_existing_site(project):
+def test_copy_of_a_key_that_the_next_line_replaces_is_an_error(project):
     project.write(
         "SECRET_KEY = DEFAULT_KEY = 'another key for development'",
         "SECRET_KEY = os.environ.get('SECRET_KEY', SECRET_KEY)",
-        defaults="0.6",
     )
-    assert named(project.check()["W050"]) == ["DEFAULT_KEY"]
+    assert named(project.check()["E044"]) == ["DEFAULT_KEY"]
     path = project.root / "mysite/settings.py"
     path.write_text(path.read_text().replace("DEFAULT_KEY", "default_key"))
     assert project.check() == {}
@@ -156,8 +154,7 @@ def test_key_in_a_dotenv_file_is_reported_unless_git_ignores_it(project):
     assert project.check() == {}
 
 
-@pytest.mark.parametrize(("defaults", "code"), [("0.7", "E045"), ("0.6", "W050")])
-def test_results_of_debug_stop_only_a_new_site(project, defaults, code):
+def test_results_of_debug_are_errors(project):
     project.write(
         "DEBUG = 'True'",
         "DEBUG = DEBUG.lower() == 'true'",
@@ -166,9 +163,8 @@ def test_results_of_debug_stop_only_a_new_site(project, defaults, code):
         "if DEBUG: INSTALLED_APPS += ('django.contrib.humanize',)",
         "elif 'diff' in SECRET_KEY: raise ValueError('The key is insecure.')",
         before="OVERRIDDEN = False",
-        defaults=defaults,
     )
-    message = project.check()[code]
+    message = project.check()["E045"]
     assert named(message) == ["CORS_ALLOW_ALL_ORIGINS", "INSTALLED_APPS", "TOOLBAR['SHOW']"]
 
 

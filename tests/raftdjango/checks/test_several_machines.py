@@ -228,7 +228,7 @@ def test_settings_helpers_resolve_every_message(tmp_path_factory):
     expected = "E042 W047 W048 W049 W051 W101 W102 W103 W105 W107"
     assert run("", "backups=None, alerts=None", "") == (1, expected)
     assert run(
-        "cache=True, uploads=True, public_uploads=['images/'], celery=True, channels=True, keep_lock=True",
+        "cache=True, uploads=True, public_uploads=['images/'], celery=True, channels=True",
         "backups=BASE_DIR.parent, alerts='you@example.com', mail='smtp://me@localhost:587'",
         "key",
     ) == (0, "")

@@ -7,6 +7,9 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.ops.errors import UsageError
+from tests.raftdjango.cli.script import parse
+
 pytestmark = pytest.mark.cluster
 
 PRODUCTION = ["--domain=example.com", "--machines=a,b,c", "--backups=none", "--alerts=none"]
@@ -20,7 +23,7 @@ CACHED_SESSIONS = (
 
 def test_open_question_without_a_terminal_names_its_flag(site):
     assert "--cache or --no-cache" in site.rejection()
-    assert "with --yes" in site.rejection("--cache", "--uploads", "--keep-lock", "--no-production")
+    assert "with --yes" in site.rejection("--cache", "--uploads", "--no-production")
 
 
 @pytest.mark.slow
@@ -36,22 +39,27 @@ def test_compressor_gets_its_build_commands(site, setting, is_built):
     assert ("+COMPRESS_OFFLINE = True" in output) == is_built
 
 
-def test_comments_explain_keep_lock_and_defaults(site):
+def test_settings_select_no_defaults(site):
     output = site.plan(*PRODUCTION)
-    assert "instead of risking conflicts. +configure(globals()" in output
-    assert "An upgrade does not change them. +configure_production(globals()" in output
-    assert "keep_lock" not in site.plan("--no-keep-lock")
+    assert "keep_lock" not in output
+    assert "defaults=" not in output
+
+
+@pytest.mark.parametrize("option", ["--keep-lock", "--no-keep-lock"])
+def test_removed_option_points_to_the_changelog(option):
+    with pytest.raises(UsageError, match=r"has been removed.*changelog"):
+        parse("init", option)
 
 
 def test_questions_on_a_terminal(site, monkeypatch):
-    features = ["what?", "n", "", "y"]
+    features = ["what?", "n", ""]
     network = ["example.com", "", "a b c", "10.0.0.8, 10.0.0.9"]
     production = ["y", "", "", *network, "admin", "s3://b", "a@example.com", ""]
     terminal = io.StringIO("\n".join([*features, *production, "n"]))
     terminal.isatty = lambda: True
     monkeypatch.setattr("sys.stdin", terminal)
     output = site.rejection()
-    assert "+configure(globals(), uploads=True, keep_lock=True)" in output
+    assert "+configure(globals(), uploads=True)" in output
     assert 'name="mysite", domain="example.com", ssh_user="admin"' in output
     assert 'balancer=["10.0.0.8", "10.0.0.9"]' in output
     assert "--env AWS_ACCESS_KEY_ID" in output
@@ -178,7 +186,7 @@ def test_production_with_other_data_is_extended_by_a_new_module(site):
     output = site.plan("--settings=mysite.dev", *PRODUCTION)
     assert "Write mysite/dev.py, mysite/cluster.py." in output
     assert "+from .production import *" in output
-    assert 'cache=True, keep_lock=True, database=BASE_DIR / "db.sqlite3")' in output
+    assert 'cache=True, database=BASE_DIR / "db.sqlite3")' in output
     assert "environment variables: PAYMENT_TOKEN." in output
 
 
@@ -319,7 +327,7 @@ def test_broker_with_queued_tasks_is_not_replaced(site, monkeypatch):
     terminal = io.StringIO("n\n")
     terminal.isatty = lambda: True
     monkeypatch.setattr("sys.stdin", terminal)
-    output = site.rejection("--cache", "--uploads", "--celery", "--keep-lock")
+    output = site.rejection("--cache", "--uploads", "--celery")
     assert "Let the workers finish the queued tasks" in output
 
 

@@ -62,7 +62,7 @@ def test_obstacle_for_production_follows_the_decision_to_configure_it(site, answ
     site.append("mysite/base.py", (site.root / "mysite/settings.py").read_text())
     (site.root / "mysite/settings.py").write_text("from .base import *\n")
     site.append("mysite/production.py", "from .base import *", "import only_on_the_server")
-    answer("", "", "", "y")
+    answer("", "", "y")
     output = site.rejection()
     assert "mysite.production does not load" in output
     assert "services be called" not in output
@@ -70,14 +70,14 @@ def test_obstacle_for_production_follows_the_decision_to_configure_it(site, answ
 
 def test_obstacle_that_an_answer_avoids_is_announced_before_the_questions(site, answer):
     site.add_module("production", POSTGRESQL)
-    answer("n", "n", "", "n")
+    answer("n", "n", "n")
     warning, _, rest = site.init("--dry-run").partition("[Y/n]")
     assert "With the default answers, init will stop: mysite.production would inherit" in warning
-    assert "+configure(globals(), keep_lock=True)" in rest
+    assert "+configure(globals())" in rest
 
 
 def test_assumed_answers_reject_nothing_that_the_real_answers_allow(site, answer):
     answer("y")
-    options = ["--cache", "--uploads", "--keep-lock", "--name=shop", "--mail=none"]
+    options = ["--cache", "--uploads", "--name=shop", "--mail=none"]
     options += ["--domain=.example.com", "--backups=none", "--alerts=none"]
     assert "container=True" in site.init("--dry-run", *options)

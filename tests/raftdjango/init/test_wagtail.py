@@ -60,7 +60,7 @@ def test_explicit_setting_is_kept(site):
 
 
 def test_script_must_decide_about_atomic_requests(site):
-    options = ["--cache", "--no-uploads", "--keep-lock", "--no-production"]
+    options = ["--cache", "--no-uploads", "--no-production"]
     assert "with --atomic-requests or" in site.rejection("--dry-run", *options)
     assert ATOMIC in site.init("--dry-run", "--atomic-requests", *options)
 

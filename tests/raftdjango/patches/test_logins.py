@@ -42,7 +42,7 @@ class CustomBackend(ModelBackend):
         return super().authenticate(request, username, password)
 
 
-@pytest.fixture(autouse=True, params=[False, True], ids=["default", "KEEP_LOCK"])
+@pytest.fixture(autouse=True, params=[False, True], ids=["yielding", "KEEP_LOCK"])
 def keep_lock(request, settings):
     settings.RAFTDJANGO = {"KEEP_LOCK": request.param}
     User.objects.create_user(**CREDENTIALS)

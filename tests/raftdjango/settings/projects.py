@@ -13,7 +13,6 @@ ALL_FEATURES = {
     "public_uploads": ["avatars/"],
     "celery": True,
     "channels": True,
-    "keep_lock": True,
 }
 SITE = {
     "name": "shop",

@@ -31,7 +31,6 @@ WRONG_VALUES = {
     "data_dir": ["data", 1],
     "balancer": ["lb.example.com", "10.0.0.9:80", "", [], True],
     "proxy": ["caddy"],
-    "defaults": [0.7, "9.9", None, []],
     "https": ["no"],
 }
 

@@ -7,6 +7,7 @@ import pytest
 from django.core.checks import run_checks
 
 from raftdjango.checks import check_settings
+from raftdjango.fileio.body_budget import BodyBudget
 from raftdjango.settings.deploy import DEFAULTS, RULES, parse_deploy
 from raftdjango.web.full_disk import create_budget
 from raftdjango.web.visitors import Balancers
@@ -23,7 +24,6 @@ MAY_NAME_THE_KEY = {
     "settings/deploy.py": "is the reader",
     "settings/production.py": "writes the setting",
     "settings/proxy.py": "writes the setting",
-    "settings/site_defaults.py": "writes the setting",
 }
 
 
@@ -59,7 +59,7 @@ def test_an_invalid_value_does_not_affect_the_other_keys():
 def test_checks_and_web_processes_survive_invalid_values(settings):
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": dict.fromkeys(RULES, 1.5)}
     run_checks(include_deployment_checks=True, tags=["compatibility"])
-    assert create_budget().limit == float("inf")
+    assert create_budget().limit == BodyBudget(DEFAULTS.max_upload_mb).limit
     assert Balancers().visitor_address("192.0.2.1", lambda name: "192.0.2.2") == "192.0.2.1"
 
 

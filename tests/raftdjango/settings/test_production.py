@@ -297,13 +297,12 @@ def test_alerts_without_a_mail_server_are_reported(mail, expected):
 
 
 def test_huey_queue_moves_to_the_data_directory(tmp_path):
-    def huey(defaults="0.7", data_dir=tmp_path, **options):
+    def huey(data_dir=tmp_path, **options):
         settings = project(HUEY={"huey_class": "huey.SqliteHuey", **options})
-        return in_production(settings, defaults=defaults, data_dir=data_dir)["HUEY"]
+        return in_production(settings, data_dir=data_dir)["HUEY"]
 
     assert huey() == {"huey_class": "huey.SqliteHuey", "filename": f"{tmp_path}/huey.db"}
     assert huey(connection={"filename": "/code/q"})["connection"] == {"filename": f"{tmp_path}/q"}
     assert huey(filename="/var/lib/q")["filename"] == "/var/lib/q"
     assert huey(data_dir=tmp_path / "only on the servers")["immediate"]
     assert "filename" not in huey(huey_class="huey.RedisHuey")
-    assert "filename" not in huey(defaults="0.6")

@@ -142,6 +142,7 @@ class TestFlush(TransactionTestCase):
             transaction.set_rollback(True)
         assert Account.objects.exists()
 
+    @pytest.mark.usefixtures("without_keep_lock")
     def test_flush_makes_a_transaction_of_another_thread_conflict(self) -> None:
         with pytest.raises(TransactionConflict), transaction.atomic():
             assert Account.objects.count() == 1

@@ -19,7 +19,6 @@ from django.test.utils import isolate_apps
 from django.urls import path
 
 from raftdjango.backends.sqlite3 import write_lock
-from raftdjango.checks.settings import check_settings
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from raftdjango.transaction import transaction_mode
 from tests.support.backend.block_support import has_lock, kept_open, names
@@ -38,11 +37,6 @@ BUYERS = 6
 
 class SoldOut(Exception):
     pass
-
-
-@pytest.fixture(autouse=True)
-def _keep_lock(settings):
-    settings.RAFTDJANGO = {"KEEP_LOCK": True}
 
 
 @pytest.fixture
@@ -99,12 +93,12 @@ def test_keep_lock_saves_an_order_for_each_charge(shop, settings):
         shop.Order.objects.create(user=user, product=product)
         shop.Product.objects.update(stock=F("stock") - 1)
 
-    settings.RAFTDJANGO = {}
+    settings.RAFTDJANGO = {"KEEP_LOCK": False}
     errors = errors_of_buyers(lambda user: buy(user, lambda: all_are_paying.wait(30)))
     assert [type(error) for error in errors] == [TransactionConflict] * (BUYERS - 1)
     assert 'set RAFTDJANGO["KEEP_LOCK"] to True' in str(errors[0])
 
-    settings.RAFTDJANGO = {"KEEP_LOCK": True}
+    settings.RAFTDJANGO = {}
     assert errors_of_buyers(lambda user: buy(user, wait_beyond_the_limit_for_readers)) == []
     assert shop.Order.objects.count() == 100 - shop.Product.objects.get().stock == 1 + BUYERS
 
@@ -173,7 +167,7 @@ def test_keep_lock_applies_to_queries_that_do_not_wait_for_rows(shop, option):
 
 
 def test_first_query_waits_for_a_restart_as_long_as_a_write(settings):
-    settings.RAFTDJANGO = {"KEEP_LOCK": True, "COMMIT_TIMEOUT_S": 17}
+    settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 17}
     hold_phase()
     client = connection.replication.transaction.executor.proposer.client
     # A reader that has given up on the raftnode says nothing about a longer wait.
@@ -190,15 +184,6 @@ def test_first_query_waits_for_a_restart_as_long_as_a_write(settings):
 def test_explicit_mode_overrides_keep_lock():
     with transaction_mode("DEFERRED"):
         assert hold_phase() == "none"
-
-
-def test_lock_yield_ms_overrides_keep_lock_and_is_reported(settings):
-    settings.RAFTDJANGO = {"KEEP_LOCK": True, "LOCK_YIELD_MS": 200}
-    assert hold_phase() == "soft"
-    assert [message.id for message in check_settings()] == ["raftdjango.E009"]
-    settings.RAFTDJANGO = {"KEEP_LOCK": True}
-    assert hold_phase() == "firm"
-    assert check_settings() == []
 
 
 def test_first_query_fails_instead_of_running_without_the_lock(monkeypatch):

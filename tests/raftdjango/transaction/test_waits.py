@@ -53,7 +53,6 @@ urlpatterns = [path("", view)]
 @pytest.fixture(autouse=True)
 def _site(settings, transactional_db):
     """Keep the watchdog from making any transaction yield."""
-    settings.RAFTDJANGO = {"KEEP_LOCK": True}
     settings.ROOT_URLCONF = __name__
     with mock.patch.dict(connection.settings_dict["OPTIONS"], timeout=600):
         connection.close()
@@ -172,8 +171,8 @@ def test_a_conflict_precedes_the_protected_code_and_frees_the_lock(new_lock):
 
 
 @each_lock
-def test_a_reader_without_keep_lock_stays_on_its_snapshot(new_lock, settings):
-    settings.RAFTDJANGO = {}
+@pytest.mark.usefixtures("without_keep_lock")
+def test_a_reader_without_keep_lock_stays_on_its_snapshot(new_lock):
     with held_elsewhere(new_lock, deposit), transaction.atomic():
         assert balance() == 0
         with new_lock():

@@ -7,12 +7,11 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connection, connections
-from django.test import override_settings
 
 from raftdjango.entries import WriteSet, decode_command
 from raftdjango.testing.cluster import InProcessCluster
+from tests.support.backend.yielding import slow_to_yield
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -50,11 +49,7 @@ def elsewhere(function: Callable[[], Any]) -> Any:
 
 
 def together(function: Callable[[int], Any], count: int) -> list[Any]:
-    """Run `function(0)` to `function(count - 1)` concurrently, and return their results.
-
-    `LOCK_YIELD_MS` is raised so that a thread does not yield the write lock merely because the
-    machine is busy.
-    """
+    """Run `function(0)` to `function(count - 1)` concurrently, and return their results."""
     results: list[Any] = [None] * count
     errors: list[BaseException] = []
     barrier = threading.Barrier(count)
@@ -69,7 +64,7 @@ def together(function: Callable[[int], Any], count: int) -> list[Any]:
             connections.close_all()
 
     threads = [threading.Thread(target=run, args=(number,)) for number in range(count)]
-    with override_settings(RAFTDJANGO={"LOCK_YIELD_MS": 60_000} | settings.RAFTDJANGO):
+    with slow_to_yield():
         for thread in threads:
             thread.start()
         for thread in threads:

@@ -13,12 +13,11 @@ from django.db import connections, transaction
 from django.db.models import F
 
 from raftdjango.backends.sqlite3 import modes
-from raftdjango.conf import Settings
 from tests.support.project.models import Account, Item, Tag
 
 SLOW_S = 0.3
-yields_as_by_default = modes.override(modes.Mode(idle_s=Settings.lock_yield_ms / 1000), None)
-"""Makes a slow transaction yield the write lock after the default delay, whatever the settings."""
+yields_soon = modes.override(modes.Mode(idle_s=modes.YIELD_TIMEOUT_S), None)
+"""Makes a slow transaction yield the write lock, even after it has written."""
 
 
 def hot_name(rng: random.Random, rows: int) -> str:
@@ -45,7 +44,7 @@ def update_in_block(name: str) -> None:
         Account.objects.filter(name=name).update(balance=F("balance") + 1)
 
 
-@yields_as_by_default
+@yields_soon
 def slow_block(name: str) -> None:
     with transaction.atomic():
         account = Account.objects.select_for_update().get(name=name)
@@ -54,7 +53,7 @@ def slow_block(name: str) -> None:
         account.save()
 
 
-@yields_as_by_default
+@yields_soon
 def slow_after_write(name: str) -> None:
     with transaction.atomic():
         Account.objects.filter(name=name).update(balance=F("balance") + 1)

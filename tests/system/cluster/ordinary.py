@@ -191,7 +191,7 @@ def import_rows(case: str, rows: int) -> None:
 def update_regardless(case: str, n: int) -> list[str]:
     """Run a transaction on a new connection, continue after every error, and return the errors.
 
-    The transaction pauses twice for about `LOCK_YIELD_MS`, so it loses the write lock just as it
+    The transaction pauses twice for about `YIELD_TIMEOUT_S`, so it loses the write lock just as it
     resumes.
     """
     errors = []

@@ -15,8 +15,6 @@ from tests.support.waiting import wait_until
 ROUNDS = 10
 NEVER_S = 600
 """A timeout that never expires during a test, so it cannot be the reason that a wait ends."""
-SLOW_TO_YIELD = {"LOCK_YIELD_MS": 60_000}
-"""Settings that keep a transaction from yielding the write lock just because the CPU is busy."""
 
 # Each tuple assigns the processes of a test case to machines, by machine number.
 ONE = (0, 0)

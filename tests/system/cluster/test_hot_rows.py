@@ -6,11 +6,10 @@ from pathlib import Path
 
 from tests.support.harness import STEADY
 from tests.system.cluster.hot_rows import run
-from tests.system.cluster.sites import SLOW_TO_YIELD
 
 
 def test_hot_rows_cause_no_errors_and_lose_no_increments(tmp_path: Path) -> None:
-    report = run(tmp_path, seconds=8, clients=18, seed=7, **STEADY, **SLOW_TO_YIELD)
+    report = run(tmp_path, seconds=8, clients=18, seed=7, **STEADY)
     assert not report.failures, f"{dict(report.failures)}\n{report}"
     assert not report.uncertain, f"{dict(report.uncertain)}\n{report}"
     assert not report.miscounted, f"{report.miscounted}\n{report}"

@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-SETTINGS = STEADY | {"KEEP_LOCK": True}
+SETTINGS = STEADY
 JOB_S = 12
 OUTAGE_S = 5
 LOST = "has lost its row locks"

@@ -8,7 +8,6 @@ import pytest
 
 from tests.support.harness import STEADY, Cluster, Worker
 from tests.support.waiting import wait_until
-from tests.system.cluster.sites import SLOW_TO_YIELD
 
 SINGLE = "given"
 BLOCK = "given_in_blocks"
@@ -17,9 +16,7 @@ BLOCK = "given_in_blocks"
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes that all tests in this module share."""
-    with Cluster(
-        tmp_path_factory.mktemp("order"), COMMIT_TIMEOUT_S=30, **STEADY, **SLOW_TO_YIELD
-    ) as cluster:
+    with Cluster(tmp_path_factory.mktemp("order"), COMMIT_TIMEOUT_S=30, **STEADY) as cluster:
         cluster.start_and_migrate()
         yield cluster
         cluster.assert_equal()

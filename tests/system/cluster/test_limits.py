@@ -25,7 +25,7 @@ def test_largest_entry_causes_no_failed_write_or_election(
     cluster = bare_cluster
     # Later writes and the node's applier have to wait for the large entry. Use long timeouts,
     # because this test does not measure that delay.
-    cluster.settings.update(COMMIT_TIMEOUT_S=60, LOCK_YIELD_MS=30_000)
+    cluster.settings.update(COMMIT_TIMEOUT_S=60)
     cluster.start()
     leader = cluster.leader()
     follower, other = cluster.followers()

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from tests.support.harness import STEADY
-from tests.system.cluster.sites import ONE, ROUNDS, SLOW_TO_YIELD, THREE, TWO, Site
+from tests.system.cluster.sites import ONE, ROUNDS, THREE, TWO, Site
 
-SETTINGS = STEADY | SLOW_TO_YIELD
+SETTINGS = STEADY
 pytestmark = pytest.mark.usefixtures("traffic")
 
 Race = Callable[..., list[list[Any]]]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.support.harness import STEADY, WorkerError
-from tests.system.cluster.sites import ROUNDS, SLOW_TO_YIELD, Site, machines
+from tests.system.cluster.sites import ROUNDS, Site, machines
 
-SETTINGS = STEADY | SLOW_TO_YIELD
+SETTINGS = STEADY
 
 
 @machines

@@ -23,7 +23,6 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(
         tmp_path_factory.mktemp("several"),
         COMMIT_TIMEOUT_S=30,
-        LOCK_YIELD_MS=1000,
         django_settings="tests.system.cluster.several.settings",
         **STEADY,
     ) as cluster:

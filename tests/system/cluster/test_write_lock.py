@@ -13,7 +13,7 @@ from tests.system.cluster.sites import NEVER_S, Site, machines
 
 SETTINGS = STEADY
 IDLE_S = 0.7
-"""An idle period that is several times `LOCK_YIELD_MS`."""
+"""An idle period that is several times `YIELD_TIMEOUT_S`."""
 SHORT_S = 3
 """A timeout or lease that expires while a long transaction holds the lock."""
 

@@ -29,7 +29,7 @@ ROOT_URLCONF = "urls"
 WSGI_APPLICATION = "wsgi.application"
 configure(globals())
 configure_production(globals(), name="repairs", domain="localhost", https=False, container=True,
-                     data_dir=os.environ["VOLUME"], backups=None, alerts=None, defaults="0.7")
+                     data_dir=os.environ["VOLUME"], backups=None, alerts=None)
 RAFTDJANGO["DEPLOY"] |= {"DRAIN_S": 0, "WORKERS": 1}
 RAFTDJANGO["ELECTION_TIMEOUT_MS"] = 1000
 """,

@@ -9,6 +9,7 @@ from tests.system.hosts import image
 from tests.system.hosts.deployment import BalancedSite, current_release
 from tests.system.hosts.lab import Lab
 
+SYSTEM_CADDY = 'RAFTDJANGO["DEPLOY"]["CADDY"] = "system"'
 LEGACY_RELEASE = "0.5"
 LEGACY_SETTINGS = """
 MEDIA_ROOT = "/srv/mysite/data/media"
@@ -24,6 +25,9 @@ SITES = '[sites.production]\nsettings = "mysite.production"'
 
 class UpgradedSite(BalancedSite):
     """After the installation, the checkout has the earlier settings and the current raftdjango."""
+
+    defaults = 'defaults="0.9", '
+    """The argument that `init` wrote in that release."""
 
     def __init__(self, lab: Lab, release: str = OLDEST_SUPPORTED) -> None:
         super().__init__(lab)
@@ -68,10 +72,16 @@ class UpgradedSite(BalancedSite):
     def _use_earlier_settings(self) -> None:
         project = self.checkout.earlier_sources / "tests/system/hosts/project"
         self.checkout.run(f"cp {project}/mysite/{{settings,production}}.py mysite")
+        if self.release == OLDEST_SUPPORTED:
+            # The machines cannot download the pinned Caddy.
+            self.checkout.append("mysite/production.py", SYSTEM_CADDY)
+            self.checkout.replace("mysite/production.py", "ssh_user=", f"{self.defaults}ssh_user=")
 
 
 class SingleServerSite(UpgradedSite):
     """A site that the oldest supported release has installed on only one machine."""
+
+    defaults = ""  # Such a site has the defaults of 0.6.
 
     def __init__(self, lab: Lab) -> None:
         super().__init__(lab)

@@ -29,7 +29,7 @@ from tests.system.manual.released import (
 pytestmark = pytest.mark.extended
 
 PARTLY_PUBLIC = {
-    *("ChannelLayer", "HeldLock", "Injection", "QueuedTask", "Retry", "Serializable"),
+    *("ChannelLayer", "HeldLock", "Injection", "QueuedTask", "Retry"),
     *("ReplicatedRouter", "ResultBackend", "Scheduler", "ShardRouter"),
 }
 """Classes that have internal members without an underscore. The page lists the public members."""

@@ -26,6 +26,7 @@ from raftdjango.entries import WriteSet, decode_command
 from raftdjango.exceptions import NotReplicable
 from raftdjango.models import Outcome
 from raftdjango.wire.commit_token import CommitToken
+from tests.support.backend.yielding import slow_to_yield
 from tests.support.waiting import TIMEOUT_S
 from tests.system.oracle import schema
 from tests.system.oracle.faults import STALL_S, Faults
@@ -38,10 +39,10 @@ from tests.system.oracle.yields import before_each_query, yield_and_pause
 
 HINTED = {f"oracle_{name}": "id" for name in ("author", "book", "booking", "note", "sample")}
 HINTED["oracle_novel"] = "book_ptr_id"
-SETTINGS = {
+SETTINGS: dict[str, dict[str, float]] = {
     # Use long timeouts, so that a transaction gets and keeps the write lock even on a busy machine.
-    "none": {"LOCK_YIELD_MS": 5000, "ELECTION_TIMEOUT_MS": 5000},
-    "yields": {"LOCK_YIELD_MS": 5000, "ELECTION_TIMEOUT_MS": 5000},
+    "none": {"ELECTION_TIMEOUT_MS": 5000},
+    "yields": {"ELECTION_TIMEOUT_MS": 5000},
     "lock": {},
     # An election takes longer than this timeout, so some commits have an uncertain outcome.
     "kill": {"COMMIT_TIMEOUT_S": 1.0},
@@ -83,10 +84,7 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> l
         MISTAKES[round_.mistake]()
     connection.close()
     mode = None if round_.mode in {"mixed", "KEEP_LOCK"} else round_.mode
-    overrides = dict(SETTINGS[round_.faults])
-    if round_.mode == "KEEP_LOCK":
-        overrides.pop("LOCK_YIELD_MS", None)  # This setting would override `KEEP_LOCK`.
-        overrides["KEEP_LOCK"] = True
+    overrides = SETTINGS[round_.faults] | {"KEEP_LOCK": round_.mode == "KEEP_LOCK"}
     timeout_s = TIMEOUTS_S[round_.faults]
     connection.settings_dict["OPTIONS"].update(transaction_mode=mode, timeout=timeout_s)
     file = f"file:{connection.settings_dict['NAME']}?mode=ro"
@@ -94,6 +92,7 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> l
     settings.DEBUG = Random(f"{round_.name}/{name}").random() < 0.3
     with (
         override_settings(RAFTDJANGO=settings.RAFTDJANGO | overrides),
+        slow_to_yield(5) if round_.faults in {"none", "yields"} else nullcontext(),
         _instrumented(round_),
         open(journal, "ab", buffering=0) as lines,  # noqa: PTH123
     ):

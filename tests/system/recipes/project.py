@@ -28,7 +28,7 @@ STEADY_SETTINGS = f"RAFTDJANGO |= {STEADY}\nRAFTDJANGO['COMMIT_TIMEOUT_S'] = 30\
 CONFIGURE = """
 from raftdjango.settings import configure
 
-configure(globals(), cache=True, uploads=True, keep_lock=True)
+configure(globals(), cache=True, uploads=True)
 """
 NEW_FIELD = """\
 from django.db import migrations, models

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 import yaml
 
-from raftdjango.settings.site_defaults import LATEST_DEFAULTS
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.recipes.machines import Machine, Network, Sandbox, Service
 from tests.system.recipes.page import EXAMPLES, Page, example
@@ -94,11 +93,6 @@ def test_manifests_have_the_settings_that_kubernetes_requires() -> None:
 def test_the_guide_links_to_every_example_file(directory: str) -> None:
     linked = re.findall(rf"\(\.\./examples/deployment/{directory}/([^)]+)\)", GUIDE.text)
     assert set(linked) == {path.name for path in (EXAMPLES / directory).iterdir()}
-
-
-@pytest.mark.parametrize("directory", ["servers", "separate-containers", "kubernetes"])
-def test_example_settings_select_the_latest_defaults(directory: str) -> None:
-    assert f'defaults="{LATEST_DEFAULTS}"' in example(f"{directory}/production.py")
 
 
 @pytest.mark.parametrize("name", ["separate-containers/mysite.env", "kubernetes/mysite.yaml"])

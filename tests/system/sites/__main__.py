@@ -45,8 +45,6 @@ BRIEF = [
     Round(Pages, False, ""),
     Round(Trees, False, ""),
 ]
-BRIEF_SETTINGS = {"LOCK_YIELD_MS": 5000}
-"""On a busy machine any holder of the write lock can seem idle for the default 200 ms."""
 ROW = "{:12} {:16} {:10} {:9} {:>22} {:>22} {:>8}"
 
 
@@ -57,7 +55,7 @@ def main() -> int:
     parser.add_argument("--site", choices=[*SITES, "pretix"], help="only this application")
     parser.add_argument("--visits", type=int, default=3, help="of each user in each round")
     arguments = parser.parse_args()
-    rounds, settings = (BRIEF, BRIEF_SETTINGS) if arguments.form == "brief" else (ALL, {})
+    rounds = BRIEF if arguments.form == "brief" else ALL
     if arguments.site:
         rounds = [round_ for round_ in rounds if round_.site is SITES.get(arguments.site)]
     if arguments.form == "brief" and arguments.site == "pretix":
@@ -70,7 +68,7 @@ def main() -> int:
     try:
         results = []
         if rounds:
-            results.append(run(rounds, arguments.visits, directory, settings))
+            results.append(run(rounds, arguments.visits, directory))
         if with_pretix:
             results.append(sale.run(directory / "pretix"))
         right = all(results)
@@ -82,7 +80,7 @@ def main() -> int:
     return 0 if right else 1
 
 
-def run(rounds: list[Round], visits: int, directory: Path, settings: dict[str, int]) -> bool:
+def run(rounds: list[Round], visits: int, directory: Path) -> bool:
     """Print a line for each round, and return whether all rounds passed."""
     # Forked raftnodes inherit `sys.path`, whereas the web servers need `PYTHONPATH`.
     sys.path.append(packages := str(installed()))
@@ -91,7 +89,7 @@ def run(rounds: list[Round], visits: int, directory: Path, settings: dict[str, i
     references = {}
     with (
         closing(OneFile(directory / "stock")) as file,
-        closing(ThreeNodes(directory / "cluster", **settings)) as nodes,
+        closing(ThreeNodes(directory / "cluster")) as nodes,
     ):
         sizes = map(str, (len(rounds), USERS, USERS * visits))
         prepare = [sys.executable, "-m", "tests.system.sites.project.prepare", *sizes]

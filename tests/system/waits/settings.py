@@ -18,5 +18,5 @@ INSTALLED_APPS = [
 MIGRATION_MODULES |= {"django_celery_beat": None, "django_celery_results": None}
 ROOT_URLCONF = "tests.system.waits.views"
 SCRIPTS = "tests.system.waits.scripts"
-configure(globals(), cache=True, uploads=True, celery=True, channels=True, keep_lock=True)
+configure(globals(), cache=True, uploads=True, celery=True, channels=True)
 globals().update(json.loads(os.environ["CELERY_SETTINGS"]))

@@ -47,7 +47,7 @@ def main(arguments: list[str]) -> int:
         "--previous-release", choices=releases.SUPPORTED, help="run it on two nodes"
     )
     parser.add_argument(
-        "--keep-lock", nargs="+", default=(), metavar="NODE", help="set KEEP_LOCK on these nodes"
+        "--keep-lock", nargs="+", default=(), metavar="NODE", help="the only nodes with KEEP_LOCK"
     )
     parser.add_argument("--seed", type=int)
     parser.add_argument("--judge", type=Path, help="only recheck an earlier run's directory")

@@ -64,8 +64,8 @@ def final(names: Sequence[str]) -> dict[str, Any]:
     return {name: WORKLOADS[name].final() for name in names}
 
 
-def keep_lock() -> None:
-    override_settings(RAFTDJANGO=settings.RAFTDJANGO | {"KEEP_LOCK": True}).enable()
+def set_keep_lock(value: bool) -> None:
+    override_settings(RAFTDJANGO=settings.RAFTDJANGO | {"KEEP_LOCK": value}).enable()
 
 
 def serve(port: int) -> None:

@@ -184,8 +184,7 @@ class WorkloadCluster(Cluster):
 
     def _process(self, name: str) -> Worker:
         process = self.worker(name)
-        if name in self._keep_lock:
-            process.call("keep_lock")
+        process.call("set_keep_lock", name in self._keep_lock)
         process.call("serve", self._sites[name])
         return process
 

@@ -15,6 +15,5 @@ configure_production(
     mail="smtp://mail.example.com:587",
     # To use a bucket, pass "s3://BUCKET", and delete the line that sets ARCHIVE and BACKUPS.
     backups=None,
-    defaults="0.9",
 )
 RAFTDJANGO |= {"ARCHIVE": "/archive", "BACKUPS": "/backup"}

@@ -14,6 +14,9 @@ from typing import Any, TypedDict
 REPLICATED_ENGINE = "raftdjango.backends.sqlite3"
 REPLICATED_PREFIX = "replicated:"
 DATA_DIR = "RAFTDJANGO['DATA_DIR']"
+HUEY = "HUEY"
+HUEY_DEFAULT_PATH = "huey.db"
+HUEY_PATH_KEYS = {"SqliteHuey": "filename", "CySqliteHuey": "filename", "FileHuey": "path"}
 
 
 class Layout(TypedDict):
@@ -52,7 +55,20 @@ def describe() -> Layout:
         "log_files": _log_files(settings),
     }
     _add_raft_locations(layout, raft_settings)
+    if queue := find_huey_path(getattr(settings, HUEY, None)):
+        options, key = queue
+        layout["others"][HUEY] = _absolute(options.get(key, HUEY_DEFAULT_PATH))
     return layout
+
+
+def find_huey_path(huey: object) -> tuple[dict[str, Any], str] | None:
+    """Return the dictionary and the key for the path of huey's queue, if that queue is local."""
+    if not isinstance(huey, dict):
+        return None
+    key = HUEY_PATH_KEYS.get(str(huey.get("huey_class")).rpartition(".")[2])
+    if key is None:
+        return None
+    return huey["connection"] if key in huey.get("connection", ()) else huey, key
 
 
 def _absolute(path: str | Path | None) -> str:

@@ -104,6 +104,7 @@ class TestFetched(OwnFactories, TransactionTestCase):
             assert cursor.fetchmany(2)[0]["name"] == "ada"
             assert cursor.fetchone() is None
 
+    @pytest.mark.usefixtures("without_keep_lock")
     def test_factories_cause_no_false_conflict_in_a_replay(self) -> None:
         """The transaction continues, because the rows that it read are unchanged."""
         connection.connection.row_factory = sqlite3.Row

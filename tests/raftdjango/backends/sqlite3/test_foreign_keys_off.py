@@ -137,6 +137,7 @@ class TestDeferred(TransactionTestCase):
         raw("INSERT INTO child VALUES (1, 1)")
         raw("INSERT INTO parent VALUES (1)")
 
+    @pytest.mark.usefixtures("without_keep_lock")
     def test_deferral_survives_a_concurrent_write(self) -> None:
         Account.objects.create(name="ada")  # Give the connection a journal.
         with transaction.atomic():

@@ -20,7 +20,6 @@ from raftdjango.exceptions import (
     TransactionTooLarge,
 )
 from raftdjango.testing.cluster import InProcessClient
-from raftdjango.transaction import serializable
 from tests.support.backend.blind_support import committed
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account, Booking, Tag
@@ -193,7 +192,7 @@ def test_few_rows_locks_updates_reads_and_old_formats_are_not_chunked(monkeypatc
     with transaction.atomic():
         Account.objects.filter(pk=Account.objects.first().pk).update(balance=F("balance") + 1)
         create(prefix="updated")
-    with serializable():
+    with transaction.atomic():
         create(prefix=f"after {Account.objects.count()}")
     monkeypatch.setattr(InProcessClient, "format_version", lambda self: 5)
     create(prefix="earlier")

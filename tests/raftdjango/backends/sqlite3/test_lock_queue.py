@@ -17,17 +17,19 @@ from raftdjango.wire.application_pb2 import LockState
 from raftdjango.write_lock.drain import Drain
 from tests.support.backend.block_support import beside, create, keeper, kept_open, names
 from tests.support.backend.models import Account
+from tests.support.backend.yielding import slow_to_yield
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True, databases="__all__")
 
 
 @pytest.fixture(autouse=True)
-def patient_holders(settings, monkeypatch):
-    settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
+def patient_holders(monkeypatch):
     monkeypatch.setattr(lock_queue, "LONG_SLEEP_S", 900)
     monkeypatch.setattr(write_lock, "_unreachable_aliases", set())
     monkeypatch.setattr(write_lock, "_absent_aliases", set())
+    with slow_to_yield():
+        yield
 
 
 def write(name):

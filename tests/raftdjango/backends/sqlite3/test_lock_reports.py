@@ -32,6 +32,7 @@ from tests.support.backend.block_support import (
 )
 from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Tag
+from tests.support.backend.yielding import slow_to_yield
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
@@ -204,8 +205,8 @@ def test_conflict_is_reported_with_its_transaction_mode(notes, mode, events):
 
 
 @with_database
-def test_waiter_that_times_out_reports_gave_up(notes, monkeypatch, settings):
-    settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
+@slow_to_yield()
+def test_waiter_that_times_out_reports_gave_up(notes, monkeypatch):
     monkeypatch.setattr(write_lock, "ACQUIRE_TIMEOUT_S", 0)
     monkeypatch.setattr(connection.replication.transaction.lock, "timeout_s", 0.1)
     with kept_open(names), transaction_mode("DEFERRED"), pytest.raises(ClusterUnavailable):

@@ -53,8 +53,7 @@ class SlowQuery:
 
 
 @pytest.fixture
-def query(settings):
-    settings.RAFTDJANGO = {"KEEP_LOCK": True}
+def query():
     create("ada")
     lock = connection.replication.transaction.lock
     limits_for = lock._limits_for
@@ -125,7 +124,6 @@ def retry_as_view(function) -> None:
 RETRIES = {
     "atomic_retry": lambda function: atomic_retry(function)(),
     "few attempts": lambda function: atomic_retry(attempts=2)(function)(),
-    "serializable": lambda function: atomic_retry(serializable=True)(function)(),
     "middleware": retry_as_view,
 }
 
@@ -143,6 +141,7 @@ def test_retries_keep_their_mode_if_that_is_requested(query):
 
 
 @pytest.mark.parametrize(("limit_s", "attempt_count"), [(0, 2), (600, 6)], ids=["slow", "quick"])
+@pytest.mark.usefixtures("without_keep_lock")
 def test_slow_statements_need_two_attempts_without_keep_lock(monkeypatch, limit_s, attempt_count):
     monkeypatch.setattr(transaction_state, "READER_HOLD_LIMIT_S", limit_s)
     attempts = []

@@ -102,6 +102,7 @@ def test_an_iterator_raises_its_error_after_the_earlier_rows(group_dir):
 
 
 @pytest.mark.parametrize("offer", ["yield_lock", "select_for_update"])
+@pytest.mark.usefixtures("without_keep_lock")
 def test_a_job_continues_after_its_snapshot_was_released(group_dir, offer):
     with transaction.atomic():
         if offer == "yield_lock":

@@ -29,22 +29,23 @@ from tests.support.backend.block_support import (
 )
 from tests.support.backend.helpers import elsewhere, entries, raw, together
 from tests.support.backend.models import Account, Booking, Tag
+from tests.support.backend.yielding import slow_to_yield
 from tests.support.waiting import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("without_keep_lock")]
 ROUNDS = 6
 
 
 @pytest.fixture(autouse=True)
-def _two_accounts(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def _two_accounts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(leader, "HOLD_BACK_TIMEOUT_S", 0.05)
-    settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}  # The machine may be busy.
     create("ada")
     create("bob")
-    yield
+    with slow_to_yield():
+        yield
     assert (keeper().holder, len(keeper().rows)) == (None, 0), "a lock was left"
 
 

@@ -5,18 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from django.db import connection, connections, transaction
+from django.db import transaction
 from django.db.models import F, Max, Sum
 
 from raftdjango.exceptions import TransactionConflict
-from raftdjango.transaction import atomic_retry, serializable
+from raftdjango.transaction import atomic_retry
 from tests.support.backend.block_support import (
     balance,
     create,
     fails,
     overtaken,
 )
-from tests.support.backend.helpers import entries, far_key, raw
+from tests.support.backend.helpers import far_key, raw
 from tests.support.backend.models import Account, Booking, Tag
 
 if TYPE_CHECKING:
@@ -172,82 +172,5 @@ def test_there_is_no_write_skew():
             Account.objects.filter(name=name).update(balance=0)
 
     with overtaken(lambda: leave("bob")):
-        atomic_retry(serializable=True)(leave)("ada")
+        atomic_retry(leave)("ada")
     assert (balance(), balance("bob")) == (1, 0)
-
-
-def test_a_serializable_block_is_rolled_back_as_any_block_is():
-    with pytest.raises(ZeroDivisionError), serializable():
-        Tag.objects.create(slug="x")
-        raise ZeroDivisionError
-    assert Tag.objects.count() == 0
-
-
-def test_serializable_must_be_the_outermost_block():
-    with (
-        transaction.atomic(),
-        pytest.raises(
-            transaction.TransactionManagementError, match="atomic block on database 'default'"
-        ),
-    ):
-        with serializable():
-            pass
-    with (
-        serializable(durable=True),
-        transaction.atomic(),
-        pytest.raises(transaction.TransactionManagementError, match="inside an atomic block"),
-    ):
-        with serializable():
-            pass
-    transaction.set_autocommit(False)
-    try:
-        with pytest.raises(transaction.TransactionManagementError, match="autocommit is off"):
-            serializable().__enter__()
-    finally:
-        transaction.set_autocommit(True)
-
-
-def test_serializable_works_as_a_decorator():
-    @serializable
-    def one(slug: str) -> str:
-        Tag.objects.create(slug=slug)
-        return f"{slug} {Account.objects.count()}"
-
-    @serializable(using="default", durable=True)
-    def other(depth: int) -> int:
-        Tag.objects.create(slug=f"{depth}")
-        assert len(connection.atomic_blocks) == 1
-        return depth
-
-    with entries() as made:
-        assert one("x") == "x 2"
-        assert other(1) == 1
-        assert other(2) == 2
-    assert len(made) == 3
-
-
-def test_serializable_rejects_coroutines_and_generators():
-    async def asynchronous() -> None: ...
-
-    def generator() -> Any:
-        yield 1
-
-    for function in (asynchronous, generator):
-        with pytest.raises(TypeError, match="outside the transaction"):
-            serializable(function)
-
-
-@pytest.mark.django_db(transaction=True, databases=["default"])
-def test_serializable_rejects_a_database_that_is_not_replicated(monkeypatch):
-    monkeypatch.delattr(connections["default"], "replication")
-    with pytest.raises(Exception, match="'default' because it is not a replicated database"):
-        serializable().__enter__()
-
-
-@pytest.mark.django_db
-def test_serializable_works_inside_a_testcase():
-    with serializable():
-        with transaction.atomic():
-            ada().update(balance=5)
-        fails(lambda: create("bob"))
-    assert balance() == 5

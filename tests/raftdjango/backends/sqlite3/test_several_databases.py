@@ -209,6 +209,7 @@ def test_owner_of_a_row_keeps_its_write_lock_although_it_is_out_of_order(
 
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("both_read", [False, True], ids=["one reads", "both read"])
+@pytest.mark.usefixtures("without_keep_lock")
 def test_no_writer_yields_because_a_query_waits(long_writer_timeouts, order, both_read):
     """On stock SQLite a read never waits for a writer, so there is no deadlock."""
     both_have_one = threading.Barrier(2)

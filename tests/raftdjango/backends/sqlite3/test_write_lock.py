@@ -40,12 +40,13 @@ from tests.support.backend.block_support import (
 )
 from tests.support.backend.helpers import elsewhere, raw, together
 from tests.support.backend.models import Account, Booking, Tag
+from tests.support.backend.yielding import slow_to_yield
 from tests.support.waiting import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("without_keep_lock")]
 ENDLESS = (
     "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n)"
     " UPDATE backend_account SET balance = (SELECT count(*) FROM n)"
@@ -59,9 +60,10 @@ def ada() -> Iterator[Account]:
 
 
 @pytest.fixture
-def long_timeouts(settings: Any) -> None:
+def long_timeouts() -> Iterator[None]:
     """Prevent lock holders from being treated as idle, however busy the machine is."""
-    settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
+    with slow_to_yield():
+        yield
 
 
 @pytest.fixture
@@ -130,11 +132,9 @@ def test_a_holder_that_has_written_may_be_idle_for_as_long_as_on_sqlite(mode):
         assert limits_after_a_write() == (7, HoldPhase.FIRM, 30)
 
 
-def test_explicit_mode_or_yield_setting_overrides_the_default_limits(settings):
+def test_explicit_mode_overrides_the_default_limits():
     with transaction_mode("DEFERRED"):
         assert limits_after_a_write() == (0.2, HoldPhase.SOFT, math.inf)
-    settings.RAFTDJANGO = {"LOCK_YIELD_MS": 200}
-    assert limits_after_a_write() == (0.2, HoldPhase.SOFT, 30)
 
 
 def add_one() -> None:
@@ -562,7 +562,7 @@ def test_lock_timeout_error_names_the_holder(monkeypatch):
     monkeypatch.setattr(leader, "HOLD_BACK_TIMEOUT_S", 0.05)
     who = r"Nothing was written: The database is locked: process \d+ .* on test has held the write lock for"
     monkeypatch.setattr(write_lock, "ACQUIRE_TIMEOUT_S", 0)
-    with options(timeout=0.1), kept_open(names):
+    with options(timeout=600), kept_open(names), options(timeout=0.1):
         for mode in ("IMMEDIATE", "DEFERRED"):
             with (
                 transaction_mode(mode),

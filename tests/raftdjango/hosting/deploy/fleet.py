@@ -654,7 +654,12 @@ class Fleet:
 
     def __init__(self, directory, monkeypatch, size):
         self.directory = directory
-        self.config = Config(name="shop", nodes={}, acme_url="https://acme.invalid/directory")
+        self.config = Config(
+            name="shop",
+            nodes={},
+            acme_url="https://acme.invalid/directory",
+            caddy="system",  # The default would download Caddy.
+        )
         self.network = Network(self)
         self.proxy_unit = f"[Service]\nExecStart={directory}/caddy run"
         self.hosts = {}

@@ -4,6 +4,7 @@ import itertools
 import random
 from contextlib import nullcontext, suppress
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import probes, services
 from raftdjango.hosting.deploy.rollout import Rollout
 from raftdjango.ops.errors import OperationAborted, UsageError
+from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.deploy.fleet import (
     CELERY,
     MEDIA,
@@ -399,6 +401,24 @@ def test_other_data_is_left_behind_only_on_request(fleet, kind, key, old, new):
     fleet.assert_runs(2)
     fleet.deploy(3, left_behind=[old])
     fleet.assert_runs(3)
+
+
+@pytest.mark.parametrize("old", ["/srv/shop/huey.db", "/data/huey.db"])
+def test_queue_of_huey_is_compared_although_the_previous_release_did_not_record_it(fleet, old):
+    layout = fleet.project["layout"]
+    fleet.layout = {"others": layout["others"] | {"HUEY": "/data/huey.db"}}
+    for host in fleet.hosts.values():
+        host.read_layout = lambda *args: layout | {"others": layout["others"] | {"HUEY": old}}
+    left_behind = []
+    if old != "/data/huey.db":
+        with pytest.raises(OperationAborted, match="queue would move") as error:
+            fleet.deploy(2)
+        fleet.assert_runs(1)
+        left_behind = str(error.value).split()[-1:]
+        with mock.patch("raftdjango.cli.context.read_config", lambda: fleet.config):
+            assert raftdjango("stop", "--yes").status == 0
+    fleet.deploy(2, left_behind=left_behind)
+    fleet.assert_runs(2)
 
 
 def test_installed_settings_that_cannot_be_loaded_do_not_prevent_a_repair(fleet, monkeypatch):

@@ -140,16 +140,10 @@ def stylesheet(fleet, monkeypatch):
 
 
 @pytest.mark.usefixtures("stylesheet")
-def test_strict_site_stops_unless_the_file_is_built(fleet):
+def test_deploy_stops_unless_the_file_is_built(fleet):
     for build in ([], ["make"], ["make"]):
-        fleet.configure(strict_files=True, build=build)
+        fleet.configure(build=build)
         with pytest.raises(OperationAborted, match=r"3\.css"):
             fleet.deploy(2)
     fleet.assert_runs(1)
     fleet.deploy(3)
-
-
-@pytest.mark.usefixtures("stylesheet")
-def test_existing_site_gets_a_warning(fleet):
-    fleet.deploy(2)
-    assert "3.css" in "".join(fleet.dialog.messages)

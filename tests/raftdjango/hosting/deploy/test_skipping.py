@@ -20,7 +20,6 @@ def test_a_machine_pauses_before_new_code_serves_and_until_a_switch_succeeds(fle
         if fleet.hosts["n1"].versions().get(WEB) == 2:
             assert fleet.hosts["n3"].web_status() == "outdated"
 
-    fleet.configure(pause_skipped=True)
     with mock.patch.object(fleet, "on_step", check):
         fleet.deploy(2, skipped_nodes=["n3"])
     # If this deploy paused n1 and n2 in advance, no machine would be left.
@@ -32,19 +31,12 @@ def test_a_machine_pauses_before_new_code_serves_and_until_a_switch_succeeds(fle
 
 
 def test_a_rollback_to_its_release_ends_the_pause(fleet):
-    fleet.configure(pause_skipped=True)
     fleet.deploy(2, skipped_nodes=["n3"])
     fleet.deploy(2, release="previous", skipped_nodes=["n3"])
     fleet.assert_deployed(1)
 
 
-def test_an_existing_site_keeps_its_skipped_machine_in_service(fleet):
-    fleet.deploy(2, skipped_nodes=["n3"])
-    assert statuses(fleet) == ["ok", "ok", "ok"]
-
-
 def test_a_release_that_cannot_record_the_pause_causes_a_warning(fleet):
-    fleet.configure(pause_skipped=True)
     with mock.patch.object(fleet.schema, "_skip", side_effect=StepFailed("invalid choice")):
         fleet.deploy(2, skipped_nodes=["n3"])
     assert any("may keep running on n3" in message for message in fleet.dialog.messages)

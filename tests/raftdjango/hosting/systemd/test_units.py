@@ -85,16 +85,13 @@ def test_options_default_to_the_deploy_setting(write: Write, out: Path, settings
     assert "/run/other-web 0" in unit
 
 
-@pytest.mark.parametrize("pause", [False, True])
-def test_only_workers_pause_and_only_on_request(
-    write: Write, out: Path, settings: Any, pause: bool
-) -> None:
-    deploy = {"PAUSE_SKIPPED": pause, "PROCESSES": {"queue": "sleep 9"}}
+def test_only_workers_pause(write: Write, out: Path, settings: Any) -> None:
+    deploy = {"PROCESSES": {"queue": "sleep 9"}}
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": deploy}
     write()
     line = "\nEnvironment=RAFTDJANGO_PAUSE_SIGNAL=SIGTERM\n"
     units = [path.name for path in out.iterdir() if line in path.read_text()]
-    assert units == (["mysite-process-queue.service"] if pause else [])
+    assert units == ["mysite-process-queue.service"]
 
 
 def test_raftnode_may_write_the_files_of_a_mailer(write: Write, out: Path, settings: Any) -> None:
@@ -141,10 +138,11 @@ def test_systemd_accepts_all_units(
     write("--celery", celery_app(tmp_path, "with_our_scheduler", ours, monkeypatch))
     commands = re.findall(r"ExecStart:\s+Command Line: \S+ (.*)", as_systemd_reads(out))
     assert sorted(commands) == [
-        "-m celery -A with_our_scheduler beat --loglevel INFO",
-        "-m celery -A with_our_scheduler worker --loglevel INFO",
-        "-m gunicorn mysite.wsgi:application --preload --workers 4 --bind 0.0.0.0:8000 "
+        "-m raftdjango.celery.service -A with_our_scheduler beat --loglevel INFO",
+        "-m raftdjango.celery.service -A with_our_scheduler worker --loglevel INFO",
+        "-m raftdjango.web.wsgi_server mysite.wsgi:application --preload --bind 0.0.0.0:8000 "
         "--timeout 60 --graceful-timeout 60",
+        "manage.py raftctl alerts --skip-checks --no-email",
         "manage.py raftnode",
     ]
 
@@ -274,7 +272,8 @@ def test_web_and_beat_units_are_skipped_for_unknown_setups(
     printed = write("--celery", app)
     assert "No unit was generated for a web server" in printed
     assert "every machine would send each periodic task" in printed
-    assert {path.stem for path in out.glob("*.service")} == {"mysite-raftnode", "mysite-celery"}
+    services = {path.stem for path in out.glob("*.service")}
+    assert services == {"mysite-raftnode", "mysite-celery", "mysite-alerts"}
 
 
 @pytest.mark.parametrize("is_link", [False, True])
@@ -369,14 +368,7 @@ def test_backup_and_alert_units(write: Write, out: Path, settings: Any) -> None:
     assert "raftnode.service" not in alerts
 
 
-def test_health_checks_run_without_admins(write: Write, out: Path, settings: Any) -> None:
-    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"SITE_CHECKS": True}}
-    write()
-    assert directives(out, "alerts")["ExecStart"].endswith("--no-email")
-
-
-def test_heartbeat_runs_without_admins(write: Write, out: Path, monkeypatch: Any) -> None:
-    monkeypatch.setenv("RAFTDJANGO_HEARTBEAT_URL", "https://heartbeat.test/secret")
+def test_health_checks_run_without_admins(write: Write, out: Path) -> None:
     write()
     assert directives(out, "alerts")["ExecStart"].endswith("--no-email")
 

@@ -39,7 +39,6 @@ def context(tmp_path):
         database=tmp_path / "db",
         corruption="",
         applied_index=0,
-        settings=SimpleNamespace(lock_yield_ms=0),
     )
     make(context.database, "old")
     make(received_snapshot_path(context), "new")

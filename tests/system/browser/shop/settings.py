@@ -20,6 +20,6 @@ MIDDLEWARE = [
 ]
 ROOT_URLCONF = f"{__package__}.views"
 
-configure(globals(), keep_lock=True)
+configure(globals())
 
 lazy_applier.install(Path(DATABASES["default"]["NAME"]).parent)

@@ -6,7 +6,6 @@ from contextlib import nullcontext, redirect_stdout
 from unittest import mock
 
 from asgiref.sync import async_to_sync
-from django.conf import settings
 from django.core.management import call_command
 from django.db import connections, transaction
 from django.http import HttpResponse
@@ -95,8 +94,7 @@ def add_price_while_being_retired():
 
 
 def run_job():
-    with mock.patch.dict(settings.RAFTDJANGO, DEPLOY={"PAUSE_SKIPPED": True}):
-        call_command("raftonce", "--name=job", "--every=1d", "true", stdout=io.StringIO())
+    call_command("raftonce", "--name=job", "--every=1d", "true", stdout=io.StringIO())
     return list(JobRun.objects.values_list("machine", flat=True))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from raftdjango import __version__
 from raftdjango.middleware.maintenance_page import MAINTENANCE_PAGE
-from raftdjango.settings.site_defaults import LATEST_DEFAULTS
 from tests.system.hosts.deployment import (
     PROXY,
     SERVICES,
@@ -12,7 +11,7 @@ from tests.system.hosts.deployment import (
     proxies_are_undisturbed,
     runs_current_caddy,
 )
-from tests.system.hosts.earlier_sites import UpgradedSite
+from tests.system.hosts.earlier_sites import SYSTEM_CADDY, UpgradedSite
 from tests.system.hosts.host import Host
 from tests.system.hosts.procedures import advised
 
@@ -74,13 +73,12 @@ def test_site_is_upgraded_with_its_earlier_settings(site: UpgradedSite) -> None:
     site.assert_databases_are_identical()
 
 
-def test_site_opts_in_to_the_new_defaults_and_is_rolled_back(site: UpgradedSite) -> None:
+def test_site_gets_a_current_caddy_and_is_rolled_back(site: UpgradedSite) -> None:
     upgrade(site)
     site.use_current_settings()
     checkout = site.checkout
     settings = checkout.settings_file
-    checkout.replace(settings, "ssh_user=", f'defaults="{LATEST_DEFAULTS}", ssh_user=')
-    checkout.replace(settings, 'RAFTDJANGO["DEPLOY"]["WORKERS"] = 2', site.lab.caddy_setting)
+    checkout.replace(settings, SYSTEM_CADDY, site.lab.caddy_setting)
     site.commit_new_version()
 
     assert "cannot be steered" not in site.deploy()

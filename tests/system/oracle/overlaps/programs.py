@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from random import Random
+from unittest import mock
 
 from django.conf import settings
 from django.db import Error, connections, transaction
 from django.test import override_settings
 
+from raftdjango.backends.sqlite3 import modes
 from raftdjango.consistency import last_write, linearizable
 from raftdjango.transaction import yield_lock
 from tests.system.oracle.liveness import run_in_threads
@@ -46,10 +48,11 @@ def receipts():
         }
 
 
-def work(name, mode, with_row_locks, with_yields, extra_settings, threads, until):
+def work(name, mode, with_row_locks, with_yields, extra_settings, threads, until, yields_early):
     """Run programs until the monotonic clock reaches `until`.
 
-    Return the programs' steps, and the signs of deadlock or starvation.
+    Return the programs' steps, and the signs of deadlock or starvation. `yields_early` plants a
+    bug, with which a transaction that has written yields as soon as a reader does.
     """
     for alias in ALIASES:
         connections[alias].close()
@@ -60,7 +63,10 @@ def work(name, mode, with_row_locks, with_yields, extra_settings, threads, until
     def run_program(seed):
         programs.append(Program(seed, with_yields, is_crowded=threads > 1).run(with_row_locks))
 
-    with override_settings(RAFTDJANGO=settings.RAFTDJANGO | extra_settings):
+    with (
+        override_settings(RAFTDJANGO=settings.RAFTDJANGO | extra_settings),
+        mock.patch.object(modes, "_DEFAULT_MODES", set()) if yields_early else nullcontext(),
+    ):
         findings = run_in_threads(run_program, name, threads, until)
     return programs, findings
 

@@ -36,10 +36,10 @@ def play(tmp_path_factory):
         workers = [cluster.worker(name) for name in [*cluster.names] * 2]
         workers[0].call("create")
 
-        def play(mode, *, with_yields=False, threads=1, **extra):
+        def play(mode, *, with_yields=False, threads=1, yields_early=False):
             stock_mode = mode
+            extra = {"KEEP_LOCK": mode == "KEEP_LOCK"}
             if mode == "KEEP_LOCK":
-                extra["KEEP_LOCK"] = True
                 mode = None
                 stock_mode = "IMMEDIATE"
             seed = random.randrange(1_000_000)
@@ -56,6 +56,7 @@ def play(tmp_path_factory):
                     extra,
                     threads,
                     until,
+                    yields_early,
                 )
             programs = []
             findings = []
@@ -107,7 +108,7 @@ def test_many_threads_neither_deadlock_nor_starve(play, with_yields):
 
 @pytest.mark.slow
 def test_oracle_detects_a_writer_that_yields_the_lock_too_early(play):
-    rounds = (play(None, LOCK_YIELD_MS=200) for _ in range(ROUNDS_MAX))
+    rounds = (play(None, yields_early=True) for _ in range(ROUNDS_MAX))
     assert any(
         "lets this program through" in violation for wrong, _ in rounds for violation in wrong
     )

@@ -9,9 +9,12 @@ from uuid import UUID
 from django.db import IntegrityError, connection, models, transaction
 from django.db.models import F
 
+import raftdjango.transaction
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
-from raftdjango.transaction import serializable
 from tests.system.releases.shop.models import Account, Coupon, Order, Reading
+
+# The first releases checked a transaction's reads only in `serializable()`.
+serializable = getattr(raftdjango.transaction, "serializable", transaction.atomic)
 
 CENTURY_S = 100 * 365 * 86400
 

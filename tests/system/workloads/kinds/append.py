@@ -10,7 +10,7 @@ from django.db import transaction
 from django.db.models import F, Max, QuerySet, Value
 from django.db.models.functions import Concat
 
-from raftdjango.transaction import atomic_retry, serializable, transaction_mode
+from raftdjango.transaction import atomic_retry, transaction_mode
 from tests.system.workloads.anomalies import find_anomalies
 from tests.system.workloads.dependencies import Append, Read, Step, Transaction
 from tests.system.workloads.history import Operation
@@ -51,7 +51,7 @@ class Appends(Workload):
         single = ["read"] if keys[0] % 2 else ["read", "append"]
         if len(steps) == 1 and kinds[0] in single and rng.random() < 0.5:
             return "statement", steps
-        return rng.choices(["block", "serializable", "retried", "in turn"], [6, 1, 2, 1])[0], steps
+        return rng.choices(["block", "retried", "in turn"], [7, 2, 1])[0], steps
 
     def perform(self, client: Client, action: str, argument: Any) -> Any:
         if action == "statement":
@@ -60,7 +60,7 @@ class Appends(Workload):
             if action in {"retried", "in turn"}:
                 retry = atomic_retry(attempts=9, exclusive_after=0 if action == "in turn" else 3)
                 return retry(self._steps)(client, argument)
-            with serializable() if action == "serializable" else transaction.atomic():
+            with transaction.atomic():
                 return self._steps(client, argument)
 
     def _steps(self, client: Client, steps: list[Any]) -> list[Any]:

@@ -4,7 +4,6 @@ import os
 from pathlib import Path
 
 from raftdjango.settings import configure, configure_production
-from raftdjango.settings.site_defaults import LATEST_DEFAULTS
 from shop.settings import *  # noqa: F403
 
 HAS_CELERY = bool(os.environ["SHOP_CELERY"])
@@ -19,7 +18,7 @@ else:
 if _alert_after_s := os.environ.get("SHOP_ALERT_AFTER_S"):
     RAFTDJANGO["ALERT_AFTER_S"] = float(_alert_after_s)
 
-configure(globals(), cache=True, uploads=True, celery=HAS_CELERY, keep_lock=True)
+configure(globals(), cache=True, uploads=True, celery=HAS_CELERY)
 configure_production(
     globals(),
     name="shop",
@@ -28,7 +27,6 @@ configure_production(
     alerts="ops@localhost",
     data_dir=Path(os.environ["SHOP_VOLUME"]),
     container=True,
-    defaults=LATEST_DEFAULTS,
 )
 EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
 EMAIL_FILE_PATH = os.environ["SHOP_MAILBOX"]

@@ -23,6 +23,7 @@ from raftdjango.transaction import yield_lock
 from tests.support.backend.block_support import create, names
 from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Tag
+from tests.support.backend.yielding import slow_to_yield
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.extended
@@ -63,14 +64,14 @@ def sampling(monkeypatch, settings):
             line_reported.set()
 
     settings.ROOT_URLCONF = __name__
-    settings.RAFTDJANGO = {"LOCK_YIELD_MS": 600_000}
     monkeypatch.setattr(sampler, "SocketClient", InProcessClient)
     monkeypatch.setattr(sampler, "REPORT_THRESHOLD_S", 0.001)
     monkeypatch.setattr(sampler, "warning", mock.Mock(warn=warn_about_charge))
     monkeypatch.setattr(warning, "_recent_by_line", PerProcess(dict))
     line_reported.clear()
     token = callers.current_caller.set("view POST /checkout")
-    yield
+    with slow_to_yield(600):
+        yield
     callers.current_caller.reset(token)
 
 

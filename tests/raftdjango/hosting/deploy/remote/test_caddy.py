@@ -66,14 +66,7 @@ def downloads(fleet):
     return list(fleet.hosts["n1"].site.toolchain.glob("caddy-*/caddy"))
 
 
-def test_existing_site_is_told_once_per_deploy_until_it_decides(fleet):
-    fleet.configure(caddy="system")
-    fleet.deploy(2)
-    assert sum("CADDY" in line for line in fleet.dialog.messages) == 1
-    fleet.assert_deployed(2)
-
-
-def test_opting_in_and_rolling_back_never_drains(fleet, publish, warnings):
+def test_changing_the_program_and_rolling_back_never_drains(fleet, publish, warnings):
     balancer = Balancer(fleet)
     fleet.configure(caddy=publish("2.11.4"))
     with pytest.raises(OperationAborted, match="back in service"):

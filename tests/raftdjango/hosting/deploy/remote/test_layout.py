@@ -40,6 +40,7 @@ STORAGES = {
     "archive": {"BACKEND": "storages.backends.s3.S3Storage", "OPTIONS": {"location": "archive"}},
 }
 AWS_STORAGE_BUCKET_NAME = "shop"
+HUEY = {"huey_class": "huey.SqliteHuey"}
 RAFTDJANGO = {"NODES": {"n1": "http://n1.invalid:7001/"}, "ARCHIVE": "archive", "BACKUPS": "/nas"}
 LOGGING = {
     "version": 1,
@@ -88,6 +89,7 @@ def test_layout_is_read_before_any_directory_exists(tmp_path):
             "RAFTDJANGO['DATA_DIR']": "/missing/data/raft",
             "RAFTDJANGO['ARCHIVE']": "remote:shop/archive",
             "RAFTDJANGO['BACKUPS']": "/nas",
+            "HUEY": f"{tmp_path}/huey.db",
         },
         "log_files": ["/missing/data/logs/log"],
     }

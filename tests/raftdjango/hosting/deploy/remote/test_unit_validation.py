@@ -7,7 +7,6 @@ import pytest
 
 from raftdjango.hosting.deploy.remote import building
 from raftdjango.hosting.deploy.remote.system import StepFailed
-from raftdjango.settings.site_defaults import DEFAULTS, LATEST_DEFAULTS
 from tests.raftdjango.hosting.systemd.units import out, site_named, write
 
 __all__ = ["out", "write"]
@@ -50,7 +49,6 @@ UNSAFE_EDITS = {
 def read_units(write, out, settings, monkeypatch):
     """A function that reads and validates the units of a site with every kind of unit."""
     deploy = {
-        **DEFAULTS[LATEST_DEFAULTS],
         "BALANCER": [],
         "JOBS": {"report": {"schedule": "0 2 * * *", "command": "manage.py check 'a ; +é\"\\'"}},
         "PROCESSES": {"chat": "manage.py shell 100% $5"},

@@ -14,6 +14,7 @@ configure_production(
     balancer=["10.0.0.100"],
 )
 RAFTDJANGO["ALERT_AFTER_S"] = 30
+RAFTDJANGO["DEPLOY"]["CADDY"] = "system"
 RAFTDJANGO["DEPLOY"]["DRAIN_S"] = 5
 RAFTDJANGO["DEPLOY"]["READMIT_S"] = 5
 RAFTDJANGO["DEPLOY"]["WORKERS"] = 2

@@ -36,7 +36,7 @@ LOGGING = {
     "loggers": {"django.request": {"level": "ERROR"}},
 }
 
-configure(globals(), cache=True, uploads=True, keep_lock=True)
+configure(globals(), cache=True, uploads=True)
 STORAGES["default"]["OPTIONS"] = {"allow_overwrite": True}  # noqa: F405
 
 slow_syncs.install(_machine)

@@ -111,8 +111,6 @@ class Settings:
     """The directory or `STORAGES` alias that receives the daily backups."""
     backups_keep: int = 14
     """Number of days for which each database keeps a backup. See `ops/autobackup/retention.py`."""
-    maintenance: bool = False
-    """Whether the Celery scheduler adds the nightly maintenance tasks to the schedule."""
     clear_sessions: bool = False
     """Whether application processes delete expired sessions. See `patches/sessions.py`."""
     alert_after_s: float = 180.0

@@ -1,4 +1,4 @@
-"""App configuration for the Celery broker, outbox, scheduler and maintenance tasks."""
+"""App configuration for the Celery broker, outbox and scheduler."""
 
 from __future__ import annotations
 

@@ -11,6 +11,8 @@ the description of each copied row. Rows without a note are never changed.
   or when a scheduler with the old code takes over during a deploy. The task is then enabled again,
   but only if it was disabled for this reason. A task that an operator has paused, or that is
   disabled in a staging copy, stays disabled.
+* The nightly tasks of releases up to 0.9 are disabled even without a note, which the rows in an
+  older backup don't have. No worker could run those tasks.
 """
 
 from __future__ import annotations
@@ -23,6 +25,8 @@ from django.db import transaction
 from django.db.models import Q
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask, PeriodicTasks
+
+from raftdjango.wire.legacy_texts import FORMER_NIGHTLY_TASKS
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -55,14 +59,16 @@ def follow_settings(names: Collection[str], lock: HeldLock) -> None:
             PeriodicTask.objects.filter(pk=task.pk).update(**fields)
             if "enabled" in fields:
                 PeriodicTasks.update_changed()
-                log = partial(_log, task.name, is_enabled=fields["enabled"])
+                log = partial(_log, task, is_enabled=fields["enabled"])
                 transaction.on_commit(log, using=lock.using)
         # A scheduler with older code may have been replaced in the meantime.
         lock.confirm()
 
 
 def _find_changes(names: Collection[str]) -> list[tuple[PeriodicTask, dict[str, Any]]]:
-    tasks = PeriodicTask.objects.filter(Q(name__in=names) | Q(description__contains=NOTE_PREFIX))
+    tasks = PeriodicTask.objects.filter(
+        Q(name__in=names) | Q(description__contains=NOTE_PREFIX) | Q(task__in=FORMER_NIGHTLY_TASKS)
+    )
     changes = [
         (task, _changes_if_defined(task) if task.name in names else _changes_if_undefined(task))
         for task in tasks
@@ -80,7 +86,7 @@ def _changes_if_defined(task: PeriodicTask) -> dict[str, Any]:
 
 
 def _changes_if_undefined(task: PeriodicTask) -> dict[str, Any]:
-    if task.enabled and _has_note(task, DEFINED):
+    if task.enabled and (_has_note(task, DEFINED) or task.task in FORMER_NIGHTLY_TASKS):
         # Without `last_run_at`, a task does not catch up on its missed runs when it is enabled.
         return {"description": _with_note(task, REMOVED), "enabled": False, "last_run_at": None}
     if _has_note(task, REMOVED if task.enabled else DEFINED):
@@ -97,12 +103,12 @@ def _with_note(task: PeriodicTask, note: str) -> str:
     return f"{own_description(task)}\n\n{note.format(task.name)}".strip()
 
 
-def _log(name: str, *, is_enabled: bool) -> None:
+def _log(task: PeriodicTask, *, is_enabled: bool) -> None:
     if is_enabled:
-        logger.info("The periodic task %s is in the settings again, so it was enabled.", name)
-    else:
+        logger.info("The periodic task %s is in the settings again, so it was enabled.", task.name)
+    elif task.task not in FORMER_NIGHTLY_TASKS:
         logger.warning(
             "The periodic task %s is no longer in the settings, so it was disabled. To keep "
             "running it, enable it in the admin.",
-            name,
+            task.name,
         )

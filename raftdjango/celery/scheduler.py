@@ -39,7 +39,6 @@ from raftdjango.celery import scheduler_lock, unit_status
 from raftdjango.celery.changes import declared_listeners
 from raftdjango.celery.defined_tasks import follow_settings
 from raftdjango.celery.due_times import DueEntry
-from raftdjango.celery.maintenance import maintenance
 from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import build_message
 from raftdjango.celery.pauses import PauseTracker
@@ -47,7 +46,7 @@ from raftdjango.celery.sender import Sender, set_transport_defaults
 from raftdjango.celery.standby import Standby
 from raftdjango.celery.subscribing import SubscriptionMaintainer
 from raftdjango.client.consistency_scopes import unchecked
-from raftdjango.conf import get_settings, replicated_aliases
+from raftdjango.conf import replicated_aliases
 from raftdjango.events.sources import local_database
 from raftdjango.exceptions import LockLost
 from raftdjango.models import LockPlace
@@ -119,15 +118,6 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
 
     def setup_schedule(self) -> None:
         """Do nothing. `beat_schedule` is saved only when this scheduler becomes active."""
-
-    def install_default_entries(self, data: Any) -> None:
-        """Add the maintenance tasks, except for those that `beat_schedule` defines itself."""
-        super().install_default_entries(data)
-        if get_settings().maintenance:
-            own_entries = self.app.conf.beat_schedule
-            self.update_from_dict(
-                {name: entry for name, entry in maintenance().items() if name not in own_entries}
-            )
 
     def sync(self) -> None:
         """Do nothing. Due times are saved in the transaction that adds tasks to the outbox."""
@@ -314,8 +304,6 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     def _names_in_settings(self) -> set[str]:
         """Return the names of the periodic tasks that the settings define."""
         names = set(self.app.conf.beat_schedule)
-        if get_settings().maintenance:
-            names.update(maintenance())
         if self.app.conf.result_expires:
             names.add("celery.backend_cleanup")
         return names

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-REMOVED_KEYS = frozenset({"LOCK_YIELD_MS"})
+REMOVED_KEYS = frozenset({"LOCK_YIELD_MS", "MAINTENANCE"})
 TIMER_HINT = "Set ELECTION_TIMEOUT_MS to between five and ten times HEARTBEAT_MS."
 
 

@@ -121,7 +121,6 @@ VALIDATORS: dict[str, Validator] = {
     "CLEAR_SESSIONS": Validator(
         lambda value: type(value) is bool, "The value must be True or False."
     ),
-    "MAINTENANCE": Validator(lambda value: type(value) is bool, "The value must be True or False."),
     "AUTO_RESYNC": Validator(lambda value: type(value) is bool, "The value must be True or False."),
     "ARCHIVE": Validator(
         _is_path, "The value must be the path to a directory or an alias in STORAGES."

@@ -1,4 +1,4 @@
-"""The operations behind `raftctl`, the admin page and the maintenance tasks.
+"""The operations behind `raftctl` and the admin page.
 
 `subcommands/` declares each subcommand, parses its options and prints its result. The other modules
 implement the operations and are grouped by subject:
@@ -19,7 +19,6 @@ implement the operations and are grouped by subject:
     timelines/       the choice of a timeline and a log entry for --as-of
     certificates.py  raftcerts
     clone.py         clone
-    maintenance.py   the nightly Celery tasks
     media.py         raftfiles
 
 `site_databases.py` tells them which databases hold the cache and the uploaded files, and

@@ -235,9 +235,8 @@ def _use_celery(settings: Namespace) -> None:
     settings.setdefault("CELERY_BROKER_URL", BROKER_URL)
     settings.setdefault("CELERY_RESULT_BACKEND", RESULT_BACKEND)
     settings["CELERY_BEAT_SCHEDULER"] = "raftdjango.celery.Scheduler"
-    # Celery does not merge `CELERY_BEAT_SCHEDULE` with a schedule that the project sets on its
-    # app. Celery 5.5 ignores the latter schedule, and Celery 5.7 ignores the former.
-    settings["RAFTDJANGO"].setdefault("MAINTENANCE", True)
+    # Celery's scheduler used to delete expired sessions, and such a site may rely on that.
+    settings["RAFTDJANGO"].setdefault("CLEAR_SESSIONS", True)
     add_apps(settings, "raftdjango.celery", "django_celery_beat", "django_celery_results")
     # This registers the broker's URL scheme. Commands such as `celery inspect` load the settings
     # but not the apps.

@@ -58,7 +58,7 @@ NODE_LAYERS = [
     "duration_average errors limits problems removals resources tasks",
 ]
 OPS_LAYERS = [
-    "maintenance subcommands",
+    "subcommands",
     "autobackup",
     "alerts",
     "restore",

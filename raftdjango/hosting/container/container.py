@@ -196,13 +196,15 @@ class Container:
         _repeat("files", FileWatcher.for_this_container().step, FILES_INTERVAL_S)
         # As processes, these two would each need the memory of the whole project.
         _repeat("alerts", partial(monitor.run_forever, log, sends_email=bool(settings.ADMINS)), 5)
-        if get_settings().backups:
+        if get_settings().backups or get_settings().archive:
             _repeat("backups", self._schedule_backups, 5)
 
     def _schedule_backups(self) -> None:
         # The backup of an outdated volume would become the latest one.
         if self._gate.is_confirmed and archive_claim.is_claimed():
-            scheduler.run_forever([*MANAGE, "raftctl", "autobackup"], log, self._note_backup)
+            command = [*MANAGE, "raftctl", "autobackup"]
+            has_backups = bool(get_settings().backups)
+            scheduler.run_forever(command, log, self._note_backup, has_backups=has_backups)
 
     def _note_backup(self, process: subprocess.Popen[bytes]) -> None:
         self._backup = process

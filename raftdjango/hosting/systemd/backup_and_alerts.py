@@ -67,7 +67,7 @@ WantedBy=timers.target
 
 
 class Timer(NamedTuple):
-    """The values that differ between the two backup timers."""
+    """The values that differ between the backup timers."""
 
     suffix: str
     description: str
@@ -75,6 +75,7 @@ class Timer(NamedTuple):
 
 
 DAILY_BACKUP = Timer("backup", "Daily backup", "03:00:00")
+REHEARSAL = DAILY_BACKUP._replace(description="Restore rehearsal")
 BACKUP_RETRY = Timer("backup-retry", "Retry of failed backups", "*:30:00")
 
 
@@ -100,6 +101,8 @@ def render_backup_and_alert_units(project: Project, process: str) -> dict[str, s
         units |= _render_backup(project, process, DAILY_BACKUP, command)
         retry = _render_backup(project, process, BACKUP_RETRY, [*command, "--retry"])
         units |= {unit: ownership_line(name, unit) + text for unit, text in retry.items()}
+    elif project.rehearsal_command:
+        units |= _render_backup(project, process, REHEARSAL, project.rehearsal_command)
     return units
 
 

@@ -30,6 +30,7 @@ from raftdjango.hosting.systemd.celery_app import find_celery_app
 from raftdjango.hosting.systemd.celery_needs import MISSING_WORKER, CeleryApp, sends_tasks
 from raftdjango.hosting.systemd.commands import find_program, resolve_command
 from raftdjango.messages.advice import OWN_TOOLS
+from raftdjango.ops.autobackup.scheduler import REHEARSAL_OPTIONS
 from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings import minimums
@@ -71,6 +72,8 @@ class Project:
     """The directory of `BACKUPS`, if it is local. It is also listed in `storage_directories`."""
     backup_command: list[str] = field(default_factory=list)
     """The command line of the backup service, or an empty list if `BACKUPS` is not set."""
+    rehearsal_command: list[str] = field(default_factory=list)
+    """The command line that replaces the backup if the site has only `ARCHIVE`."""
     alerts_command: list[str] = field(default_factory=list)
     """The command line of the alert service."""
     notes: list[str] = field(default_factory=list)
@@ -284,6 +287,8 @@ def _add_backups_and_alerts(
         project.storage_directories = sorted(
             {*project.storage_directories, *project.backup_directories}
         )
+    elif raft_settings.valid.get("ARCHIVE"):
+        project.rehearsal_command = [*raftctl, "autobackup", *REHEARSAL_OPTIONS]
     for directory in project.backup_directories:
         project.notes.append(
             f"The backup directory {directory} must exist and be writable by {project.user}."

@@ -1,4 +1,4 @@
-"""Daily backups, for `raftctl autobackup` and the Celery maintenance task.
+"""Daily backups, for `raftctl autobackup`.
 
 A backup is named `GROUP-RUN.sqlite3` in a directory, and `RUN/ALIAS.sqlite3` in a remote storage.
 See `backups/runs/names.py` for `RUN`, and `retention.py` for which backups are deleted.
@@ -61,7 +61,6 @@ if TYPE_CHECKING:
 
     from raftdjango.fileio.locations import StorageLocation
     from raftdjango.ops.autobackup.retry import Retry
-    from raftdjango.ops.backups.runs.names import Writer
 
 logger = logging.getLogger("raftdjango")
 
@@ -139,7 +138,7 @@ def check_accepts_file(setting: str, where: str | Path) -> None:
         ) from None
 
 
-def local_series(writer: Writer) -> str:
+def local_series() -> str:
     """Return the series of this site's backups, which contains its main database's cluster id."""
     cluster_id = local_cluster_id()
     if cluster_id is None:
@@ -148,7 +147,7 @@ def local_series(writer: Writer) -> str:
             "cluster yet. To see whether this machine's raftnode is ready, run: "
             f"{command('status')}"
         )
-    return format_series(writer, cluster_id)
+    return format_series("cluster", cluster_id)
 
 
 def backups_of_other_series(destination: Path | StorageLocation, series: str) -> list[str]:
@@ -178,8 +177,6 @@ def back_up_site(
 
     If a database fails, continue with the others and raise `OperationAborted` at the end.
     """
-    if keep < 0:
-        raise ValueError(f"The number of backups to keep cannot be negative: {keep}.")
     attempt = _plan_attempt(destination, series, retry)
     try:
         names, records, failures = _back_up_each(destination, attempt, asked_by)

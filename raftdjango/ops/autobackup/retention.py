@@ -119,11 +119,9 @@ def _required_aliases(run: Run) -> list[str]:
 
 def find_permanent(runs: list[Run], cluster_id: bytes, catalog: Catalog) -> list[Run]:
     """Return those of the runs in its `BACKUPS` location that a cluster will keep forever."""
-    expiring = []
-    for writer in ("cluster", "task"):
-        series = _expiring_series(format_series(writer, cluster_id))
-        own = [run for run in runs if series_of_run(run.name) in series]
-        expiring += [run for run in own if _expires(run, own[-1], series, catalog)]
+    series = _expiring_series(format_series("cluster", cluster_id))
+    own = [run for run in runs if series_of_run(run.name) in series]
+    expiring = [run for run in own if _expires(run, own[-1], series, catalog)]
     return [run for run in runs if run not in expiring]
 
 

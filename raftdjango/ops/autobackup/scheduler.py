@@ -5,6 +5,7 @@ Each backup runs in a child process, so that neither a crash nor a hung storage 
 
 from __future__ import annotations
 
+import math
 import random
 import subprocess
 import time
@@ -21,6 +22,8 @@ DAILY_OFFSET_S = 3 * HOUR_S
 RETRY_OFFSET_S = HOUR_S // 2
 RANDOM_DELAY_MAX_S = 120
 """The delay prevents a machine whose backups fail from being the first every time."""
+REHEARSAL_OPTIONS = ("--rehearse", "--if-due")
+"""The options of the daily run on a site that has an archive, but no daily backups."""
 TIMEOUT_S = 12 * HOUR_S
 """A backup that hangs must be stopped, because its lock blocks the other machines' backups."""
 
@@ -29,13 +32,22 @@ def run_forever(
     command: Sequence[str],
     log: Callable[[str], None],
     on_start: Callable[[subprocess.Popen[bytes]], None] = lambda _: None,
+    *,
+    has_backups: bool = True,
 ) -> NoReturn:
-    """Run the backup command daily, and run it with `--retry` hourly."""
-    log("Backups run daily at 03:00 UTC. A failed or missed backup is retried hourly.")
+    """Run the backup command daily, and run it with `--retry` hourly.
+
+    If the site has only an archive, the daily run merely rehearses a restore when that is due.
+    """
+    if has_backups:
+        log("Backups run daily at 03:00 UTC. A failed or missed backup is retried hourly.")
+    else:
+        log("A restore from the archive is rehearsed weekly at 03:00 UTC.")
+        command = [*command, *REHEARSAL_OPTIONS]
     while True:
         now = wall_time()
         until_daily_s = (DAILY_OFFSET_S - now) % DAY_S
-        until_retry_s = (RETRY_OFFSET_S - now) % HOUR_S
+        until_retry_s = (RETRY_OFFSET_S - now) % HOUR_S if has_backups else math.inf
         delay_s = random.uniform(1, RANDOM_DELAY_MAX_S)  # noqa: S311
         time.sleep(min(until_daily_s, until_retry_s) + delay_s)
         options = [] if until_daily_s < until_retry_s else ["--retry"]

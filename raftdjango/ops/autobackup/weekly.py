@@ -32,7 +32,6 @@ DAY_S = 24 * 3600
 DUE_AFTER_S = 6.5 * DAY_S
 """Less than a week, because the daily backup does not always finish at the same time."""
 RETRY_AFTER_S = 0.5 * DAY_S
-TIMER_MISSING_AFTER_S = 8 * DAY_S
 ATTEMPTS_MAX = 2
 """The number of consecutive failures after which the timer waits for a week."""
 
@@ -49,15 +48,6 @@ def rehearse_if_due(dialog: Dialog) -> None:
             dialog.warn(str(error))
         except (JobNotRun, Error) as error:
             dialog.warn(f"The restore rehearsal for the database {alias} was skipped: {error}")
-
-
-def is_timer_rehearsing() -> bool:
-    """Return whether the backup timer has recently rehearsed, on any machine."""
-    try:
-        aliases = backed_up_aliases()
-        return any(_was_claimed(alias, within_s=TIMER_MISSING_AFTER_S) for alias in aliases)
-    except (ValueError, Error):  # The timer cannot run without a replicated table of job runs.
-        return False
 
 
 def _report_unfinished(alias: str, dialog: Dialog) -> None:

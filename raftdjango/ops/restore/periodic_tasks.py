@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 SCHEDULE_FIELDS = ("interval", "crontab", "solar", "clocked")
 BACKUP_TASK = "raftdjango.celery.tasks.back_up"
+"""The backup task of releases up to 0.9, which their backups may contain."""
 
 
 class RepeatedRun(NamedTuple):

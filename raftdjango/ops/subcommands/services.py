@@ -146,6 +146,11 @@ class AutoBackup(Operation):
             help="Only rehearse a restore from the archive. This does not change the site's data.",
         ),
         Argument(
+            "--if-due",
+            action="store_true",
+            help="With --rehearse, skip the databases that have had their weekly rehearsal.",
+        ),
+        Argument(
             "--test",
             action="store_true",
             help="Only check that the BACKUPS and ARCHIVE locations accept a file.",
@@ -156,6 +161,8 @@ class AutoBackup(Operation):
     _has_claimed_run = False
 
     def run(self) -> None:
+        if self.options.if_due and not self.options.rehearse:
+            raise UsageError("--if-due requires --rehearse.")
         if self.options.schedule:
             self._schedule()
         elif self.options.rehearse:
@@ -171,7 +178,8 @@ class AutoBackup(Operation):
             raise UsageError(
                 "--schedule cannot be combined with --test, --force, --retry or --rehearse."
             )
-        if not get_settings().backups:
+        settings = get_settings()
+        if not settings.backups and not settings.archive:
             raise OperationAborted("There is nothing to schedule. Set RAFTDJANGO['BACKUPS'] first.")
         command_line = get_child_arguments()
         manage = command_line[: len(command_line) - len(sys.argv[1:])]
@@ -179,13 +187,16 @@ class AutoBackup(Operation):
         command = [*manage, "raftctl", self.name, f"--timeout={options.timeout}"]
         if options.pythonpath:
             command.append(f"--pythonpath={options.pythonpath}")
-        run_forever(command, self.dialog.warn)
+        run_forever(command, self.dialog.warn, has_backups=bool(settings.backups))
 
     def _rehearse(self) -> None:
         if self.options.test or self.options.force or self.options.retry:
             raise UsageError("--rehearse cannot be combined with --test, --force or --retry.")
         if not get_settings().archive:
             raise OperationAborted("There is nothing to rehearse. Set RAFTDJANGO['ARCHIVE'] first.")
+        if self.options.if_due:
+            rehearse_if_due(self.dialog)
+            return
         indexes = rehearsal.rehearse_all()
         self.dialog.report({"rehearsed": indexes})
         for alias, index in indexes.items():
@@ -229,7 +240,7 @@ class AutoBackup(Operation):
         files: list[str] = []
 
         def back_up(retry: Retry | None = None) -> None:
-            series = local_series("cluster")
+            series = local_series()
             self._warn_about_other_series(destination, series)
             files.extend(
                 back_up_site(

@@ -1,4 +1,4 @@
-"""Tests of the Celery admin pages, the system check of the broker, and the maintenance schedule."""
+"""Tests of the Celery admin pages, and of the system check of the broker."""
 
 from __future__ import annotations
 
@@ -6,14 +6,11 @@ from typing import Any
 
 import pytest
 from celery import current_app
-from celery.schedules import crontab
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
 from django.test import Client, RequestFactory, TestCase
 
 from raftdjango.celery.checks import check_broker
-from raftdjango.celery.due_times import DueEntry
-from raftdjango.celery.maintenance import maintenance
 from raftdjango.celery.models import Message
 from raftdjango.locks import HeldLock
 from raftdjango.models import LockPlace
@@ -89,17 +86,3 @@ def test_check_warns_about_lossy_brokers_unless_debug(
         assert [message.id for message in check_broker()] == ["raftdjango.W081"] * warned
     finally:
         current_app.conf.broker_url = before
-
-
-class TestMaintenance(TestCase):
-    def test_maintenance_tasks_exist_and_their_entries_can_be_stored(self) -> None:
-        import raftdjango.celery.tasks  # noqa: F401
-
-        schedule = maintenance(backups="/backup", keep=3)
-        assert len(schedule) == len(maintenance()) + 1
-        for name, entry in schedule.items():
-            assert entry["task"] in current_app.tasks
-            stored = DueEntry.from_entry(name, **entry)
-            assert isinstance(stored.schedule, crontab)
-            assert stored.kwargs == entry["kwargs"]
-            assert stored.model.expire_seconds == 3600

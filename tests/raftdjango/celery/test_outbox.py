@@ -220,15 +220,23 @@ class TestTasksFromSettings(SchedulerCase):
         assert not self.enabled()
 
     def test_built_in_tasks_follow_their_settings(self) -> None:
-        with (
-            self.settings(RAFTDJANGO={"MAINTENANCE": True}),
-            patch.dict(current_app.conf.changes, result_expires=60),
-        ):
+        with patch.dict(current_app.conf.changes, result_expires=60):
             self.deploy()
             self.deploy()
-        assert len(self.enabled()) == 4
+        assert len(self.enabled()) == 1
         self.deploy()
         assert not self.enabled()
+
+    def test_nightly_tasks_of_earlier_releases_are_disabled_until_a_rollback(self) -> None:
+        self.deploy("with a note")
+        self.task()
+        PeriodicTask.objects.update(task="raftdjango.celery.tasks.verify")
+        with self.later(61), self.assertNoLogs("raftdjango.celery", "WARNING"):
+            self.deploy().tick()
+        assert not self.sent_names()
+        assert not self.enabled()
+        self.deploy("with a note")
+        assert len(self.enabled()) == 1
 
     def test_removed_task_that_a_restore_brings_back_does_not_run(self) -> None:
         self.deploy("old")
@@ -432,16 +440,6 @@ class TestScheduler(SchedulerCase):
         with patch.dict(current_app.conf.beat_schedule, {"each minute": entry}):
             self.scheduler().tick()
         assert PeriodicTask.objects.get(name="each minute").args == '["bob"]'
-
-    def test_maintenance_tasks_are_added_to_the_projects_own_entries(self) -> None:
-        own = {"raftdjango: expired sessions": {"task": greet.name, "schedule": crontab()}}
-        with (
-            self.settings(RAFTDJANGO={"MAINTENANCE": True}),
-            patch.dict(current_app.conf.beat_schedule, own, clear=True),
-        ):
-            self.scheduler().tick()
-        tasks = PeriodicTask.objects.filter(name__startswith="raftdjango:")
-        assert {task.task.rpartition(".")[2] for task in tasks} == {"greet", "rehearse", "verify"}
 
     def test_seconds_to_expire_count_from_the_due_time(self) -> None:
         interval = IntervalSchedule.objects.create(every=60, period="seconds")

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import raftdjango
-from raftdjango.celery import tasks
 from raftdjango.fileio.installation import RestartRequired, check_can_import
 
 PAGE = "/admin/raftdjango/cluster/"
@@ -21,38 +20,27 @@ def upgraded_file(tmp_path, monkeypatch):
     file = tmp_path / "__init__.py"
     file.write_text(source.replace(raftdjango.__version__, "99.0.0"))
     monkeypatch.setattr(raftdjango, "__file__", str(file))
-    for name in ("raftdjango.admin.views", "raftdjango.ops.maintenance"):
-        monkeypatch.delitem(sys.modules, name, raising=False)
+    monkeypatch.delitem(sys.modules, "raftdjango.admin.views", raising=False)
     return file
 
 
 def test_only_new_imports_are_rejected(upgraded_file):
     check_can_import("raftdjango.conf")
     with pytest.raises(RestartRequired, match="Restart the application processes"):
-        check_can_import("raftdjango.ops.maintenance")
+        check_can_import("raftdjango.admin.views")
 
 
 def test_removed_installation_is_detected(upgraded_file):
     upgraded_file.unlink()
     with pytest.raises(RestartRequired):
-        check_can_import("raftdjango.ops.maintenance")
+        check_can_import("raftdjango.admin.views")
 
 
 def test_reinstalling_the_same_release_needs_no_restart(upgraded_file):
     with pytest.raises(RestartRequired):
-        check_can_import("raftdjango.ops.maintenance")
+        check_can_import("raftdjango.admin.views")
     upgraded_file.write_bytes(Path(raftdjango.__spec__.origin).read_bytes())
-    check_can_import("raftdjango.ops.maintenance")
-
-
-def test_maintenance_tasks_do_not_run(upgraded_file, tmp_path):
-    for task, arguments in [
-        (tasks.back_up, [str(tmp_path)]),
-        (tasks.rehearse, []),
-        (tasks.verify, []),
-    ]:
-        with pytest.raises(RestartRequired):
-            task.run(*arguments)
+    check_can_import("raftdjango.admin.views")
 
 
 def test_cluster_page_asks_for_a_restart(upgraded_file, admin_client):

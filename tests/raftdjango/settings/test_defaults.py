@@ -54,7 +54,12 @@ def test_a_site_in_containers_stays_small(container, maximum):
 
 
 @pytest.mark.parametrize(
-    "options", [{"LOCK_YIELD_MS": 200}, *({"DEPLOY": {key: True}} for key in REMOVED_SWITCHES)]
+    "options",
+    [
+        {"LOCK_YIELD_MS": 200},
+        {"MAINTENANCE": False},
+        *({"DEPLOY": {key: True}} for key in REMOVED_SWITCHES),
+    ],
 )
 def test_a_removed_key_is_an_error_that_points_to_the_changelog(settings, options):
     settings.RAFTDJANGO = options

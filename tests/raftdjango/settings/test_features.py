@@ -170,7 +170,12 @@ def test_celery_uses_our_broker_and_the_schedule_is_left_to_the_project():
     app.config_from_object(settings, namespace="CELERY")
     assert app.conf.broker_write_url == "raftdjango://"
     assert not app.conf.beat_schedule
-    assert settings["RAFTDJANGO"]["MAINTENANCE"] is True
+
+
+def test_a_site_with_celery_deletes_expired_sessions_unless_it_keeps_them():
+    assert configured(project(), celery=True)["RAFTDJANGO"] == {"CLEAR_SESSIONS": True}
+    own = project(RAFTDJANGO={"CLEAR_SESSIONS": False})
+    assert configured(own, celery=True)["RAFTDJANGO"] == {"CLEAR_SESSIONS": False}
 
 
 @pytest.mark.parametrize("variable", ["CELERY_BROKER_URL", "CELERY_RESULT_BACKEND"])

@@ -12,7 +12,6 @@ from django.db import transaction
 from django_celery_beat.models import CrontabSchedule, IntervalSchedule, PeriodicTask
 
 from raftdjango.celery import send
-from raftdjango.celery import tasks as maintenance
 from raftdjango.celery.models import Message, QueuedTask
 from raftdjango.locks import leader_only, lock
 from raftdjango.models import LockPlace
@@ -112,10 +111,6 @@ def on_the_leader() -> str:
 def chords(count: int, size: int) -> None:
     for number in range(count):
         chord(tasks.add.s(n, 1) for n in range(size))(tasks.collect.s(str(number)))
-
-
-def maintain(task: str, *arguments: Any) -> Any:
-    return getattr(maintenance, task)(*arguments)
 
 
 def cached(key: str, value: Any = None) -> Any:

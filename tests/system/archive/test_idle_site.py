@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from tests.support.harness import applied_index
@@ -37,5 +39,6 @@ def test_heartbeats_wait_until_a_command_needs_them(tmp_path):
         cluster.raftctl("n2", "backup", str(tmp_path / "backup"), f"--as-of={await_deferred(7)}")
         cluster.raftctl("n2", "history", f"--until={await_deferred(1)}")
         index = await_deferred(1)
-        assert cluster.call("n2", "maintain", "rehearse")["default"] >= index
+        rehearsal = cluster.raftctl("n2", "autobackup", "--rehearse", "--json")
+        assert json.loads(rehearsal)["rehearsed"]["default"] >= index
         cluster.assert_quiet_logs()

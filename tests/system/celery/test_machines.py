@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import itertools
 import signal
-import sqlite3
 import time
-from contextlib import closing
-from pathlib import Path
 
 import pytest
 
@@ -124,18 +121,6 @@ def test_cache_and_sessions_on_all_machines(machines: Machines) -> None:
     for name in machines.names:
         wait_until(lambda name=name: machines.call(name, "cached", "colour") == "red", "the cache")
         assert machines.call(name, "session_value", key, "value") == 7
-
-
-def test_maintenance_tasks_run_and_write_backups(machines: Machines, tmp_path: Path) -> None:
-    machines.call("n3", "maintain", "verify")
-    machines.call("n3", "maintain", "clear_sessions")
-    first, second = (
-        machines.call("n3", "maintain", "back_up", str(tmp_path), 1)[0] for _ in range(2)
-    )
-    assert list(map(str, tmp_path.iterdir())) == [second]
-    assert first < second
-    with closing(sqlite3.connect(second)) as backup:
-        assert backup.execute("SELECT count(*) FROM django_migrations").fetchone()[0] > 0
 
 
 def test_lock_passes_to_next_waiter_when_holder_is_killed(machines: Machines) -> None:

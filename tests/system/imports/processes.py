@@ -43,9 +43,7 @@ def worker():
 
     @worker_ready.connect(weak=False)
     def report_and_exit(**kwargs):
-        modules = list(sys.modules)
-        if app.tasks["raftdjango.celery.tasks.verify"].run().keys() == {"default"}:
-            report(modules)
+        report(list(sys.modules))
         os._exit(0)
 
     app.worker_main(["worker", "--pool=solo", "--without-mingle", "--without-gossip"])

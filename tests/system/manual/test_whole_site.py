@@ -172,7 +172,7 @@ def test_restore_points_before_and_after_the_extra_databases_were_added(tmp_path
         assert "default cannot be excluded" in rejected.stderr
         await_archive(site)
         site.raftctl("n1", "history", "--all")
-        run(site, "from raftdjango.ops.maintenance import rehearse; rehearse()")
+        site.raftctl("n1", "autobackup", "--rehearse")
         assert names_in(archive) == ["default", "files"]
 
     with new_site(tmp_path / "staging") as site:

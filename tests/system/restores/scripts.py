@@ -116,7 +116,7 @@ def retry_backup():
 
 def _back_up(retry=None):
     destination = daily.open_destination(get_settings().backups)
-    series = daily.local_series("cluster")
+    series = daily.local_series()
     return daily.back_up_site(destination, 0, asked_by=ASKED_BY, series=series, retry=retry)
 
 

@@ -128,8 +128,6 @@ def test_status_and_backup_cover_all_databases(cluster: Cluster, tmp_path: Path)
     written = json.loads(cluster.raftctl("n1", "backup", str(tmp_path / "all"), "--all", "--json"))
     assert set(written) >= set(ALIASES)
     assert list(written)[-1] == "shard_keys"
-    nightly = cluster.worker("n2").call("nightly_backup", str(tmp_path))
-    assert Path(nightly[-1]).name.startswith("shard_keys")
     for name, query in (
         (alias, "SELECT 1 FROM shop_order WHERE tenant = 'saved'"),
         ("shard_keys", "SELECT 1 FROM raft_shard_key WHERE key = 'saved'"),

@@ -58,7 +58,7 @@ class Run:
 
     @property
     def is_daily(self) -> bool:
-        """Whether `autobackup` or the Celery task has made this run."""
+        """Whether `autobackup` or the Celery task of releases before 0.10 has made this run."""
         return series_of_run(self.name) == "" or writer_of_run(self.name) in {"cluster", "task"}
 
     def missing(self, aliases: Sequence[str]) -> list[str]:

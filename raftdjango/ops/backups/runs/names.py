@@ -21,7 +21,7 @@ TIME_FORMAT = "%Y%m%dT%H%M%S%f"
 CLUSTER_ID_DIGITS = 8
 UNKNOWN_CLUSTER = bytes(CLUSTER_ID_DIGITS)
 Writer = Literal["cluster", "task", "manual", "single"]
-"""`autobackup`, the Celery task, `backup --all`, or a backup of one database."""
+"""`autobackup`, the former Celery task, `backup --all`, or a backup of one database."""
 _RUN_NAME = re.compile(
     rf"[0-9]{{8}}T[0-9]{{12}}(?:-((?:cluster|task|manual|single)-[0-9a-f]{{{CLUSTER_ID_DIGITS}}}))?"
 )

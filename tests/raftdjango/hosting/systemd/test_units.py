@@ -368,6 +368,13 @@ def test_backup_and_alert_units(write: Write, out: Path, settings: Any) -> None:
     assert "raftnode.service" not in alerts
 
 
+def test_archive_is_rehearsed_without_daily_backups(write: Write, out: Path, settings: Any) -> None:
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"ARCHIVE": "/mnt/archive"}
+    write()
+    assert directives(out, "backup")["ExecStart"].endswith("autobackup --rehearse --if-due")
+    assert [path.name for path in out.glob("*.timer")] == ["mysite-backup.timer"]
+
+
 def test_health_checks_run_without_admins(write: Write, out: Path) -> None:
     write()
     assert directives(out, "alerts")["ExecStart"].endswith("--no-email")

@@ -44,7 +44,7 @@ def site(monkeypatch, settings):
     monkeypatch.setattr(services, "get_settings", lambda: options)
     monkeypatch.setattr(services, "open_destination", daily.open_location)
     monkeypatch.setattr(services, "replicated_aliases", list)
-    monkeypatch.setattr(services, "local_series", lambda writer: "cluster-0123abcd")
+    monkeypatch.setattr(services, "local_series", lambda: "cluster-0123abcd")
     monkeypatch.setattr(services, "backup_order", lambda: ALIASES)
     monkeypatch.setattr(daily, "backup_order", lambda: ALIASES)
     monkeypatch.setattr(daily, "_write_restorable_backup", write)

@@ -17,7 +17,8 @@ from raftdjango.ops.subcommands import services
 pytestmark = [pytest.mark.extended, pytest.mark.django_db]
 
 
-def test_schedule_continues_after_a_backup_hangs(monkeypatch):
+@pytest.mark.parametrize("backups", ["/backup", ""])
+def test_schedule_continues_after_a_backup_hangs(monkeypatch, backups):
     sleeps = []
     runs = []
 
@@ -38,13 +39,16 @@ def test_schedule_continues_after_a_backup_hangs(monkeypatch):
     monkeypatch.setattr(subprocess, "Popen", start)
     monkeypatch.setattr(sys, "argv", ["manage.py", "raftctl", "autobackup", "--schedule"])
     monkeypatch.setattr(services, "get_child_arguments", lambda: ["python", *sys.argv])
-    monkeypatch.setattr(services, "get_settings", lambda: SimpleNamespace(backups="/backup"))
+    settings = SimpleNamespace(backups=backups, archive="/archive")
+    monkeypatch.setattr(services, "get_settings", lambda: settings)
     with pytest.raises(CommandError, match="Interrupted"):
         call_command(*sys.argv[1:])
 
     command = "python manage.py raftctl autobackup --timeout=3.0"
     retry_times = [BACKUP_RETRY.time.replace("*", f"{hour:02}") for hour in range(24)]
     day = [(DAILY_BACKUP.time, command), *((at, f"{command} --retry") for at in retry_times)]
+    if not backups:
+        day = [(DAILY_BACKUP.time, f"{command} --rehearse --if-due")]
     assert runs == sorted(day) * 2
     assert process.kill.call_count == len(runs)
 

@@ -10,13 +10,13 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.archive import Timeline
-from raftdjango.celery import tasks
 from raftdjango.conf import get_settings
 from raftdjango.hosting.cutover import restore_points
 from raftdjango.node.status.audit_trail import rehearsals
 from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal
 from raftdjango.ops import subcommands
 from raftdjango.ops.autobackup import weekly
+from raftdjango.ops.autobackup.scheduler import REHEARSAL_OPTIONS
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import has_failed_rehearsal, read_audit_trail
@@ -117,20 +117,11 @@ def test_rehearsal_that_cannot_start_is_repeated_the_next_day(shop, downloads, m
 
 
 @pytest.mark.django_db(transaction=True)
-def test_timer_replaces_only_the_scheduled_task_and_only_while_it_runs(
-    shop, downloads, monkeypatch
-):
-    def run_scheduled_task():
-        return tasks.rehearse.apply(headers={"periodic_task_name": "rehearse"}).get()
-
+def test_timer_of_a_site_without_daily_backups_rehearses_once_a_week(shop, downloads):
     shop.flush()
-    assert run_scheduled_task()
-    run_timer(0, monkeypatch)
-    assert run_scheduled_task() == {}
-    assert tasks.rehearse()
-    later = weekly.wall_time() + 9 * weekly.DAY_S
-    monkeypatch.setattr(weekly, "wall_time", lambda: later)
-    assert run_scheduled_task()
+    assert not get_settings().backups
+    assert "succeeded" in raftctl("autobackup", *REHEARSAL_OPTIONS)
+    assert not raftctl("autobackup", *REHEARSAL_OPTIONS)
 
 
 @pytest.mark.usefixtures("shop")

@@ -39,12 +39,6 @@ def orders(key: str) -> dict[str, int]:
     return {alias: count for alias, count in counts.items() if count}
 
 
-def nightly_backup(directory: str) -> list[str]:
-    from raftdjango.celery.tasks import back_up
-
-    return back_up(directory)
-
-
 def tables(alias: str) -> list[str]:
     with linearizable():
         names = connections[alias].introspection.table_names()

@@ -61,7 +61,7 @@ def test_the_most_useful_line_is_chosen(modules, path, settings):
         "shop.views django.db.backends.utils raftdjango.client.socket gevent.hub",
         "shop.views raftdjango.transaction.waiting",
         "shop.views raftdjango.storage requests.api socket",
-        "raftdjango.celery.tasks requests.api socket",
+        "raftdjango.celery.outbox requests.api socket",
         "shop.views django.db.models.query django.utils.functional",
         "asgiref.sync threading",
     ],

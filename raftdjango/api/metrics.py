@@ -150,13 +150,6 @@ def _replica_depth(status: Status) -> Iterator[Sample]:
         yield "", {"node": status["node"], "source": replica["source"]}, len(replica["path"])
 
 
-def _last_contact_ms(member: MemberStatus) -> int | None:
-    # A new leader has never had contact with a failed former leader, so fall back to this node's
-    # own last contact with that member.
-    contact_ms = member.get("last_contact_ms")
-    return member.get("heard_ms") if contact_ms is None else contact_ms
-
-
 def _no_samples(status: Status) -> Iterable[Sample]:
     """Return no samples. This is the reader for metrics that do not come from one status."""
     return ()
@@ -448,20 +441,6 @@ METRICS = (
         kind="counter",
     ),
 )
-DEPRECATED = (
-    Metric(
-        "member_last_contact_ms",
-        _member(_last_contact_ms),
-        "Deprecated: use raftdjango_member_silence_seconds.",
-    ),
-    Metric(
-        "turns_longest_s",
-        _locks(lambda locks: locks["longest_s"]),
-        "Deprecated: use raftdjango_turns_longest_seconds.",
-    ),
-)
-"""Metrics that are kept for backward compatibility. Their names abbreviate the unit, which
-violates the Prometheus naming conventions."""
 CERTIFICATE = Metric(
     "certificate_seconds_left",
     _no_samples,
@@ -496,11 +475,10 @@ QUEUES: dict[Metric, Callable[[Queue], float]] = {
 }
 
 
-def exposition(groups: Mapping[str, Status], *, deprecated: bool = True) -> str:
+def exposition(groups: Mapping[str, Status]) -> str:
     """Render the metrics of all groups. `groups` maps each group's name to its status."""
-    metrics = METRICS + DEPRECATED if deprecated else METRICS
     families = []
-    for metric in metrics:
+    for metric in METRICS:
         samples = [
             (suffix, {"group": group} | labels, value)
             for group, status in groups.items()

@@ -254,9 +254,8 @@ class MetricsView(EndpointView):
 
     def get(self, request: Request) -> Response:
         """Respond with the metrics in version 0.0.4 of the Prometheus text format."""
-        deprecated = request.query_params.get("deprecated") != "no"
         groups = self.status_by_group()
-        text = metrics.exposition(groups, deprecated=deprecated)
+        text = metrics.exposition(groups)
         if site := recorded_site(groups):
             text += metrics.render_site(site)
         ready_groups = [group for group, status in groups.items() if status.get("ready")]

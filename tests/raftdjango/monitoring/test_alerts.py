@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.api.metrics import CERTIFICATE, DEPRECATED, METRICS, QUEUES, SITE
+from raftdjango.api.metrics import CERTIFICATE, METRICS, QUEUES, SITE
 from raftdjango.conf import get_settings
 from raftdjango.node.link.http.tls import EXPIRY_WARNING_PERIOD
 from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES
@@ -51,6 +51,6 @@ def test_the_thresholds_are_those_of_the_status_and_the_emails() -> None:
 def test_the_manual_names_every_metric_and_no_other() -> None:
     text = MANUAL.read_text()
     named = set(re.findall(r"`raftdjango_(\w+)", text))
-    assert named == {metric.name for metric in (*METRICS, *DEPRECATED, *QUEUES, *SITE, CERTIFICATE)}
+    assert named == {metric.name for metric in (*METRICS, *QUEUES, *SITE, CERTIFICATE)}
     causes = {event.partition("_")[2] for event in LOCK_EVENT_NAMES.values() if event != "gave_up"}
     assert [cause for cause in causes if f"`{cause}`" not in text] == []

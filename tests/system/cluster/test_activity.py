@@ -24,8 +24,8 @@ TOKEN = "the-token-of-the-tests-prometheus"
 SETTINGS = STEADY | {"MONITORING_TOKEN": TOKEN}
 RELEASED = """
     term commit_index applied_index last_index log_first_index log_bytes log_disk_bytes is_leader
-    has_leader ready disk_low differs turns_waiting turns_held turns_rows turns_longest_s
-    turns_granted_total turns_timed_out_total member_lag member_match_index member_last_contact_ms
+    has_leader ready disk_low differs turns_waiting turns_held turns_rows
+    turns_granted_total turns_timed_out_total member_lag member_match_index
 """
 
 
@@ -135,21 +135,17 @@ def test_all_released_alerting_and_dashboard_metrics_are_exported(site: Site) ->
     # These metrics need a problem or the alert service. See tests/system/health.
     named -= {"problems", "site_problems", "site_health"}
 
-    def exported(query: str) -> set[str]:
-        return set(re.findall(r"^raftdjango_(\w+)", scrape(site, leader, query), re.MULTILINE))
+    def exported() -> set[str]:
+        return set(re.findall(r"^raftdjango_(\w+)", scrape(site, leader), re.MULTILINE))
 
-    wait_until(lambda: not named - exported("?deprecated=no"), "the metrics of the files")
-    wait_until(lambda: not set(RELEASED.split()) - exported(""), "the released metrics")
+    wait_until(lambda: not named - exported(), "the metrics of the files")
+    wait_until(lambda: not set(RELEASED.split()) - exported(), "the released metrics")
     page = scrape(site, leader)
     states = set(re.findall(r'state=~?\\?"([\w|-]+)', used))
     assert {state for pattern in states for state in pattern.split("|")} <= set(
         re.findall(r'state="([\w-]+)"', page)
     )
-    assert promtool("check", "metrics", stdin=scrape(site, leader, "?deprecated=no")) == ""
-    assert re.findall(r"raftdjango_\w+", promtool("check", "metrics", stdin=page)) == [
-        "raftdjango_member_last_contact_ms",
-        "raftdjango_turns_longest_s",
-    ]
+    assert promtool("check", "metrics", stdin=page) == ""
 
 
 def test_dead_leader_remains_in_metrics_and_activity(site: Site, case: str) -> None:

@@ -88,7 +88,8 @@ def route_lines() -> Iterator[str]:
 def metric_lines() -> Iterator[str]:
     from raftdjango.api import metrics
 
-    for metric in (*metrics.METRICS, *metrics.DEPRECATED, *metrics.SITE, *metrics.QUEUES):
+    deprecated = getattr(metrics, "DEPRECATED", ())  # This script also describes release 0.9.
+    for metric in (*metrics.METRICS, *deprecated, *metrics.SITE, *metrics.QUEUES):
         yield f"metric raftdjango_{metric.name}"
     yield f"metric raftdjango_{metrics.CERTIFICATE.name}"
 

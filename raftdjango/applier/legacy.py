@@ -10,8 +10,7 @@ applier to validate:
 * `expected_rows`: a blind write changes the number of rows that was reported to the project's code.
   The cache still uses this field to enforce its size limit.
 
-Such entries remain in existing logs and can arrive during a rolling upgrade, so their apply results
-must not change.
+Such entries remain in existing logs and archives, so their apply results must not change.
 """
 
 from __future__ import annotations

@@ -12,8 +12,7 @@ if none follows. It asks:
 * repeatedly, if the holder has other settings, as during a deploy. The holder then stays active for
   as long as it runs, and the two schedulers never alternate between their schedules.
 
-Safety does not depend on these decisions, because the lock fences each run. Release 0.8 takes over
-any expired lease, and then renews its own lease continuously.
+Safety does not depend on these decisions, because the lock fences each run.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each message carries the sender's positions (see `transaction/positions.py`), and the Celery worker
 waits for them before it runs the task. A task's own wait for current data is no substitute on a
-replica, with a weaker consistency level, or in a worker of release 0.8.
+replica, or with a weaker consistency level.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ logger = logging.getLogger("raftdjango.celery")
 
 HEADER = "raft_applied"
 CLUSTERS_HEADER = "raft_clusters"
-"""The cluster of each index in `HEADER`. Releases before 0.6 don't send this header."""
+"""The cluster of each index in `HEADER`. A message from before release 0.6 has no such header."""
 
 
 @before_task_publish.connect

@@ -475,11 +475,7 @@ class ApplyResult:
     app_model.field`.
     """
     row_count: int = 0
-    """The number of rows changed by the last blind write or statement.
-
-    If a legacy node responds to a key lease request before applying it, this field instead contains
-    the number of guaranteed keys, or 0 if all keys are guaranteed.
-    """
+    """The number of rows changed by the last blind write or statement."""
     rows: tuple[Row, ...] = ()
     """The values returned by blind inserts, with one row per insert, in order."""
     first_key: int = 0

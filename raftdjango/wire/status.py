@@ -132,8 +132,8 @@ class ArchiveStatus(TypedDict):
     """The number of heartbeat entries that are waiting."""
     scanned: bool
     """Whether the node has looked for another site's data."""
-    has_serving_peer: NotRequired[bool]
-    """Whether another member's container is serving visitors. Release 0.8 omits this key."""
+    has_serving_peer: bool
+    """Whether another member's container is serving visitors."""
     oldest_time: float | None
     complete_since: float | None
     clock_ahead_s: int

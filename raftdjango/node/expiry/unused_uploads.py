@@ -4,8 +4,8 @@
 quiet site may never do. The raftnode cannot use Django's connections, so it builds the equivalent
 write-set itself. `storage/tables.py` defines the tables and the rules.
 
-Every member tries, because the leader may run an earlier release. A write-set takes effect only if
-the tables have not changed since they were read, so concurrent purges are harmless.
+Every member tries. A write-set takes effect only if the tables have not changed since they were
+read, so concurrent purges are harmless.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ of an idle raftnode's work, so an end watches only:
 Otherwise the end only answers. A watching end therefore sends *probes*, which request an answer. An
 answer is an empty frame, which is never answered itself.
 
-Release 0.8 and the streams of replicas always watch, and do not answer. An end therefore keeps
-watching, with empty frames instead of probes, until the peer has announced that it answers.
+The streams of replicas always watch, and do not answer. An end therefore keeps watching, with
+empty frames instead of probes, until the peer has announced that it answers.
 """
 
 from __future__ import annotations

@@ -300,7 +300,7 @@ def declared_jobs() -> list[str]:
 
 def check_rehearsals(site: SiteView) -> Findings:
     """Return the failed restore rehearsals."""
-    # A raftnode that is isolated, or older than this release, may not know the latest result.
+    # A raftnode that is isolated, or whose database is not open, may not know the latest result.
     if not can_write(site) or any("last_rehearsal" not in status for status in site.statuses):
         return None
     return site_checks.find_failed_rehearsals(site.statuses)

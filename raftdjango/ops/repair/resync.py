@@ -63,7 +63,7 @@ def resync(
         except (Unreachable, OSError):
             continue  # The raftnode may be restarting.
         if status["ready"]:
-            if status.get("from_copy", True):
+            if status["from_copy"]:
                 return status["applied_index"]
             # The raftnode has restarted and lost the request, so send it again.
             _request_resync(alias, node, address)

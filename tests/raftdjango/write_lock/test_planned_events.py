@@ -141,7 +141,7 @@ def test_removal_waits_for_the_buyer(cluster, workers, n3, home, keys):
     assert "removed" in cluster.await_end(home)
 
 
-@pytest.mark.parametrize("ignores_drain", [False, True], ids=["current", "earlier release"])
+@pytest.mark.parametrize("ignores_drain", [False, True], ids=["drained", "message lost"])
 def test_endless_transaction_does_not_prevent_a_removal(cluster, n2, n3, ignores_drain):
     if ignores_drain:
         cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.DRAIN))

@@ -44,8 +44,8 @@ def seen_everywhere(site: Site, what: str, holds: Callable[[Activity], object]) 
     return wait_until(seen, what)
 
 
-def scrape(site: Site, name: str, query: str = "") -> str:
-    url = f"{site.cluster.urls[name]}/raft/v1/metrics{query}"
+def scrape(site: Site, name: str) -> str:
+    url = f"{site.cluster.urls[name]}/raft/v1/metrics"
     response = requests.get(url, headers={"Authorization": f"Bearer {TOKEN}"}, timeout=TIMEOUT_S)
     assert response.status_code == 200
     return response.text

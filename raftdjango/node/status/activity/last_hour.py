@@ -193,7 +193,7 @@ class ActivityWindow:
             for name, tally in tallies.items():
                 total_by_caller[name].add(tally)
         callers = {name: dict(vars(tally)) for name, tally in _top_callers(total_by_caller).items()}
-        # The lines have a key of their own, because the admin of release 0.8 looks for them there.
+        # The lines have a key of their own, where the admin of release 0.9 looks for them.
         idle_lines = {name: fields.pop("idle_lines") for name, fields in callers.items()}
         return {"callers": callers, "idle_lines": idle_lines}
 

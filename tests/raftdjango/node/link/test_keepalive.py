@@ -22,7 +22,7 @@ from tests.support.simulated_nodes.clockwork import sleep, the_loop
 LATENCY_S = 0.01
 INTERVAL_S = 0.25
 TIMEOUT_S = 5 * INTERVAL_S + 2 * LATENCY_S
-"""Release 0.8 closes a broken stream within this time."""
+"""An end that always watches closes a broken stream within this time."""
 KEYS = (b"key", b"key")
 
 
@@ -64,8 +64,8 @@ class End:
             the_loop().call_later(LATENCY_S, arrive)
 
 
-class StreamOf08(SignedStream):
-    """Like release 0.8, this end announces nothing, answers nothing and always watches."""
+class UnannouncedStream(SignedStream):
+    """Like a replica's stream, this end announces nothing, answers nothing and always watches."""
 
     def __init__(self, lane: lanes.Lane) -> None:
         super().__init__(KEYS, keepalive_s=INTERVAL_S)
@@ -81,10 +81,10 @@ class StreamOf08(SignedStream):
 class Node:
     """The owner of one lane."""
 
-    def __init__(self, name: str, peer: str, urls: dict[str, str], *, is_old: bool) -> None:
+    def __init__(self, name: str, peer: str, urls: dict[str, str], *, is_unannounced: bool) -> None:
         self.identity = PeerIdentity(name)
         self.items: list[object] = []
-        self._is_old = is_old
+        self._is_unannounced = is_unannounced
         settings = Settings(node_id=name, nodes=urls, secret="secret")
         self.lane = lanes.Lane(
             "entries", 10**6, 10**6, settings, Peer(peer, [urls[peer]], "/"), None, self, None
@@ -93,8 +93,8 @@ class Node:
         self.lane._url = urls[peer]
 
     def new_stream(self, sender: PeerIdentity, keys: object = None):
-        if self._is_old:
-            return StreamOf08(self.lane)
+        if self._is_unannounced:
+            return UnannouncedStream(self.lane)
         return lanes.Lane._new_stream(self.lane, sender, KEYS)
 
     def send(self) -> None:
@@ -111,10 +111,10 @@ class Node:
 class Link:
     """Two nodes with both streams of a lane. `main` and `spare` hold the ends of `a` and `b`."""
 
-    def __init__(self, old: str = "", schemes: tuple[str, str] = ("http", "http")) -> None:
+    def __init__(self, unannounced: str = "", schemes: tuple[str, str] = ("http", "http")) -> None:
         urls = {name: f"{scheme}://{name}" for name, scheme in zip("ab", schemes, strict=True)}
-        self.a = Node("a", "b", urls, is_old=old == "a")
-        self.b = Node("b", "a", urls, is_old=old == "b")
+        self.a = Node("a", "b", urls, is_unannounced=unannounced == "a")
+        self.b = Node("b", "a", urls, is_unannounced=unannounced == "b")
         self.main = _connect(self.a, self.b)
         self.spare = _connect(self.b, self.a)[::-1]
         self.ends = *self.main, *self.spare
@@ -187,9 +187,9 @@ def test_a_node_does_not_give_up_tls_to_share_a_stream():
     assert not any(end.is_closed for end in link.ends)
 
 
-@pytest.mark.parametrize("old", ["a", "b"])
-def test_a_peer_of_release_0_8_gets_an_empty_frame_in_every_interval(old):
-    link = Link(old)
+@pytest.mark.parametrize("unannounced", ["a", "b"])
+def test_a_peer_that_does_not_answer_gets_an_empty_frame_in_every_interval(unannounced):
+    link = Link(unannounced)
     link.idle(60)
     assert not any(end.is_closed or end.batch_count for end in link.ends)
     assert all(end.frame_count >= 60 / INTERVAL_S - 1 for end in link.ends)

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 SQLITE_ENGINES = ("django.db.backends.sqlite3", ENGINE)
 FILE_STORAGE = "django.core.files.storage.FileSystemStorage"
 FILE_CACHE = "django.core.cache.backends.filebased.FileBasedCache"
+FORMER_HUEY_PATH = "FORMER_HUEY_PATH"
+"""The setting in which a container finds the path that the project has chosen for huey's queue."""
 
 
 def is_file_name(value: object) -> bool:
@@ -79,7 +81,7 @@ def _move_paths(settings: Namespace, destination: Path) -> None:
             )
 
 
-def move_huey_queue(settings: Namespace, destination: Path) -> None:
+def move_huey_queue(settings: Namespace, destination: Path, *, container: bool) -> None:
     """Put huey's queue in `destination`, if it is a file or a directory in the checkout."""
     if not isinstance(settings.get("HUEY"), dict):
         return
@@ -91,6 +93,8 @@ def move_huey_queue(settings: Namespace, destination: Path) -> None:
     path = options.get(key, HUEY_DEFAULT_PATH)
     if not is_file_name(path) or not is_in_checkout(settings, Path(path)):
         return
+    if container:  # A deploy asks the running release instead.
+        settings.setdefault(FORMER_HUEY_PATH, str(path))
     options[key] = str(destination / _new_name(settings, Path(path), key))
     if not os.access(destination, os.W_OK):
         # The developer's computer loads these settings too. huey opens its file when it is

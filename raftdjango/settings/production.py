@@ -94,7 +94,7 @@ def configure_production(
         _use_proxy(settings, hosts, balancer, https=https, proxy=proxy)
     use_cdn(settings, cdn)
     move_data(settings, _data_directory(name, data_dir))
-    move_huey_queue(settings, _data_directory(name, data_dir))
+    move_huey_queue(settings, _data_directory(name, data_dir), container=container)
     log_errors(settings)
     use_mail_server(settings, mail)
     if alerts is not None:

@@ -19,7 +19,7 @@ from raftdjango.hosting.container import bucket, migrating, records
 from raftdjango.hosting.container.machine import Machine
 from raftdjango.hosting.container.supervisor import log
 from raftdjango.hosting.container.verdict import Verdict
-from raftdjango.hosting.container.volume import find_unprotected_data
+from raftdjango.hosting.container.volume import find_abandoned_queue, find_unprotected_data
 from raftdjango.hosting.cutover.loading import load_project
 from raftdjango.hosting.systemd.celery_needs import SERVICE_MODULE
 from raftdjango.hosting.systemd.files import graceful_signal
@@ -70,7 +70,7 @@ def _check_project() -> Project:
             "The image has no web server. Add gunicorn to the requirements of a WSGI project, or "
             "uvicorn and websockets to those of an ASGI project."
         )
-    project.problems += find_unprotected_data()
+    project.problems += [*find_unprotected_data(), *find_abandoned_queue()]
     if project.problems:
         raise OperationAborted("\n".join(project.problems))
     os.environ[DEPLOYING_VARIABLE] = "1"

@@ -9,6 +9,7 @@ from itertools import filterfalse
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from django.conf import settings as django_settings
 from django.db import connections
 
 from raftdjango.checks.production import local_file_fields
@@ -17,8 +18,10 @@ from raftdjango.data_dir import layout
 from raftdjango.fileio import durable
 from raftdjango.fileio.locations import is_alias
 from raftdjango.hosting.container import user
+from raftdjango.hosting.deploy.remote.layout import HUEY, find_huey_path
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.container import run_directory
+from raftdjango.settings.data_paths import FORMER_HUEY_PATH
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -153,6 +156,24 @@ def find_unprotected_data() -> Iterator[str]:
                 f"because {path} is not on a volume. Replicate that database, or move it to the "
                 f"volume. If the site only reads it, set its NAME to 'file:{path}?mode=ro'."
             )
+
+
+def find_abandoned_queue() -> Iterator[str]:
+    """Describe a queue of huey on a volume inside the project, which the site would not use."""
+    former = getattr(django_settings, FORMER_HUEY_PATH, "")
+    queue = find_huey_path(getattr(django_settings, HUEY, None))
+    if not former or queue is None:
+        return
+    options, key = queue
+    old = Path(former).resolve()
+    new = Path(options.get(key, former)).resolve()
+    if old != new and old.exists() and not is_temporary(old):
+        entry = HUEY if options is getattr(django_settings, HUEY) else f"{HUEY}['connection']"
+        yield (
+            f"huey's queue would move from {old} to {new}, so its waiting tasks would never run. "
+            "If no task is waiting or scheduled, delete the old queue. Otherwise, add this line "
+            f"after the call of configure_production(): {entry}[{key!r}] = {str(old)!r}"
+        )
 
 
 def _not_writable(directory: Path, reason: str = "") -> OperationAborted:

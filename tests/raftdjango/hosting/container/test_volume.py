@@ -8,6 +8,7 @@ from django.db.utils import ConnectionHandler
 
 from raftdjango.hosting.container import volume
 from raftdjango.hosting.container.volume import find_mount
+from tests.raftdjango.settings.projects import in_production, project
 
 ROOT = "20 1 0:50 / / rw - overlay overlay rw,lowerdir=/a\n"
 ID = "a1" * 32
@@ -55,3 +56,28 @@ def test_uploads_and_other_databases_must_be_on_the_volume(monkeypatch):
     (problem,) = unprotected(monkeypatch, "file:/app/places.sqlite3?cache=shared")
     assert "/app/places.sqlite3 is not on a volume" in problem
     assert unprotected(monkeypatch, problem.split("'")[-2]) == []
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_queue_of_huey_on_a_volume_in_the_project_is_not_abandoned(
+    tmp_path, monkeypatch, is_nested
+):
+    queue = tmp_path / "app" / "huey.db"
+    queue.parent.mkdir()
+    options = {"filename": str(queue)}
+    huey = {"huey_class": "huey.SqliteHuey"} | ({"connection": options} if is_nested else options)
+    values = project(BASE_DIR=queue.parent, HUEY=huey)
+    values = in_production(values, container=True, machines=None, data_dir=tmp_path)
+    monkeypatch.setattr(volume, "django_settings", SimpleNamespace(**values))
+
+    def problems(*, is_on_volume=True):
+        monkeypatch.setattr(volume, "is_temporary", lambda path: not is_on_volume)
+        return list(volume.find_abandoned_queue())
+
+    assert problems() == []
+    queue.write_text("tasks")
+    assert problems(is_on_volume=False) == []
+    (problem,) = problems()
+    assert f"from {queue} to {tmp_path}/huey.db" in problem
+    exec(problem.partition("configure_production(): ")[2], values)
+    assert problems() == []

@@ -131,7 +131,10 @@ class Download:
         shortage = describe_shortage(context.directories, needed_bytes, fraction=1)
         if not shortage:
             return None
-        return f"There is not enough space for a snapshot of {header.size >> 20} MiB. {shortage}"
+        return (
+            f"There is not enough space for a snapshot of {header.size >> 20} MiB. {shortage} The "
+            f"download will begin once {-(-needed_bytes >> 20)} MiB are free."
+        )
 
     async def receive_snapshot(self, node: Callee, header: CallEnvelope) -> None:
         """Download the snapshot and wait until the sender has checked its integrity.

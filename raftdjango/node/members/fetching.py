@@ -31,8 +31,8 @@ from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NOT_MEMBER_CODES, removed
 from raftdjango.node.members.versions import version_warnings, versions
-from raftdjango.node.problems import join_sentences, with_reason
-from raftdjango.node.tasks import offload, wait_until
+from raftdjango.node.problems import ProblemKind, join_sentences, with_reason
+from raftdjango.node.tasks import offload
 from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from raftdjango.node.context import Context
     from raftdjango.node.link.remote import Remote
     from raftdjango.system_tables.members import MemberRow
+    from raftdjango.wire.peer_pb2 import CallEnvelope
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -187,6 +188,19 @@ class Fetcher:
         self._context.wait_reason = join_sentences(*failures)
         self._context.download_progress = None
 
+    async def _wait_for_space(self, header: CallEnvelope) -> None:
+        context = self._context
+        if shortage := self._download.describe_space_shortage(header):
+            logger.warning("%s", shortage)
+        while shortage:
+            context.download_progress = None
+            context.wait_reason = shortage
+            if context.problems[ProblemKind.DISK_FULL]:
+                # The space with which the applier could resume is no longer enough.
+                context.problems[ProblemKind.DISK_FULL] = "The disk is full."
+            await asyncio.sleep(RETRY_DELAY_S)
+            shortage = self._download.describe_space_shortage(header)
+
     def _clear_errors(self) -> None:
         self._errors_by_member = {}
         self._context.wait_reason = ""
@@ -269,12 +283,7 @@ class Fetcher:
             raise
         if member.identity is None or member.identity.cluster != cluster_id:
             raise CallFailed("wrong_cluster", _WRONG_CLUSTER_MESSAGE)
-        if shortage := self._download.describe_space_shortage(header):
-            context.download_progress = None
-            logger.warning("%s", shortage)
-            await wait_until(
-                lambda: not self._download.describe_space_shortage(header), pause_s=RETRY_DELAY_S
-            )
+        await self._wait_for_space(header)
         self._clear_errors()
 
         meta = decode_snapshot_meta(header.meta)

@@ -178,13 +178,21 @@ class LogCompactor(Component):
     @property
     def _may_compact(self) -> bool:
         state = self._state
-        # Don't compact while a snapshot is needed. The snapshot may be as old as the applied index,
-        # and the log must still contain all later entries.
         return (
             state.format_version >= COMPACTION_FORMAT_VERSION
-            and state.snapshot_needed is None
+            and not self._must_keep_log_for_snapshot
             and not state.tasks.is_closed
         )
+
+    @property
+    def _must_keep_log_for_snapshot(self) -> bool:
+        """Whether the log must stay, because it has to continue the snapshot that is requested."""
+        state = self._state
+        if state.snapshot_needed is None:
+            return False
+        # On a full disk, the applier has stopped, and the snapshot may need the log's space.
+        is_full = bool(state.problems[ProblemKind.DISK_FULL])
+        return not is_full or self._core.applied_index > state.snapshot_needed.index_min
 
     def _compact_if_due(self) -> None:
         applied_index = self._core.applied_index

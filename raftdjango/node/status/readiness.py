@@ -26,7 +26,8 @@ logger = logging.getLogger("raftdjango.node")
 def readiness_problem(context: Context) -> Problem | None:
     """Return the problem that blocks a group's readiness, or None if the group is ready."""
     problem = context.problems.first(Blocks.READINESS)
-    if problem is not None and problem.kind in {ProblemKind.DAMAGED, ProblemKind.LEFT_OUT}:
+    awaiting_snapshot = {ProblemKind.DAMAGED, ProblemKind.LEFT_OUT, ProblemKind.DISK_FULL}
+    if problem is not None and problem.kind in awaiting_snapshot:
         detail = join_sentences(problem.detail, context.wait_reason)
         return context.problems.record(problem.kind, detail)
     return problem

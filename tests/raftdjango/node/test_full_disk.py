@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import re
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -146,6 +147,27 @@ def test_a_member_with_a_full_disk_does_not_fill_the_other_disks(cluster):
     notes.write(6 * ENOUGH)
     await_compaction(cluster, other, beyond=3 * ENOUGH)
     assert cluster.status(full)["last_index"] < ENOUGH
+    cluster[full].free_bytes = ROOM
+    notes.assert_everywhere()
+
+
+@pytest.mark.usefixtures("small_logs")
+def test_a_full_member_that_needs_a_snapshot_compacts_its_log_and_names_the_need(cluster):
+    full, other = cluster.followers()
+    notes = Notes(cluster, other)
+    with closing(sqlite3.connect(cluster.database(full), isolation_level=None)) as reader:
+        reader.execute("BEGIN")
+        reader.execute("SELECT * FROM sqlite_master").fetchall()
+        notes.write(2 * ENOUGH)
+        cluster.settle()
+        cluster[full].free_bytes = 1
+        cluster.pass_time(ABSENCE_TIMEOUT_MS / 1000)
+        notes.write(6 * ENOUGH)
+        reason = await_reason(cluster, full, "not enough space for a snapshot")
+    await_compaction(cluster, full, beyond=ENOUGH)
+    assert "resume automatically" not in reason
+    cluster[full].free_bytes = int(re.search(r"once (\d+) MiB", reason)[1]) * MIB
+    wait_until(lambda: "Downloaded a snapshot" in cluster.log_of(full), "the download")
     cluster[full].free_bytes = ROOM
     notes.assert_everywhere()
 

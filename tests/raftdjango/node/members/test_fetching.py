@@ -174,7 +174,8 @@ def test_snapshot_needs_free_space_on_sender_and_receiver(cluster, notes):
     wait_until(lambda: "not enough space for a snapshot" in cluster.log_of("n3"), "n3 to wait")
     cluster.pass_time(3)
     assert not list(cluster.directory.rglob("copy.*"))
-    cluster["n3"].free_bytes = 9 << 20
+    for name in ("n1", "n3"):
+        cluster[name].free_bytes = 100 << 20
     notes.assert_everywhere()
     log = cluster.log_of("n3")
     error = "The node could not create a snapshot. The disk is nearly full: 9 MiB"

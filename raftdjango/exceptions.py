@@ -167,7 +167,7 @@ class TransactionTooLarge(ReplicationError):
 
 
 class NotEnoughSpace(TransactionTooLarge):
-    """A machine has too little free disk space for a migration. This class is not public."""
+    """A machine has too little free disk space for a migration. Nothing was written."""
 
 
 class MigrationLockLost(ReplicationError):

@@ -31,7 +31,7 @@ def monitor():
 
 
 def acquire(alias, meanwhile=lambda: None):
-    WriteLock.acquire(SimpleNamespace(_alias=alias, meanwhile=meanwhile), None)
+    WriteLock.acquire(SimpleNamespace(alias=alias, meanwhile=meanwhile), None)
 
 
 @pytest.mark.parametrize(

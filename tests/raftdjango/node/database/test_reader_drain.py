@@ -11,7 +11,7 @@ import pytest
 from raftdjango.data_dir import layout
 from raftdjango.node.database import reader_drain, wal_truncation
 from raftdjango.node.problems import ProblemKind
-from tests.raftdjango.node.database.test_wal_truncation import open_reader, wal_bytes
+from tests.raftdjango.node.database.wal_files import open_reader, wal_bytes
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.node.members import formed
 from tests.support.node.nodes import GROUP

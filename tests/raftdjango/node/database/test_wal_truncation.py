@@ -14,6 +14,7 @@ from raftdjango.applier import Applier
 from raftdjango.entries import Restore
 from raftdjango.node.database import reader_drain, wal_truncation
 from raftdjango.node.link.calls import Upload
+from tests.raftdjango.node.database.wal_files import open_reader, wal_bytes
 from tests.support.harness import applied_index, disk_faults
 from tests.support.node.members import ask, change, formed
 from tests.support.node.nodes import write
@@ -35,10 +36,6 @@ def cluster(monkeypatch):
         yield cluster
         cluster.assert_equal()
         assert not any("Another program" in cluster.log_of(name) for name in cluster.running)
-
-
-def wal_bytes(cluster, name: str) -> int:
-    return disk_faults.beside(cluster.database(name), "-wal").stat().st_size
 
 
 def await_small(cluster, name: str) -> None:
@@ -99,13 +96,6 @@ def test_wal_truncation_does_not_hide_external_write(monkeypatch):
         await_small(cluster, "n2")
         write(cluster, cluster.client("n2"), 1)
         wait_until(lambda: "Another program has written" in cluster.log_of("n2"), "n2 to notice")
-
-
-def open_reader(cluster, name: str) -> sqlite3.Connection:
-    reader = sqlite3.connect(cluster.database(name), isolation_level=None)
-    reader.execute("BEGIN")
-    reader.execute("SELECT count(*) FROM note").fetchall()
-    return reader
 
 
 def index_after_crash(cluster, name: str, copy, valid_frames: int) -> int:

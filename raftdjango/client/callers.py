@@ -33,6 +33,11 @@ def current() -> str:
     return caller if isinstance(caller, str) else _view_name(caller)
 
 
+def is_request() -> bool:
+    """Return whether the running code handles an HTTP request."""
+    return not isinstance(current_caller.get(), str | None)
+
+
 def unnamed() -> str:
     """Return the name of code that runs outside any view, task or command."""
     return f"program {program()}"

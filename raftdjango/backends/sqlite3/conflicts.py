@@ -60,10 +60,10 @@ MISSED_ROW_LOCK_ADVICE = (
     "transactions queue for the same rows, increase COMMIT_TIMEOUT_S, which limits that wait."
 )
 RELEASED_SNAPSHOT_ADVICE = (
-    "This transaction had called yield_lock() or locked rows, so it released its snapshot when "
-    "SQLite's -wal file grew too large. Read the rows that others may change with "
-    "select_for_update(), or before the transaction. A transaction that only reads needs neither "
-    'call, and keeps its snapshot inside raftdjango.transaction.transaction_mode("DEFERRED").'
+    "This transaction had called yield_lock(), so it released its snapshot when SQLite's -wal file "
+    "grew too large. Read the rows that others may change with select_for_update(), or before the "
+    "transaction. A transaction that only reads needs no yield_lock(), and keeps its snapshot "
+    'inside raftdjango.transaction.transaction_mode("DEFERRED").'
 )
 ADVICE_BY_YIELD = {
     VoluntaryYield.REQUESTED: (
@@ -87,9 +87,14 @@ ADVICE_BY_YIELD = {
 }
 
 
-def add_advice(conflict: TransactionConflict, state: TransactionState, log_index: int) -> None:
+def add_advice(
+    conflict: TransactionConflict, state: TransactionState, log_index: int, *, is_reading: bool
+) -> None:
     """Add retry advice to a conflict's message, and explain why the write lock was not held."""
-    conflict.args = (f"{conflict} {RETRY_ADVICE} {_advice(state)}",)
+    # A write would have needed the replay even if the transaction had kept its snapshot.
+    is_due_to_drain = state.has_released_snapshot and is_reading
+    advice = RELEASED_SNAPSHOT_ADVICE if is_due_to_drain else _advice(state)
+    conflict.args = (f"{conflict} {RETRY_ADVICE} {advice}",)
     conflict.log_index = log_index
     conflict.stale_read = True
     # The mode has no influence on a yield that the transaction itself has caused.
@@ -97,8 +102,6 @@ def add_advice(conflict: TransactionConflict, state: TransactionState, log_index
 
 
 def _advice(state: TransactionState) -> str:
-    if state.has_released_snapshot and not state.history.has_writes:
-        return RELEASED_SNAPSHOT_ADVICE
     if state.had_outage:
         return OUTAGE_ADVICE
     if state.voluntary_yield is not None:

@@ -367,7 +367,7 @@ class Executor:
 
     def close_local(self) -> None:
         """Roll back the local transaction. A later replay can restore the transaction's state."""
-        self._record_slow_reader()
+        self._record_reader()
         self.state.suspend()
         self.local.close()
 
@@ -375,18 +375,16 @@ class Executor:
     def can_release_snapshot(self) -> bool:
         """Whether the transaction expects a replay anyway, and needs no snapshot until then."""
         state = self.state
-        expects_replay = state.has_called_yield_lock or bool(self.lock.locked_rows)
-        return expects_replay and state.history.is_complete and not state.history.has_writes
+        history = state.history
+        return state.has_called_yield_lock and history.is_complete and not history.has_writes
 
-    def _record_slow_reader(self) -> None:
+    def _record_reader(self) -> None:
         """Note how long a snapshot has lasted while other transactions could commit."""
         local = self.local
         if local.state is not LocalState.READING or self.lock.hold is not None:
             return
-        duration_s = time.monotonic() - local.began_at
-        is_slow = duration_s > long_readers.SLOW_READER_S and self.state.history.count
-        if is_slow and not self.can_release_snapshot:
-            long_readers.record_slow_reader(self.lock.alias, duration_s)
+        if self.state.history.count and not self.can_release_snapshot:
+            long_readers.record_reader(self.lock.alias, time.monotonic() - local.began_at)
 
     def catch_up(self, *, writes: bool) -> None:
         """Open a new local transaction, and replay the statements executed so far.
@@ -440,7 +438,8 @@ class Executor:
                 must_yield=self.lock.must_yield,
             )
         if conflict is not None:
-            conflicts.add_advice(conflict, state, snapshot.index)
+            is_reading = self.local.state is LocalState.READING
+            conflicts.add_advice(conflict, state, snapshot.index, is_reading=is_reading)
             self.lock.report_event(conflicts.lock_event(state))
             self._abort_and_raise(conflict)
 
@@ -482,7 +481,7 @@ class Executor:
     def roll_back_and_unlock(self) -> None:
         """Roll back locally and release all locks. The transaction must be ending or aborted."""
         try:
-            self._record_slow_reader()
+            self._record_reader()
             self.local.close()
         finally:
             self.lock.release_all()

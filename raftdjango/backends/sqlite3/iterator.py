@@ -13,11 +13,12 @@ its remaining rows too. The application receives the same rows either way.
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
@@ -36,6 +37,9 @@ IDLE_CONNECTIONS_MAX = 2
 """Maximum number of idle connections in an `IteratorConnectionPool`."""
 SPILL_FACTOR = 4
 """An iterator spills at most this multiple of the size of the log that it keeps from shrinking."""
+
+_spills: WeakKeyDictionary[SpillBuffer, int] = WeakKeyDictionary()
+"""The size of each temporary file of this process's iterators. Only one thread adds to it."""
 
 
 class IteratorConnectionPool:
@@ -122,6 +126,9 @@ class ChunkedCursor(SQLiteCursorWrapper):
         """Move the remaining rows to a temporary file. Any thread may call this."""
         bytes_max = SPILL_FACTOR * Path(f"{Path(self.database).resolve()}-wal").stat().st_size
         while self._chunk_size and self._spilled_bytes < bytes_max:
+            # Other readers may outlast the spills, so the logs need room to keep growing.
+            if sum(_spills.values()) > shutil.disk_usage(self.database).free:
+                return
             with long_readers.releasing, self.connection.lock:
                 if self._chunk_size:  # The application may have closed the cursor in the meantime.
                     self._spill_chunk()
@@ -137,6 +144,7 @@ class ChunkedCursor(SQLiteCursorWrapper):
             rows = []
         size = self._spill.extend(rows)
         self._spilled_bytes += size
+        _spills[self._spill] = self._spilled_bytes
         # Without room on the disk, the remaining rows would fill the memory.
         if not rows or not size:
             self._chunk_size = 0

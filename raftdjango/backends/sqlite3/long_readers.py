@@ -4,10 +4,11 @@ The raftnode can hold back writes only for a moment (see `node/database/reader_d
 not enough if long readers always overlap. While it requests a drain, they therefore help:
 
 * A reader that can do without its snapshot releases it. That applies to an iterator, and to a
-  transaction that expects a replay. A background thread does this, because the reader's own thread
-  may be busy with a job for minutes.
+  transaction that has called `yield_lock()`. A background thread does this, because the reader's
+  own thread may be busy with a job for minutes.
 * Any other reader keeps its snapshot, because it must not fail. If its view or task has recently
-  been a slow reader, its next transaction waits before it begins.
+  been a slow reader, its next transaction waits before it begins. One view may serve all pages of a
+  site, so a view counts as slow only while none of its transactions is quick.
 """
 
 from __future__ import annotations
@@ -61,6 +62,8 @@ class _Caller(NamedTuple):
 class _SlowRead(NamedTuple):
     duration_s: float
     expires_at: float
+    is_habit: bool
+    """Whether the caller's next transaction is expected to be slow too."""
 
 
 # As in `watchdog.py`, no lock protects these collections, because a signal handler or a forked
@@ -129,17 +132,28 @@ def _poll(reference: weakref.ref[Releasable], group_dir: Path) -> None:
 # -- Delaying slow readers ------------------------------------------------------------------------
 
 
-def record_slow_reader(alias: str, duration_s: float) -> None:
-    """Record that the current view, task or thread has kept a snapshot for a long time."""
+def record_reader(alias: str, duration_s: float) -> None:
+    """Record for how long the current view, task or thread has kept a snapshot."""
+    if duration_s > SLOW_READER_S:
+        _record_slow_read(_current_caller(alias), duration_s)
+    elif _slow_read_by_caller and callers.is_request():
+        _slow_read_by_caller.pop(_current_caller(alias), None)
+
+
+def _record_slow_read(caller: _Caller, duration_s: float) -> None:
     now = time.monotonic()
-    for caller, read in _slow_read_by_caller.copy().items():
+    for other, read in _slow_read_by_caller.copy().items():
         if now >= read.expires_at:
-            _slow_read_by_caller.pop(caller, None)
-    caller = _current_caller(alias)
+            _slow_read_by_caller.pop(other, None)
+    expires_at = now + SLOW_READER_LIFETIME_S
     earlier = _slow_read_by_caller.get(caller)
-    if earlier is None or duration_s >= earlier.duration_s / 2:
-        longest_s = max(duration_s, earlier.duration_s) if earlier else duration_s
-        _slow_read_by_caller[caller] = _SlowRead(longest_s, now + SLOW_READER_LIFETIME_S)
+    if earlier is None:
+        _slow_read_by_caller[caller] = _SlowRead(duration_s, expires_at, not callers.is_request())
+    elif duration_s >= earlier.duration_s / 2:
+        longest_s = max(duration_s, earlier.duration_s)
+        _slow_read_by_caller[caller] = _SlowRead(longest_s, expires_at, is_habit=True)
+    elif not earlier.is_habit:
+        _slow_read_by_caller[caller] = _SlowRead(duration_s, expires_at, is_habit=True)
 
 
 def wait_for_drain(alias: str) -> None:
@@ -152,7 +166,9 @@ def wait_for_drain(alias: str) -> None:
         return
     read = _slow_read_by_caller.get(_current_caller(alias))
     now = time.monotonic()
-    if read is None or now >= read.expires_at or watchdog.holds_for_thread(threading.get_ident()):
+    if read is None or not read.is_habit or now >= read.expires_at:
+        return
+    if watchdog.holds_for_thread(threading.get_ident()):
         return
     limit_s = read.duration_s + HOLD_MARGIN_S
     group_dir = _group_dir(alias)

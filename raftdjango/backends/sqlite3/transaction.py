@@ -426,7 +426,6 @@ class Transaction:
         try:
             if not self.state.is_suspended:
                 unavailable_rows = self.executor.lock_rows(list(rows), wait_policy)
-                self.offer_snapshot()
         finally:
             all_locked = unavailable_rows is not None and not unavailable_rows
             if not all_locked:

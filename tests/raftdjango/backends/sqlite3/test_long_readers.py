@@ -5,10 +5,13 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing, contextmanager
 from random import Random
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from django.db import OperationalError, connection, transaction
 
+from raftdjango.backends.sqlite3 import iterator as iterator_module
 from raftdjango.backends.sqlite3 import long_readers
 from raftdjango.client import callers
 from raftdjango.data_dir.drain_request import request_drain, withdraw_drain_request
@@ -82,6 +85,23 @@ def test_an_iterator_returns_the_rows_of_its_snapshot(group_dir, seed):
     assert [*rows, *iterator] == expected
 
 
+def test_iterators_leave_half_of_the_free_space(group_dir, monkeypatch):
+    Account.objects.bulk_create(Account(name=f"{n:20}") for n in range(300))
+    expected = list(Account.objects.order_by("pk").values_list("name"))
+    iterators = [Account.objects.order_by("pk").values_list("name").iterator(10) for _ in range(3)]
+    rows = [[next(each)] for each in iterators]
+    set_balance("bob", 1)
+    free_before = 20_000
+
+    def disk_usage(path):
+        return SimpleNamespace(free=free_before - sum(iterator_module._spills.values()))
+
+    monkeypatch.setattr(iterator_module, "shutil", SimpleNamespace(disk_usage=disk_usage))
+    await_polls(group_dir)
+    assert 0.45 < disk_usage(None).free / free_before < 0.5
+    assert [[*first, *rest] for first, rest in zip(rows, iterators, strict=True)] == [expected] * 3
+
+
 def test_an_iterator_raises_its_error_after_the_earlier_rows(group_dir):
     Account.objects.bulk_create(Account(name=f"n{n}") for n in range(50))
     Account.objects.create(name="last", balance=-(2**63))
@@ -101,15 +121,12 @@ def test_an_iterator_raises_its_error_after_the_earlier_rows(group_dir):
 # -- Transactions ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("offer", ["yield_lock", "select_for_update"])
-@pytest.mark.usefixtures("without_keep_lock")
-def test_a_job_continues_after_its_snapshot_was_released(group_dir, offer):
+@pytest.mark.parametrize("locks_row", [False, True])
+def test_a_job_continues_after_its_snapshot_was_released(group_dir, locks_row):
+    accounts = Account.objects.select_for_update(skip_locked=True) if locks_row else Account.objects
     with transaction.atomic():
-        if offer == "yield_lock":
-            account = Account.objects.get(name="ada")
-            yield_lock()
-        else:
-            account = Account.objects.select_for_update(skip_locked=True).get(name="ada")
+        account = accounts.get(name="ada")
+        yield_lock()
         set_balance("bob", 5)
         drain(group_dir)
         assert balance("ada") == 0
@@ -134,8 +151,19 @@ def test_a_changed_read_conflicts_and_the_advice_works(group_dir):
         assert balance("ada") == 5
 
 
+def test_a_write_that_conflicts_is_not_blamed_on_the_drain(group_dir):
+    with pytest.raises(TransactionConflict) as raised, transaction.atomic():
+        assert balance("ada") == 0
+        yield_lock()
+        set_balance("ada", 5)
+        drain(group_dir)
+        Account.objects.filter(name="ada").update(balance=1)
+    assert "-wal" not in str(raised.value)
+
+
 def test_a_transaction_that_yields_involuntarily_keeps_its_snapshot(group_dir):
     with transaction.atomic():
+        Account.objects.select_for_update().get(name="bob")
         assert balance("ada") == 0
         give_way()
         set_balance("ada", 5)
@@ -147,7 +175,7 @@ def test_a_transaction_that_yields_involuntarily_keeps_its_snapshot(group_dir):
 
 
 @contextmanager
-def called(name: str):
+def called(name):
     token = callers.current_caller.set(name)
     try:
         yield
@@ -155,7 +183,7 @@ def called(name: str):
         callers.current_caller.reset(token)
 
 
-def read_as(name: str) -> int:
+def read_as(name) -> int:
     with called(name), transaction_mode("DEFERRED"), transaction.atomic():
         return balance("ada")
 
@@ -164,10 +192,10 @@ def test_only_a_slow_reader_waits_for_the_drain(group_dir, monkeypatch):
     monkeypatch.setattr(long_readers, "HOLD_MARGIN_S", 600)
     with monkeypatch.context() as patch:
         patch.setattr(long_readers, "SLOW_READER_S", 0)
-        read_as("view report")
+        read_as("task report")
     request_drain(group_dir)
-    with beside(lambda: read_as("view report")) as report:
-        assert read_as("view home") == 0
+    with beside(lambda: read_as("task report")) as report:
+        assert read_as("task mail") == 0
         set_balance("ada", 1)
         assert not report.done()
         withdraw_drain_request(group_dir)
@@ -177,6 +205,27 @@ def test_only_a_slow_reader_waits_for_the_drain(group_dir, monkeypatch):
 def test_a_slow_reader_does_not_wait_forever(group_dir, monkeypatch):
     monkeypatch.setattr(long_readers, "HOLD_MARGIN_S", 0.1)
     monkeypatch.setattr(long_readers, "SLOW_READER_S", 0)
-    read_as("view report")
+    read_as("task report")
     request_drain(group_dir)
-    assert read_as("view report") == 0
+    assert read_as("task report") == 0
+
+
+def test_a_view_waits_only_while_all_its_requests_are_slow(group_dir, monkeypatch, rf):
+    monkeypatch.setattr(long_readers, "HOLD_MARGIN_S", 600)
+    request = rf.get("/")
+
+    def has_to_wait_after(*kinds: str) -> bool:
+        for kind in kinds:
+            monkeypatch.setattr(long_readers, "SLOW_READER_S", 0 if kind == "slow" else 600)
+            read_as(request)
+        request_drain(group_dir)
+        with called(request), mock.patch.object(long_readers.time, "sleep") as sleep:
+            sleep.side_effect = lambda seconds: withdraw_drain_request(group_dir)
+            long_readers.wait_for_drain("default")
+        withdraw_drain_request(group_dir)
+        return sleep.called
+
+    assert not has_to_wait_after("slow")
+    assert has_to_wait_after("slow")
+    assert not has_to_wait_after("quick")
+    assert not has_to_wait_after("slow", "quick", "slow")

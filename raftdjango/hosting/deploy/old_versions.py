@@ -58,7 +58,7 @@ def _rejection(subject: str, version: str) -> OperationAborted:
         f"the site, run this command with raftdjango {first} on your computer. To upgrade, pin "
         f"raftdjango {first} in your project, deploy to all machines, and then do the same with "
         f"{', followed by '.join(later)}. For details, see "
-        f"'{help_command('older-sites/skipped-versions')}'."
+        f"'{help_command('guides/upgrades/skipped-versions')}'."
     )
 
 

@@ -29,8 +29,8 @@ POLL_INTERVAL_S = 1
 OUTAGE_ADVICE = (
     "A deploy needs a cluster that accepts writes. If no raftnode has become ready since a crash, "
     "don't restore or replace anything before you have read "
-    f"'{help_command('older-sites/no-node-starts-after-a-crash')}'. If a majority of the machines "
-    f"has lost its data, see '{help_command('guides/disaster-recovery')}'."
+    f"'{help_command('guides/upgrades/no-node-starts-after-a-crash')}'. If a majority of the "
+    f"machines has lost its data, see '{help_command('guides/disaster-recovery')}'."
 )
 
 

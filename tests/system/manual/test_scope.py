@@ -11,13 +11,13 @@ from tests.support.harness.releases import COMMITS
 
 PAGES = {"README": ROOT / "README.md", **page_files()}
 LINK_TARGET = re.compile(r"\]\([^)]*\)")
-LOW_LEVEL_PAGES = {"guides/manual-deployment", "older-sites"}
+LOW_LEVEL_PAGES = {"guides/manual-deployment"}
 GUIDES = [
     name
     for name in PAGES
     if not name.startswith(("ref/", "internals/")) and name not in LOW_LEVEL_PAGES
 ]
-ABOUT_EARLIER_VERSIONS = {"older-sites", "guides/upgrades", "internals/formats"}
+ABOUT_EARLIER_VERSIONS = {"guides/upgrades", "internals/formats"}
 
 
 @pytest.mark.parametrize("name", GUIDES)

@@ -109,7 +109,8 @@ class Group:
         )
         self._reported_status = ReportedStatus(state, self._reports, self.comparer)
         self.replicas = MemberSource(self, self.comparer)
-        self.source = self.replicas.source
+        self.source = source = self.replicas.source
+        self.comparer.has_replicas = lambda: bool(source.streams)
         self._components = Components(
             state,
             self.rejection,

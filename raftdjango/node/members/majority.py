@@ -27,6 +27,8 @@ from raftdjango.node.tasks import run_periodically
 from raftdjango.sql.integrity import index_named_in
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftdjango.applier.digests import Digests
     from raftdjango.node.database.corruption import CorruptionMonitor
     from raftdjango.node.database.integrity_check import CorruptionFound
@@ -57,6 +59,7 @@ class MemberComparer(Comparer):
         super().__init__(state, database, corruption_monitor)
         self._state = state
         self._proposals = proposals
+        self.has_replicas: Callable[[], bool] = lambda: False
         self._comparison_period = self._period_at(database.applier.state.time_ms)
         if self._marker.differs:
             self._leave_service()
@@ -194,7 +197,7 @@ class MemberComparer(Comparer):
         if (
             self._comparison_period > previous_period
             and state.role is Role.LEADER
-            and not state.is_alone
+            and (not state.is_alone or self.has_replicas())
         ):
             self.propose()
 

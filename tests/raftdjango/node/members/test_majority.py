@@ -56,3 +56,16 @@ def test_diverged_node_resyncs_automatically_up_to_the_limit():
         timeouts = {"timeout_s": NODE_TIMEOUT_S, "copy_timeout_s": NODE_TIMEOUT_S}
         run_command(cluster["n2"], resync, GROUP, "n2", **timeouts)
         await_copies(4)
+
+
+def test_replica_of_a_single_member_is_compared_on_schedule():
+    with Cluster(1, auto_resync=True, verify_hours=5 / 3600) as cluster:
+        notes = form_with_notes(cluster)
+        notes.write()
+        cluster.add_replica("r1", "n1")
+        notes.assert_everywhere()
+        cluster.stop("r1")
+        change(cluster, "r1")
+        cluster.start("r1")
+        cluster.pass_time(30)
+        assert cluster.rows("r1") == cluster.rows("n1")

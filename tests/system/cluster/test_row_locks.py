@@ -7,7 +7,7 @@ import pytest
 from tests.support.harness import STEADY, WorkerError
 from tests.system.cluster.sites import ROUNDS, Site, machines
 
-SETTINGS = STEADY
+SETTINGS = STEADY | {"KEEP_LOCK": False}
 
 
 @machines

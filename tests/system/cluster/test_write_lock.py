@@ -11,7 +11,7 @@ from tests.support.harness import STEADY, Worker, WorkerError
 from tests.support.waiting import wait_until
 from tests.system.cluster.sites import NEVER_S, Site, machines
 
-SETTINGS = STEADY
+SETTINGS = STEADY | {"KEEP_LOCK": False}
 IDLE_S = 0.7
 """An idle period that is several times `YIELD_TIMEOUT_S`."""
 SHORT_S = 3

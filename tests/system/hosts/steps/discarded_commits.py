@@ -85,7 +85,9 @@ def test_site_whose_nodes_cannot_start_is_recovered_and_upgraded(site: UpgradedS
         # An owner who has not read the manual begins with an ordinary deploy.
         output = site.type(None, DEPLOY, status=1)
         # If a single raftnode is between two restarts, the deploy replaces it and quotes its log.
-        assert re.search(r"guides/upgrades/no-node-starts-after-a-crash|recover .*--dry-run", output)
+        assert re.search(
+            r"guides/upgrades/no-node-starts-after-a-crash|recover .*--dry-run", output
+        )
 
         site.type(None, STOP)
         assert re.search("recover .*--dry-run", site.type(None, DEPLOY, status=1))

@@ -68,7 +68,7 @@ test-slow: $(DEV) ## Run the long tests and the full sweeps, which test-all excl
 	$(PY) -m pytest -m slow -n 2 --dist loadfile $(ARGS)
 test-lowest: $(DEV) ### Run the Celery tests and a short suite with the oldest supported dependencies (SAMPLE=8)
 	$(TOX) -e lowest$(if $(SAMPLE),-sample) -- $(SAMPLE_OPTIONS) $(ARGS)
-test-newest: $(DEV) ### Run the version-dependent tests with Python 3.14 and the newest packages (SAMPLE=8)
+test-newest: $(DEV) ### Run the version-dependent tests with Python 3.15 and the newest packages (SAMPLE=8)
 	$(TOX) -e newest$(if $(SAMPLE),-sample) -- $(SAMPLE_OPTIONS) $(ARGS)
 test-old-sqlite: $(DEV) $(OLD_SQLITE) ### Run the backend tests on the oldest supported SQLite version (SAMPLE=8)
 	$(WITH_OLD_SQLITE) -n 2 --dist loadfile -m 'not (needs or slow)' \
@@ -135,8 +135,8 @@ lock: ### Update constraints.txt after a change to pyproject.toml (ARGS=--upgrad
 	@test -x $(VENV)/bin/uv || $(MAKE) $(DEV)
 	$(PY) -m uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate \
 		--custom-compile-command 'make lock' --output-file constraints.txt pyproject.toml $(ARGS)
-proto: $(DEV) ### Generate the protobuf modules
-	$(PY) -m tests.support.protobuf
+proto: $(DEV) ### Generate the protobuf modules (requires Python 3.11)
+	$(TOX) -e proto
 docs: $(DOCS) ## Build the manual in docs/_build; warnings and broken links are errors
 	$(PY) -m sphinx -q -W --keep-going docs docs/_build
 pictures: $(DEV) ### Record the animation and the admin screenshot in docs/images from the real demo (requires chromium)

@@ -52,7 +52,7 @@ CURRENT_CADDY = "caddy-2.11"
 CONDA_PACKAGES = {
     "actionlint": "actionlint",
     CURRENT_CADDY: "caddy=2.11",
-    "python3.14": "python=3.14",
+    "python3.15": "python=3.15",
     "weed": "seaweedfs",
 }
 """Programs that Debian does not package."""

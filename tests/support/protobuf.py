@@ -1,7 +1,12 @@
-"""Generate the protobuf modules: `python -m tests.support.protobuf [--check]`."""
+"""Generate the protobuf modules: `python -m tests.support.protobuf [--check]`.
+
+A generated module needs a protobuf package that is at least as new as its compiler. `make proto`
+therefore uses the compiler of the oldest version that we allow, while the check works with any.
+"""
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import tempfile
@@ -17,31 +22,36 @@ def schemas() -> list[Path]:
     return sorted(p.relative_to(ROOT) for name in PACKAGES for p in (ROOT / name).rglob("*.proto"))
 
 
-def generate(target: Path) -> list[Path]:
-    """Generate the modules in `target`, and return their paths relative to it."""
-    names = [str(path) for path in schemas()]
+def generate(target: Path) -> None:
+    """Generate the modules and their stubs in `target`."""
     subprocess.run(
         [
             *(sys.executable, "-m", "grpc_tools.protoc"),
             *("-I", str(ROOT), f"--python_out={target}", f"--pyi_out={target}"),
-            *names,
+            *map(str, schemas()),
         ],
         cwd=ROOT,
         check=True,
     )
-    suffixes = ("_pb2.py", "_pb2.pyi")
-    return [p.with_name(p.stem + suffix) for p in schemas() for suffix in suffixes]
+
+
+def compiled_schema(module: Path) -> str | None:
+    """Return the part of a generated module that does not depend on the compiler's version."""
+    if not module.exists():
+        return None
+    (descriptor,) = re.findall(r"AddSerializedFile\((.+)\)", module.read_text())
+    return descriptor
 
 
 def stale() -> list[Path]:
-    """Return the generated files that are missing or out of date."""
+    """Return the generated modules that are missing or out of date."""
+    modules = [path.with_name(f"{path.stem}_pb2.py") for path in schemas()]
     with tempfile.TemporaryDirectory() as directory:
-        made = generate(Path(directory))
+        generate(Path(directory))
         return [
-            path
-            for path in made
-            if not (ROOT / path).exists()
-            or (ROOT / path).read_bytes() != (Path(directory) / path).read_bytes()
+            module
+            for module in modules
+            if compiled_schema(ROOT / module) != compiled_schema(directory / module)
         ]
 
 

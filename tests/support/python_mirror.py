@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.support.needs import find
 
-VERSION = "3.14"
+VERSION = "3.15"
 # conda-forge's Python looks for these files in the directory in which it was installed.
 SITECUSTOMIZE = b"""\
 import os

@@ -6,7 +6,7 @@ All deploys go to the same three hosts of `make test-hosts`, with the same setti
 each deploy is saved in artifacts/logs, with the time of each line.
 
 To measure a change to a template in your own project, pass --project and --template. The project
-must run on Python 3.14, list its packages in requirements.txt, and not use raftdjango yet. The
+must run on Python 3.15, list its packages in requirements.txt, and not use raftdjango yet. The
 hosts cannot reach the internet, so also pass the project's packages with --wheels.
 """
 

@@ -7,7 +7,7 @@ The benchmark sets up a project with `init`, and deploys it twice to three empty
 Each of the --releases gets its own hosts. They are all measured during the same minutes, because a
 computer's speed drifts.
 
-To measure your own project, pass --project. The project must use Celery and Python 3.14, list its
+To measure your own project, pass --project. The project must use Celery and Python 3.15, list its
 packages in pyproject.toml, answer at /, and not use raftdjango yet. The hosts cannot reach the
 internet, so also pass the project's packages with --wheels.
 """

@@ -388,7 +388,6 @@ def test_several_event_loops_receive_at_once(new_layer):
         assert [receiver.result(TIMEOUT_S) for receiver in receivers] == [numbered(1)] * 3
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_forked_child_has_its_own_channels_and_threads(new_layer):
     async def in_child():
         assert not layer._endpoint.owns(parent_name)

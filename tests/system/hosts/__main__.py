@@ -32,7 +32,7 @@ PROGRAMS = [
     "mkfs.ext4",
     "mmdebstrap",
     "pebble",
-    "python3.14",
+    "python3.15",
     "sqlite3",
     "ssh",
     "weed",

@@ -343,7 +343,7 @@ def test_lock_file(builder):
 
 
 @pytest.mark.slow
-@pytest.mark.needs("python3.14")
+@pytest.mark.needs("python3.15")
 def test_python_is_downloaded_and_pruned(builder, root, monkeypatch):
     python_mirror.create(root, root.as_uri())
     builder.require()

@@ -44,6 +44,7 @@ jobs:
           - test-hosts ARGS=--scenario=procedures
           - test-hosts ARGS=--scenario=upgrade
           - test-hosts ARGS=--scenario=single
+          - test-hosts ARGS=--scenario=round-trip
           - test-hosts ARGS=--scenario=takeover
     container:
       # The script installs Debian packages as root, and some tests create Linux namespaces. The

@@ -143,12 +143,36 @@ def test_restore_that_has_replaced_only_the_uploads_is_completed(site):
     assert new.get("file?key=upload").text == "upload"
 
 
-def test_upgrade_from_the_previous_release(site, images):
-    images.get("first")
+def runs_current_release(container):
+    return __version__ in container.shell("import raftdjango; print(raftdjango.__version__)")
+
+
+def test_three_nodes_are_upgraded_and_rolled_back_with_their_settings(site):
+    nodes = {node: site.start_node("previous", node) for node in NODES}
+    site.write_to(*(container.wait() for container in nodes.values()))
+    for variant in ("upgraded", "previous"):
+        assert nodes["n1"].post("write", key=f"before-{variant}", upload="") == 201
+        for node in NODES:
+            nodes[node].wait_until_redundant()
+            site.write_to(*(nodes[other] for other in NODES if other != node))
+            nodes[node].stop()
+            nodes[node] = site.start_node(variant, node).wait()
+            site.write_to(*nodes.values())
+        nodes["n1"].wait_until_redundant()
+        for container in nodes.values():
+            assert runs_current_release(container) == (variant == "upgraded")
+            assert container.get(f"file?key=before-{variant}").text == f"before-{variant}"
+    assert site.failures == 0
+    for container in nodes.values():
+        site.verify(container)
+    nodes["n1"].run("raftdjango verify --all")
+
+
+def test_upgrade_from_the_previous_release(site):
     old = site.start("previous").wait()
-    assert __version__ not in old.shell("import raftdjango; print(raftdjango.__version__)")
+    assert not runs_current_release(old)
     site.write_to(old)
-    new = site.start("first").wait()
+    new = site.start("upgraded").wait()
     site.write_to(new)
     old.stop()
     write_and_archive(site, new)
@@ -165,6 +189,14 @@ def test_upgrade_from_the_previous_release(site, images):
     new.wait_for_log(r"the same writes only up to 20\d\d-")
     assert new.health() is None
     successor.stop()
-    upgraded = site.start("first", node="new").wait()
+    upgraded = site.start("upgraded", node="new").wait()
     write_and_archive(site, upgraded)
     site.verify(upgraded)
+
+    # A rollback replaces the container on the same volume.
+    site.write_to(upgraded)
+    rolled_back = site.start("previous", node="new").wait()
+    site.write_to(rolled_back)
+    upgraded.stop()
+    write_and_archive(site, rolled_back)
+    site.verify(rolled_back)

@@ -24,6 +24,7 @@ from tests.support.harness import releases
 from tests.support.waiting import wait_until
 from tests.system.containers import engine
 from tests.system.containers.engine import cli
+from tests.system.hosts import image
 from tests.system.init.checkout import Checkout
 
 DOMAIN = "www.mysite.test"
@@ -81,11 +82,7 @@ class Images:
         self._directory = directory
         checkout = Checkout(directory)
         self.root = checkout.root
-        shutil.copytree(PROJECT, self.root, dirs_exist_ok=True)
-        checkout.init(*INIT_OPTIONS)
-        checkout.close()
-        with (self.root / "mysite/production.py").open("a") as file:
-            file.write(SHORT_WATCH + JOB)
+        _set_up(checkout)
 
     def context(self, variant: str) -> Path:
         """Return an image's directory. If a test creates it, the test also builds the image."""
@@ -97,33 +94,47 @@ class Images:
         return shutil.copytree(self.root, context, ignore=shutil.ignore_patterns("*.sock"))
 
     def get(self, variant: str) -> str:
-        if not self.context(variant).exists():
+        if variant in {"previous", "upgraded"}:
+            self._build_both_releases()
+        elif not self.context(variant).exists():
             context = self.copy_project(variant)
-            if variant == "previous":
-                _use_previous_release(context, self._directory / "previous-release")
-            elif variant != "first":
+            if variant != "first":
                 _change_code(context / "notes", variant)
             if variant == "asgi":
                 _use_asgi_and_another_database(context)
             engine.build(context, variant)
         return f"localhost/{variant}"
 
+    def _build_both_releases(self) -> None:
+        """Build the project that the previous release's `init` sets up, and then upgrade it."""
+        directory = self.context("upgraded")
+        if directory.exists():
+            return
+        directory.mkdir()
+        previous = image.build_earlier_wheel(releases.SUPPORTED[-1], directory / "sources")
+        with ZipFile(previous) as wheel:
+            wheel.extractall(directory / "packages")
+        checkout = Checkout(directory)
+        checkout.use_packages(directory / "packages")
+        _set_up(checkout)
+        engine.build(checkout.root, "previous")
 
-def _use_previous_release(context: Path, directory: Path) -> None:
-    """Replace the code in the project's wheel, whose name the requirements contain."""
-    directory.mkdir()
-    root = releases.unpack(releases.SUPPORTED[-1], directory)
-    (wheel,) = context.glob("vendor/raftdjango-*.whl")
-    with ZipFile(wheel) as current:
-        metadata = {
-            name: current.read(name) for name in current.namelist() if ".dist-info/" in name
-        }
-    with ZipFile(wheel, "w") as previous:
-        for name, content in metadata.items():
-            previous.writestr(name, content)
-        for path in (*root.glob("raftcore/**/*"), *root.glob("raftdjango/**/*")):
-            if path.is_file() and "__pycache__" not in path.parts:
-                previous.write(path, path.relative_to(root))
+        # As in the guide to upgrades, only the wheel and its name in the requirements change.
+        checkout.use_packages()
+        (checkout.root / "vendor" / previous.name).unlink()
+        checkout.run("-m", "raftdjango.init.requirements")
+        (current,) = checkout.root.glob("vendor/raftdjango-*.whl")
+        requirements = checkout.root / "requirements.txt"
+        requirements.write_text(requirements.read_text().replace(previous.name, current.name))
+        engine.build(checkout.root, "upgraded")
+
+
+def _set_up(checkout: Checkout) -> None:
+    shutil.copytree(PROJECT, checkout.root, dirs_exist_ok=True)
+    checkout.init(*INIT_OPTIONS)
+    checkout.close()
+    with (checkout.root / "mysite/production.py").open("a") as file:
+        file.write(SHORT_WATCH + JOB)
 
 
 def _change_code(app: Path, variant: str) -> None:

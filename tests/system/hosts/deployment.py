@@ -201,6 +201,12 @@ class Site(ABC):
     def assert_databases_are_identical(self) -> None:
         self.hosts[0].run("mysite-manage raftctl verify")
 
+    def installed_versions(self) -> set[str]:
+        """Return the versions of raftdjango in the machines' current releases."""
+        code = "import raftdjango; print(raftdjango.__version__)"
+        script = f"/srv/mysite/current/.venv/bin/python -B -c '{code}'"
+        return {host.run(script) for host in self.hosts}
+
     def status(self) -> dict:
         return json.loads(self.hosts[0].run("mysite-manage raftctl status --json"))
 

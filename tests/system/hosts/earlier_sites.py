@@ -1,11 +1,11 @@
-"""The sample project behind the load balancer, installed by an earlier raftdjango."""
+"""The sample projects, installed by an earlier raftdjango."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 from raftdjango.wire.releases import OLDEST_SUPPORTED
-from tests.system.hosts import image
+from tests.system.hosts import image, shop
 from tests.system.hosts.deployment import BalancedSite, current_release
 from tests.system.hosts.lab import Lab
 
@@ -63,12 +63,6 @@ class UpgradedSite(BalancedSite):
     def use_current_settings(self) -> None:
         self.checkout.run("git restore --source=current-settings mysite")
 
-    def installed_versions(self) -> set[str]:
-        """Return the versions of raftdjango in the machines' current releases."""
-        code = "import raftdjango; print(raftdjango.__version__)"
-        script = f"/srv/mysite/current/.venv/bin/python -B -c '{code}'"
-        return {host.run(script) for host in self.hosts}
-
     def _use_earlier_settings(self) -> None:
         project = self.checkout.earlier_sources / "tests/system/hosts/project"
         self.checkout.run(f"cp {project}/mysite/{{settings,production}}.py mysite")
@@ -107,6 +101,25 @@ class LegacySite(UpgradedSite):
         super()._use_earlier_settings()
         self.checkout.append("mysite/production.py", LEGACY_SETTINGS)
         self.checkout.append("requirements.txt", "whitenoise")
+
+
+class EarlierShop(shop.ShopSite):
+    """The shop, which the oldest supported release has set up with `init` and installed."""
+
+    def _create_project(self) -> None:
+        wheel = _earlier_wheel(OLDEST_SUPPORTED, self.lab.laptop.home / OLDEST_SUPPORTED)
+        shop.create_project(self.checkout)
+        shop.run_init(self.checkout, wheel, self.lab.caddy_setting)
+
+    def require_current_raftdjango(self) -> None:
+        """Install the current version and update the requirements, as the manual describes."""
+        checkout = self.checkout
+        wheel = self.lab.wheel
+        (earlier,) = checkout.directory.glob("vendor/raftdjango-*.whl")
+        checkout.run(f"rm {earlier}; uv pip install {wheel}")
+        checkout.run("python -m raftdjango.init.requirements")
+        checkout.replace("pyproject.toml", earlier.name, wheel.name)
+        checkout.run("uv sync")
 
 
 def _earlier_wheel(release: str, sources: Path) -> Path:

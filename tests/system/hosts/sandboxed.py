@@ -19,7 +19,7 @@ from django.conf import settings
 from tests import ROOT
 from tests.system.hosts import bucket, power, sandbox, scenarios
 from tests.system.hosts.deployment import BalancedSite, DnsSite
-from tests.system.hosts.earlier_sites import LegacySite, SingleServerSite, UpgradedSite
+from tests.system.hosts.earlier_sites import EarlierShop, LegacySite, SingleServerSite, UpgradedSite
 from tests.system.hosts.growing_shop import GrowingShop
 from tests.system.hosts.host import QUICK_SERVER, SMALL_SERVER, Server
 from tests.system.hosts.lab import Lab
@@ -39,6 +39,7 @@ SITES = {
     "procedures": ManualSite,
     "upgrade": UpgradedSite,
     "single": SingleServerSite,
+    "round-trip": EarlierShop,
     "takeover": LegacySite,
 }
 PYTEST_OPTIONS = [f"--rootdir={ROOT}", "-p", "no:randomly"]

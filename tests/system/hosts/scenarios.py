@@ -76,6 +76,8 @@ SCENARIOS = {
     "upgrade": ["upgrade.py", DISCARDED_COMMITS],
     # The same site on one server.
     "single": [DISCARDED_COMMITS],
+    # The project of `migrations`, set up by the oldest supported release's `init`.
+    "round-trip": ["round_trip.py"],
     # The project of `balancer`, installed by release 0.5, which had no proxy.
     "takeover": ["takeover.py"],
 }

@@ -1,4 +1,4 @@
-"""In a container, a restore needs more than `--yes` to drop data or to replace a cluster."""
+"""In a container, `--yes` answers none of a restore's dangerous questions."""
 
 import re
 import shutil
@@ -6,7 +6,9 @@ import sqlite3
 from contextlib import closing
 
 import pytest
+from django.core import signing
 
+from raftdjango.hosting.raftsite.secret_key import SESSION_SALT
 from tests.support.waiting import wait_until
 from tests.system.container_repairs.site import Site
 
@@ -47,7 +49,9 @@ def test_restored_column_is_dropped_only_with_a_new_value(node, tmp_path, value)
     node.wait_until_healthy()
     assert not has_column(node)
 
-    assert ADVICE in node.run(f"raftdjango import {tmp_path}/backup --replace --yes", status=1)
+    command = f"raftdjango import {tmp_path}/backup --replace --yes"
+    assert "Omit it" in node.run(f"{command} --drop-data", status=2)
+    assert ADVICE in node.run(command, status=1)
     assert has_column(node)
 
     # A platform restarts a container that does not serve, with the same variables.
@@ -61,6 +65,22 @@ def test_restored_column_is_dropped_only_with_a_new_value(node, tmp_path, value)
     node.start(RAFTDJANGO_ALLOW_DROP=re.search(f"{ADVICE}(.*)", node.log.read_text())[1])
     node.wait_until_healthy()
     assert not has_column(node)
+
+
+def test_a_script_needs_an_option_to_import_data_without_its_key(node, tmp_path):
+    node.site.start()
+    node.run(f"raftdjango backup {tmp_path}/backup")
+    node.write("later")
+    session = signing.dumps({}, key="another key", salt=SESSION_SALT)
+    with closing(sqlite3.connect(tmp_path / "backup/default.sqlite3")) as database, database:
+        database.execute("CREATE TABLE django_session (session_data PRIMARY KEY, expire_date)")
+        database.execute("INSERT INTO django_session VALUES (?, '2030-01-01')", [session])
+
+    command = f"raftdjango import {tmp_path}/backup --replace --yes"
+    assert "Pass --new-secret-key" in node.run(command, status=1)
+    assert node.read() == ["later"]
+    node.run(f"{command} --new-secret-key")
+    assert node.read() == []
 
 
 def test_a_script_needs_an_option_to_take_the_place_of_another_cluster(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from inspect import signature
 
 import celery
 from django.db import connection, transaction
@@ -35,7 +36,8 @@ def back_up() -> None:
     from raftdjango.ops.autobackup.daily import back_up_site, local_series, open_destination
 
     keep = get_settings().backups_keep
-    series = local_series("task")
+    # Releases up to 0.9 take the name of the writer.
+    series = local_series("task") if signature(local_series).parameters else local_series()
     back_up_site(open_destination("backups"), keep, asked_by="the benchmark", series=series)
 
 

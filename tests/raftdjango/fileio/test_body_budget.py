@@ -26,8 +26,8 @@ def test_each_visitor_leaves_room_for_the_others():
     assert sum(fill(budget, f"198.51.100.{number}") for number in range(200)) < 125
 
 
-def test_only_the_disk_limits_a_site_without_an_upload_limit():
-    assert fill(BodyBudget(None), "192.0.2.1", free_mb=4000) == 2000
+def test_the_disk_limits_a_site_with_a_high_upload_limit():
+    assert fill(BodyBudget(1_000_000), "192.0.2.1", free_mb=4000) == 2000
 
 
 def test_only_small_bodies_are_accepted_if_the_directory_would_exhaust_the_memory(monkeypatch):

@@ -103,9 +103,9 @@ def test_submodule_must_be_checked_out(checkout, tmp_path):
     assert "theme.css" in names(checkout)
 
 
-def check(checkout, is_strict=False):
+def check(checkout):
     warnings = []
-    source.check_files(checkout, list_files(checkout), warnings.append, is_strict=is_strict)
+    source.check_files(checkout, list_files(checkout), warnings.append)
     return warnings
 
 
@@ -142,7 +142,7 @@ def test_link_that_leaves_the_repository_causes_a_warning(checkout, tmp_path, ta
     link = checkout.project_directory / "theme"
     link.symlink_to(target.format(root=checkout.root))
     checkout.git("add", ".")
-    assert "site/theme is a symbolic link" in check(checkout, is_strict=True)[0]
+    assert "site/theme is a symbolic link" in check(checkout)[0]
     assert (unpack(checkout, tmp_path) / "site/theme").readlink() == link.readlink()
     link.unlink()
     link.symlink_to("../site")
@@ -159,7 +159,7 @@ def test_lfs_file_must_be_downloaded(checkout, tmp_path):
     clone = source.Checkout(tmp_path / "clone", tmp_path / "clone/site")
     checkout.git("clone", checkout.root.as_uri(), str(clone.root))
     with pytest.raises(OperationAborted, match=r"logo\.png is a Git LFS pointer") as error:
-        check(clone, is_strict=True)
-    assert check(clone) == [str(error.value)]
+        check(clone)
     subprocess.run(["sh", "-c", str(error.value).rpartition(": ")[2]], cwd=clone.root, check=True)
+    assert not check(clone)
     assert (unpack(clone, tmp_path) / "logo.png").read_text() == "pixels"

@@ -20,7 +20,7 @@ from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import installed
 from raftdjango.hosting.deploy.remote.layout import DATA_DIR, HUEY, REPLICATED_PREFIX
 from raftdjango.manual import help_command
-from raftdjango.messages.advice import command
+from raftdjango.messages.advice import instruction
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -196,7 +196,7 @@ class _Comparison:
         if new and old not in self._left_behind and self._is_left_behind(old, new):
             raise OperationAborted(
                 f"huey's queue would move from {old} to {new}, so its waiting tasks would never "
-                f"run. The site was not changed. To keep the tasks, run '{command('stop')}', and "
+                f"run. The site was not changed. To keep the tasks, {instruction('stop')}, and "
                 "move the queue and any -wal file beside it to the new path on each machine. When "
                 "you have done so, or if no task is waiting or scheduled, deploy with "
                 f"--leave-behind {shlex.quote(old)}"

@@ -22,7 +22,7 @@ def test_celery_site_fits_one_gigabyte_only_with_few_processes(settings, monkeyp
     monkeypatch.setattr(capacity, "apps", SimpleNamespace(is_installed=lambda name: True))
     machine = {"memory_bytes": 900 * MIB, "cores": 2, "disks": []}
     assert not list(find_shortages(CONFIG, machine))
-    assert list(find_shortages(replace(CONFIG, workers=4, celery_concurrency=None), machine))
+    assert list(find_shortages(replace(CONFIG, workers=4, celery_concurrency=2), machine))
     settings.CELERY_WORKER_CONCURRENCY = 8
     assert list(find_shortages(CONFIG, machine))
 

@@ -33,6 +33,7 @@ class Caddy:
         assert not proxy.domains or proxy.acme_url.startswith("https://127.")
         directory = Path(proxy.runtime_root)
         Path(proxy.admin_socket).parent.mkdir(exist_ok=True)
+        proxy.up_to_date_file.touch()  # A deployed web server does this in its first health check.
         config = caddy_config(proxy, node)
         for server in config["apps"]["http"]["servers"].values():
             server["listen"] = [proxy.hosts[node] + port for port in server["listen"]]

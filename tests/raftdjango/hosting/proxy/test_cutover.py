@@ -90,6 +90,7 @@ def test_a_machine_in_maintenance_prefers_a_peer_to_the_maintenance_page(start):
 @both_versions
 def test_a_booting_machine_prefers_a_peer_until_it_is_known_to_be_up_to_date(start):
     n1, n2 = start(2)
+    n1.proxy.up_to_date_file.unlink()
     assert n1.echo(body="order")["node"] == "n2"
     n1.proxy.up_to_date_file.touch()
     assert n1.echo()["node"] == "n1"

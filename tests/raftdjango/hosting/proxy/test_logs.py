@@ -31,7 +31,7 @@ def wait_for_entries(machine, count, *options):
 
 
 def test_the_error_log_has_no_credentials(start):
-    (n1,) = start(1)
+    (n1,) = start(1, access_log=False)
     n1.proxy.web_socket.unlink()
     assert n1.request("/orders?key=hunter2", headers=CREDENTIALS).status == 502
     assert "/orders?[hidden]" in n1.caddy.log.read_text()
@@ -77,6 +77,7 @@ def test_the_configuration_is_valid_before_the_log_directory_exists(create, monk
         subprocess.run([n1.caddy.program, *command[1:]], env=environment, check=True)
 
     (n1,) = create(1, access_log=True)
+    n1.proxy.up_to_date_file.unlink()
     n1.proxy.proxy_state.rmdir()
     monkeypatch.setattr(proxy, "run", run)
     monkeypatch.setattr(proxy.shutil, "chown", lambda *arguments: None)

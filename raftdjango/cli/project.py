@@ -18,6 +18,7 @@ from raftdjango.cli.catalog import Needs
 from raftdjango.init.manage_py import run_until_command
 from raftdjango.management.isolation import isolation
 from raftdjango.messages.advice import SITE_OPTION_VARIABLE
+from raftdjango.messages.upgrades import UPGRADE_STEPS
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.settings import missing_variables
 
@@ -154,7 +155,9 @@ def _explain(error: Exception) -> str:
     module = os.environ.get(ENVIRONMENT_VARIABLE, "manage.py")
     reason = "".join(traceback.format_exception_only(error)).strip()
     advice = "To see where the error occurred, add --traceback."
-    if isinstance(error, ModuleNotFoundError):
+    if isinstance(error, ImportError) and f"{error.name}.".startswith("raftdjango."):
+        advice = f"If you have just upgraded raftdjango, follow {UPGRADE_STEPS}. {advice}"
+    elif isinstance(error, ModuleNotFoundError):
         if f"{module}.".startswith(f"{error.name}."):
             advice = "Correct the name of the settings module."
         else:

@@ -54,6 +54,8 @@ def test_command_names_its_site_and_keeps_its_output_clean(project, options, sit
     [
         ('os.environ["STRIPE_KEY"]', "export STRIPE_KEY=VALUE"),
         ("import stripe_client", "Activate the project's virtual environment"),
+        ("import raftdjango.celery.maintenance", '"To upgrade" in the changelog'),
+        ("from raftdjango.transaction import serializable", '"To upgrade" in the changelog'),
         ("INSTALLED_APPS = []", "do not use raftdjango"),
     ],
 )

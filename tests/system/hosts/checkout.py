@@ -31,7 +31,7 @@ class Checkout:
         self.earlier_sources: Path | None = None
         """The sources of the release that runs the deploy, instead of the working tree."""
         self.uses_raftctl = False
-        """Whether the laptop's raftdjango is older than `raftdjango deploy`, as in a benchmark."""
+        """Whether to deploy with `raftctl deploy`, because the laptop has an unsupported release."""
         self.settings = "mysite.production"
         self.prelude = "cd mysite"
         """The shell commands that precede every script."""
@@ -79,7 +79,7 @@ class Checkout:
 
     def start_deploy(self, *options: str) -> closing[Command]:
         command = "raftdjango deploy --yes --trust-new-hosts"
-        if self.uses_raftctl or self.earlier_sources:
+        if self.uses_raftctl:
             command = f"python manage.py raftctl deploy --settings {self.settings} --yes"
         script = f"exec {command} {shlex.join(options)}"
         if "API_KEY" in options:

@@ -53,6 +53,7 @@ class UpgradedSite(BalancedSite):
         checkout = self.checkout
         wheel = self.lab.wheel
         checkout.earlier_sources = None
+        checkout.uses_raftctl = release not in {None, OLDEST_SUPPORTED}
         if release:
             checkout.earlier_sources = checkout.laptop.home / release
             wheel = _earlier_wheel(release, checkout.earlier_sources)
@@ -101,6 +102,15 @@ class LegacySite(UpgradedSite):
         super()._use_earlier_settings()
         self.checkout.append("mysite/production.py", LEGACY_SETTINGS)
         self.checkout.append("requirements.txt", "whitenoise")
+
+    def remove_nightly_tasks(self) -> None:
+        """Follow the changelog's step for `maintenance()`, unless that has been done."""
+        checkout = self.checkout
+        name = "mysite/settings.py"
+        if "maintenance()" in (checkout.directory / name).read_text():
+            checkout.replace(name, "from raftdjango.celery.maintenance import maintenance\n", "")
+            checkout.replace(name, "maintenance() | ", "")
+            checkout.commit("Remove the nightly tasks")
 
 
 class EarlierShop(shop.ShopSite):

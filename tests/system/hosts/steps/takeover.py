@@ -42,6 +42,8 @@ def upgrade_to_the_oldest_supported_release(site: LegacySite) -> None:
 
 def test_unsupported_release_is_upgraded_as_the_error_advises(site: LegacySite) -> None:
     with nothing_restarts(site):
+        assert '"To upgrade" in the changelog' in site.checkout.deploy().output
+        site.remove_nightly_tasks()
         result = site.checkout.deploy()
 
     assert result.status == 1, result.output
@@ -56,6 +58,7 @@ def test_unsupported_release_is_upgraded_as_the_error_advises(site: LegacySite) 
 
 def test_legacy_site_is_converted_and_upgraded_as_the_error_advises(site: LegacySite) -> None:
     upgrade_to_the_oldest_supported_release(site)
+    site.remove_nightly_tasks()
     checkout = site.checkout
     legacy_release = current_release(site.hosts[0]).name
     with nothing_restarts(site):

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 TOKEN = "the-token-of-the-tests-prometheus"
-SETTINGS = STEADY | {"MONITORING_TOKEN": TOKEN}
+SETTINGS = STEADY | {"KEEP_LOCK": False, "MONITORING_TOKEN": TOKEN}
 RELEASED = """
     term commit_index applied_index last_index log_first_index log_bytes log_disk_bytes is_leader
     has_leader ready disk_low differs turns_waiting turns_held turns_rows

@@ -5,7 +5,14 @@ from __future__ import annotations
 import json
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from contextvars import ContextVar
 from random import Random
 from typing import Any
@@ -17,7 +24,7 @@ from django.db.transaction import atomic
 from django.test import override_settings
 
 from raftdjango import transaction
-from raftdjango.backends.sqlite3 import executor, large_inserts
+from raftdjango.backends.sqlite3 import executor, large_inserts, modes
 from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S
 from raftdjango.client.own_writes import recording
 from raftdjango.client.socket import SocketClient
@@ -26,7 +33,6 @@ from raftdjango.entries import WriteSet, decode_command
 from raftdjango.exceptions import NotReplicable
 from raftdjango.models import Outcome
 from raftdjango.wire.commit_token import CommitToken
-from tests.support.backend.yielding import slow_to_yield
 from tests.support.waiting import TIMEOUT_S
 from tests.system.oracle import schema
 from tests.system.oracle.faults import STALL_S, Faults
@@ -77,6 +83,15 @@ def decide(proposal: str, expires_at_ms: int) -> int | None:
     return Outcome.objects.get(pk=uncertain.proposal_id).log_index if made else None
 
 
+def _slow_to_yield() -> AbstractContextManager[object]:
+    if not hasattr(modes, "YIELD_TIMEOUT_S"):  # Release 0.9 has a setting instead.
+        extra = {} if settings.RAFTDJANGO["KEEP_LOCK"] else {"LOCK_YIELD_MS": 5000}
+        return override_settings(RAFTDJANGO=settings.RAFTDJANGO | extra)
+    from tests.support.backend.yielding import slow_to_yield
+
+    return slow_to_yield(5)
+
+
 def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> list[str]:
     """Run programs until the monotonic clock reaches `until`. Return `LockMonitor`'s findings."""
     round_ = Round(**conditions)
@@ -92,7 +107,7 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> l
     settings.DEBUG = Random(f"{round_.name}/{name}").random() < 0.3
     with (
         override_settings(RAFTDJANGO=settings.RAFTDJANGO | overrides),
-        slow_to_yield(5) if round_.faults in {"none", "yields"} else nullcontext(),
+        _slow_to_yield() if round_.faults in {"none", "yields"} else nullcontext(),
         _instrumented(round_),
         open(journal, "ab", buffering=0) as lines,  # noqa: PTH123
     ):

@@ -62,7 +62,8 @@ class LockMonitor:
         release = WriteLock.release_write_lock
 
         def monitored_acquire(lock: WriteLock, mode: Any, *, optional: bool = False) -> bool:
-            with self._waiting_for(lock.alias, optional) as request:
+            alias = lock.alias if hasattr(lock, "alias") else lock._alias  # As in release 0.9.
+            with self._waiting_for(alias, optional) as request:
                 if is_granted := acquire(lock, mode, optional=optional):
                     self._count_overtakes(request)
                 return is_granted

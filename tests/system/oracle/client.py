@@ -97,6 +97,8 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> l
     round_ = Round(**conditions)
     if round_.mistake:
         MISTAKES[round_.mistake]()
+    # A round is a new task. A stale read in the last round's outage would fail its first write.
+    connection.close_if_unusable_or_obsolete()
     connection.close()
     mode = None if round_.mode in {"mixed", "KEEP_LOCK"} else round_.mode
     overrides = SETTINGS[round_.faults] | {"KEEP_LOCK": round_.mode == "KEEP_LOCK"}

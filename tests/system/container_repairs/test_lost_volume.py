@@ -142,6 +142,6 @@ def test_a_site_that_had_only_an_import_asks_for_that_import_again(node):
     node.start()
     node.wait_for_log("raftdjango import DIRECTORY --replace")
     assert not node.is_healthy()
-    node.run(f"raftdjango import {backup} --replace --yes")
+    node.run(f"raftdjango import {backup} --replace --yes --same-site")
     node.wait_until_healthy()
     assert node.read() == ["imported"]

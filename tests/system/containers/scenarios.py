@@ -391,7 +391,7 @@ def test_volume_that_was_taken_for_lost_returns(site):
     wait_until_archived(old)
     old.kill()
     new = site.start("first", node="new")
-    new.run(f"{advised_command(new)} --yes --hold-tasks")
+    new.run(f"{advised_command(new)} --yes --hold-tasks --same-site")
     assert new.wait().post("write", key="new") == 201
 
     cli("start", old.name)

@@ -14,6 +14,12 @@ RETIRED_TABLE = "raft_retired_release"
 CUTOVER_TABLE = "raft_cutover"
 CONTAINER_TABLE = "raft_container"
 """See `hosting/container/records.py`."""
+CREATE_CONTAINER_TABLE = (
+    f"CREATE TABLE IF NOT EXISTS {CONTAINER_TABLE} "
+    "(name TEXT NOT NULL PRIMARY KEY, value TEXT NOT NULL)"
+)
+DROPS_REVOKED = "drops-revoked"
+"""The record with which a restore revokes a container's permissions to drop data."""
 HOSTING_TABLES = frozenset({RETIRED_TABLE, CUTOVER_TABLE, CONTAINER_TABLE})
 """The tables that hold no data of the site."""
 

@@ -51,6 +51,7 @@ from raftdjango.ops.health import release_fit
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.restore.site_sources import format_backup_undo
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.system_tables.site_tables import DROPS_REVOKED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -186,7 +187,6 @@ def _migrate(release: str, aliases: list[str], inquiry: Inquiry, *, was_tried: b
     migrated = [alias for alias in migrated_aliases(listed) if alias in served]
     report = pending.analyze(read_states(migrated, managed_tables()))
     steps = report["steps"]
-    _record_undone_drops(steps, inquiry)
     _check_models(report, is_known=release in records.read(RELEASE))
     if steps:
         _check_is_allowed(steps, inquiry, was_tried=was_tried)
@@ -195,6 +195,8 @@ def _migrate(release: str, aliases: list[str], inquiry: Inquiry, *, was_tried: b
     commands = list(map(_migrate_command, listed))
     if any(step["hazard"] or step["drops"] for step in steps):
         _cut_over(release, steps, commands, aliases)
+        for alias in _revocations(steps):
+            records.delete(DROPS_REVOKED, alias)
     else:
         _migrate_beside_running_code(commands)
         cutover_records.reinstate(aliases, release)
@@ -231,25 +233,6 @@ def _check_models(report: PendingReport, *, is_known: bool) -> None:
         log(describe_gaps(report["gaps"], "may"))
 
 
-def _last_restore() -> tuple[float, bool]:
-    """Return the time of the last restore, and whether it was automatic."""
-    restored_at, is_automatic = records.read(records.RESTORED).get("", (0.0, False))
-    return restored_at, is_automatic
-
-
-def _record_undone_drops(steps: list[Step], inquiry: Inquiry) -> None:
-    """Revoke any earlier permission to drop the data that the operator has just restored.
-
-    The record outlasts this process, because a platform restarts a container that does not serve.
-    """
-    _, is_automatic = _last_restore()
-    if is_automatic or not inquiry.follows_restore:
-        return
-    for name in _dropping(steps) - records.read(records.UNDONE).keys():
-        records.create_table()
-        records.write(records.UNDONE + name)
-
-
 def _check_is_allowed(steps: list[Step], inquiry: Inquiry, *, was_tried: bool) -> None:
     if inquiry.failure:
         raise MigrationFailed(inquiry.failure)
@@ -257,7 +240,7 @@ def _check_is_allowed(steps: list[Step], inquiry: Inquiry, *, was_tried: bool) -
     has_others = len(get_settings().nodes) > 1 and not inquiry.follows_restore
     hazards = _labels(step for step in steps if step["hazard"] and has_others)
     requirements = [
-        _require_for_drops(_dropping(steps)),
+        _require_for_drops([step for step in steps if step["drops"]]),
         _require(
             DOWNTIME_VARIABLE, hazards, "To stop the other containers until they are replaced"
         ),
@@ -272,18 +255,27 @@ def _check_is_allowed(steps: list[Step], inquiry: Inquiry, *, was_tried: bool) -
         )
 
 
-def _require_for_drops(names: set[str]) -> str:
-    """Add the restore's time to an undone migration, so that no earlier value can name it."""
-    undone = names & records.read(records.UNDONE).keys()
-    if not undone:
-        return _require(DROP_VARIABLE, names, "To drop this data")
-    restored_at, _ = _last_restore()
-    stamped = {f"{name}@{restored_at:.0f}" for name in undone}
+def _require_for_drops(drops: list[Step]) -> str:
+    """After a restore, add its time to the migrations, so that no earlier value can name them."""
+    times = _revocations(drops).values()
+    if not times:
+        return _require(DROP_VARIABLE, _labels(drops), "To drop this data")
     purpose = (
-        "A restore has brought this data back. To keep it, start an image that does not have "
-        "these migrations. To drop it again"
+        "A restore may have brought this data back. To keep it, start an image that does not have "
+        "these migrations. To drop it"
     )
-    return _require(DROP_VARIABLE, (names - undone) | stamped, purpose, accepts_all=False)
+    stamped = {f"{name}@{max(times)}" for name in _labels(drops)}
+    return _require(DROP_VARIABLE, stamped, purpose, accepts_all=False)
+
+
+def _revocations(steps: list[Step]) -> dict[str, int]:
+    """Return when a restore has revoked the permission for these steps' drops, by alias."""
+    aliases = {step["alias"] for step in steps if step["drops"]} & set(replicated_aliases())
+    return {
+        alias: restored_at
+        for alias in aliases
+        for restored_at in records.read(DROPS_REVOKED, alias).values()
+    }
 
 
 def _require(variable: str, names: set[str], purpose: str, *, accepts_all: bool = True) -> str:
@@ -293,10 +285,6 @@ def _require(variable: str, names: set[str], purpose: str, *, accepts_all: bool 
         return ""
     value = ",".join(sorted(names))
     return f"{purpose}, start the container with this variable: {variable}={value}"
-
-
-def _dropping(steps: list[Step]) -> set[str]:
-    return _labels(step for step in steps if step["drops"])
 
 
 def _labels(steps: Iterable[Step]) -> set[str]:

@@ -5,7 +5,8 @@
     cutover:ID            the cutover's job, with which any container can conclude it
     restore               the request of a restore that all containers pause
     last-restore          when the last restore stopped the jobs, and whether it was automatic
-    undone:MIGRATION      nothing; a restore has brought back the data that this migration drops
+    drops-revoked         when a restore replaced the data, until a drop has been allowed again.
+                          Only this record is also in the other databases.
     stopping:NODE         when that node's container last got its stop signal (see `linger.py`)
     restored-until        the time of the last write that an automatic restore has brought back
     omitted-by-restore    what an automatic restore has omitted because a base backup was missing
@@ -29,7 +30,11 @@ from raftdjango.client import kept_connections
 from raftdjango.conf import main_alias
 from raftdjango.sql.integrity import may_be_corruption
 from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.site_tables import CONTAINER_TABLE, has_site_tables
+from raftdjango.system_tables.site_tables import (
+    CONTAINER_TABLE,
+    CREATE_CONTAINER_TABLE,
+    has_site_tables,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,13 +45,8 @@ REQUEST = "restore"
 RESTORED = "last-restore"
 RESTORED_UNTIL = "restored-until"
 RESTORE_OMISSIONS = "omitted-by-restore"
-UNDONE = "undone:"
 ORIGIN = "origin"
 ANSWER = "answer:"
-CREATE_TABLE = (
-    f"CREATE TABLE IF NOT EXISTS {CONTAINER_TABLE} "
-    "(name TEXT NOT NULL PRIMARY KEY, value TEXT NOT NULL)"
-)
 _WRITE = f"INSERT OR REPLACE INTO {CONTAINER_TABLE} (name, value) VALUES (%s, %s)"
 
 
@@ -68,9 +68,9 @@ def _has_site_tables() -> bool:
         return has_site_tables(database)
 
 
-def read(prefix: str) -> dict[str, Any]:
+def read(prefix: str, alias: str | None = None) -> dict[str, Any]:
     """Return this machine's records whose names begin with `prefix`, by the rest of the name."""
-    with kept_connections.reading(main_alias()) as database:
+    with kept_connections.reading(alias or main_alias()) as database:
         if not has_table(database, CONTAINER_TABLE):
             return {}
         sql = f"SELECT name, value FROM {CONTAINER_TABLE} WHERE name GLOB ?"
@@ -81,7 +81,7 @@ def read(prefix: str) -> dict[str, Any]:
 def create_table() -> None:
     """Create the table if it is missing. Even `IF NOT EXISTS` would count as a schema change."""
     if CONTAINER_TABLE not in connections[main_alias()].introspection.table_names():
-        _execute(CREATE_TABLE, [])
+        _execute(CREATE_CONTAINER_TABLE, [])
 
 
 def write(name: str, value: object = None) -> None:
@@ -91,7 +91,7 @@ def write(name: str, value: object = None) -> None:
 
 def write_to_file(database: sqlite3.Connection, name: str, value: object) -> None:
     """Create or replace a record in a file that is about to become the main database."""
-    database.execute(CREATE_TABLE)
+    database.execute(CREATE_CONTAINER_TABLE)
     database.execute(_WRITE % ("?", "?"), [name, json.dumps(value)])
 
 
@@ -107,12 +107,12 @@ def replace(name: str, old: object, new: object) -> bool:
     return bool(_execute(sql, [json.dumps(new), name, json.dumps(old)]))
 
 
-def delete(prefix: str) -> None:
+def delete(prefix: str, alias: str | None = None) -> None:
     """Delete the records whose names begin with `prefix`."""
-    _execute(f"DELETE FROM {CONTAINER_TABLE} WHERE name GLOB %s", [f"{prefix}*"])
+    _execute(f"DELETE FROM {CONTAINER_TABLE} WHERE name GLOB %s", [f"{prefix}*"], alias)
 
 
-def _execute(sql: str, parameters: Sequence[str]) -> int:
-    with connections[main_alias()].cursor() as cursor:
+def _execute(sql: str, parameters: Sequence[str], alias: str | None = None) -> int:
+    with connections[alias or main_alias()].cursor() as cursor:
         cursor.execute(sql, parameters)
         return int(cursor.rowcount)

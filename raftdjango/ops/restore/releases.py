@@ -23,14 +23,22 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import open_for_editing
 from raftdjango.client import retirement
 from raftdjango.conf import backed_up_aliases, database_path
+from raftdjango.machine.wall_clock import wall_time
 from raftdjango.migration_analysis.reports import format_keys, to_set
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.health import release_fit
 from raftdjango.ops.health.release_fit import DeployRecords, is_retired_in, read_records
 from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.settings.deploy import deploy_settings
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.sql.schema import has_table
-from raftdjango.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
+from raftdjango.system_tables.site_tables import (
+    CONTAINER_TABLE,
+    CREATE_CONTAINER_TABLE,
+    CUTOVER_TABLE,
+    DROPS_REVOKED,
+    RETIRED_TABLE,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -45,6 +53,9 @@ def prepare_for_release(
     files: Mapping[str, Path], *, is_new_cluster: bool = False, may_retire: bool = False
 ) -> str | None:
     """Correct the retired releases in the files, and return a warning if a deploy is needed."""
+    if deploy_settings().container:
+        for alias in files.keys() & backed_up_aliases():
+            _revoke_drops(files[alias])
     release = retirement.installed_release()
     if release is None:
         return None
@@ -68,6 +79,14 @@ def prepare_for_release(
         _replace_skipped(records, live.get(alias))
         _write_records(files[alias], records)
     return warning
+
+
+def _revoke_drops(path: Path) -> None:
+    """Keep a container's leftover `RAFTDJANGO_ALLOW_DROP` from dropping the restored data again."""
+    with reporting_full_disk(path.parent), open_for_editing(path) as database:
+        database.execute(CREATE_CONTAINER_TABLE)
+        sql = f"INSERT OR REPLACE INTO {CONTAINER_TABLE} (name, value) VALUES (?, ?)"
+        database.execute(sql, [DROPS_REVOKED, json.dumps(int(wall_time()))])
 
 
 def _retire(release: str, restored: RecordsByAlias, tolerated: RecordsByAlias) -> None:

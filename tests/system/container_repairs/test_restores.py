@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster
 
 MODELS = "from django.db import models\n\nclass Order(models.Model):\n    pass\n"
 NOTE = "    note = models.TextField()\n"
-ADVICE = "To drop it again, start the container with this variable: RAFTDJANGO_ALLOW_DROP="
+ADVICE = "To drop it, start the container with this variable: RAFTDJANGO_ALLOW_DROP="
 
 
 @pytest.fixture
@@ -65,6 +65,18 @@ def test_restored_column_is_dropped_only_with_a_new_value(node, tmp_path, value)
     node.start(RAFTDJANGO_ALLOW_DROP=re.search(f"{ADVICE}(.*)", node.log.read_text())[1])
     node.wait_until_healthy()
     assert not has_column(node)
+
+
+def test_a_restore_under_the_previous_image_revokes_the_drop_too(node, tmp_path):
+    change_models(node, MODELS + NOTE, "create")
+    node.site.start()
+    node.run(f"raftdjango backup {tmp_path}/backup")
+    node.run(f"raftdjango manage raftctl restore {tmp_path}/backup/default.sqlite3 --yes")
+    node.close()
+    change_models(node, MODELS, "drop")
+    node.start(RAFTDJANGO_ALLOW_DROP="all")
+    node.wait_for_log(ADVICE)
+    assert has_column(node)
 
 
 def test_a_script_needs_an_option_to_import_data_without_its_key(node, tmp_path):

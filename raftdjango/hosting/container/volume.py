@@ -167,7 +167,8 @@ def find_abandoned_queue() -> Iterator[str]:
     options, key = queue
     old = Path(former).resolve()
     new = Path(options.get(key, former)).resolve()
-    if old != new and old.exists() and not is_temporary(old):
+    # A site that already has the new queue does not use the old one, which may be a developer's.
+    if not new.exists() and old.exists() and not is_temporary(old):
         entry = HUEY if options is getattr(django_settings, HUEY) else f"{HUEY}['connection']"
         yield (
             f"huey's queue would move from {old} to {new}, so its waiting tasks would never run. "

@@ -77,6 +77,9 @@ def test_queue_of_huey_on_a_volume_in_the_project_is_not_abandoned(
     assert problems() == []
     queue.write_text("tasks")
     assert problems(is_on_volume=False) == []
+    (tmp_path / "huey.db").touch()
+    assert problems() == []
+    (tmp_path / "huey.db").unlink()
     (problem,) = problems()
     assert f"from {queue} to {tmp_path}/huey.db" in problem
     exec(problem.partition("configure_production(): ")[2], values)

@@ -33,8 +33,8 @@ SHELL_ESCAPE = re.compile(r'\\(["\\`$])')
 DOTENV_ESCAPE = re.compile(r"\\['abfnrtv]")
 
 
-def parse(text: str, path: str) -> dict[str, str]:
-    """Return the variables in the text of a file."""
+def parse(text: str, path: str, *, is_from_machine: bool = False) -> dict[str, str]:
+    """Return the variables in a file's text. Only systemd has read a machine's file."""
     variables = {}
     position = 0
     while position < len(text):
@@ -47,7 +47,8 @@ def parse(text: str, path: str) -> dict[str, str]:
         position = match.end()
         if name := match["name"]:
             variables[name] = _value(match)
-            _reject_ambiguous_value(match, f"{name} in {path}")
+            if not is_from_machine:
+                _reject_ambiguous_value(match, f"{name} in {path}")
     return variables
 
 

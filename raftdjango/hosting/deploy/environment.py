@@ -84,8 +84,7 @@ def read_saved(path: str | None, removed: Collection[str]) -> dict[str, str]:
         return {}
     text = read_text(Path(path))
     ignored = {*PUBLIC_VARIABLES, *removed}
-    parse = parse_env_file if text.startswith(HEADER) else dotenv_files.parse
-    variables = parse(text, path)
+    variables = dotenv_files.parse(text, path, is_from_machine=text.startswith(HEADER))
     return {name: value for name, value in variables.items() if name not in ignored}
 
 

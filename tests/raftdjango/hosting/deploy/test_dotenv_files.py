@@ -48,6 +48,12 @@ def test_malformed_line_is_rejected(line):
         dotenv_files.parse(f"B=1\n{line}\n", ".env")
 
 
+def test_copy_of_a_machines_file_may_be_edited(tmp_path):
+    path = tmp_path / "saved.env"
+    path.write_text(format_env_file({"A": "1"}) + 'export B=two words\nC="3" # mine\n')
+    assert read_saved(str(path), ()) == {"A": "1", "B": "two words", "C": "3"}
+
+
 def test_file_of_a_machine_is_read_as_systemd_reads_it(tmp_path):
     path = tmp_path / "saved.env"
     path.write_text(format_env_file({"A": "${B}"}) + "C=${B}\n")

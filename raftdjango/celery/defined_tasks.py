@@ -26,7 +26,7 @@ from django.db.models import Q
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask, PeriodicTasks
 
-from raftdjango.wire.legacy_texts import FORMER_NIGHTLY_TASKS
+from raftdjango.wire.legacy_texts import FORMER_BACKUP_TASK, FORMER_NIGHTLY_TASKS
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -106,6 +106,12 @@ def _with_note(task: PeriodicTask, note: str) -> str:
 def _log(task: PeriodicTask, *, is_enabled: bool) -> None:
     if is_enabled:
         logger.info("The periodic task %s is in the settings again, so it was enabled.", task.name)
+    elif task.task == FORMER_BACKUP_TASK:
+        logger.error(
+            "The periodic task %s was disabled, because Celery no longer makes backups. Set "
+            "RAFTDJANGO['BACKUPS'] to keep making daily backups.",
+            task.name,
+        )
     elif task.task not in FORMER_NIGHTLY_TASKS:
         logger.warning(
             "The periodic task %s is no longer in the settings, so it was disabled. To keep "

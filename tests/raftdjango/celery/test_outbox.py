@@ -238,6 +238,14 @@ class TestTasksFromSettings(SchedulerCase):
         self.deploy("with a note")
         assert len(self.enabled()) == 1
 
+    def test_the_end_of_the_nightly_backup_is_an_error(self) -> None:
+        self.task()
+        PeriodicTask.objects.update(task="raftdjango.celery.tasks.back_up")
+        with self.assertLogs("raftdjango.celery", "ERROR") as logs:
+            self.deploy().tick()
+        assert "BACKUPS" in logs.output[0]
+        assert not self.enabled()
+
     def test_removed_task_that_a_restore_brings_back_does_not_run(self) -> None:
         self.deploy("old")
         backup = PeriodicTask.objects.get()

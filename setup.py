@@ -17,6 +17,8 @@ class BuildWithManual(build_py):
             target = Path(self.build_lib, "raftdjango/manual", page)
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(page, target)
+        # This page only includes the file, which is not otherwise installed.
+        shutil.copyfile("CHANGELOG.md", Path(self.build_lib, "raftdjango/manual/docs/changelog.md"))
 
 
 # Otherwise, setuptools would include files that remain from an earlier build even though they have

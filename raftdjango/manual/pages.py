@@ -13,7 +13,12 @@ def page_files() -> dict[str, Path]:
     """Return the file of each page by the page's name, such as `guides/backups`."""
     root = Path(__file__).parents[2]
     directory = root / PACKAGED_DIRECTORY
-    if not directory.is_dir():  # An editable installation runs from the source tree.
-        directory = root / "docs"
+    if directory.is_dir():
+        return _pages_in(directory)
+    # An editable installation runs from the source tree.
+    return _pages_in(root / "docs") | {"changelog": root / "CHANGELOG.md"}
+
+
+def _pages_in(directory: Path) -> dict[str, Path]:
     paths = sorted([*directory.glob("*.md"), *directory.glob("[a-z]*/*.md")])
     return {path.relative_to(directory).with_suffix("").as_posix(): path for path in paths}

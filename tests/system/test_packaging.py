@@ -49,7 +49,14 @@ def python(*arguments: str | Path, cwd: Path, env: dict[str, str] | None = None)
 
 def copy_sources(target: Path) -> Path:
     """Copy the sources, because a build leaves directories behind."""
-    for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
+    for name in (
+        "pyproject.toml",
+        "setup.py",
+        "MANIFEST.in",
+        "README.md",
+        "CHANGELOG.md",
+        "LICENSE",
+    ):
         shutil.copy(ROOT / name, target)
     for name in ("raftcore", "raftdjango", "docs", "demo_site", "tests/demo_site"):
         shutil.copytree(

@@ -188,6 +188,7 @@ def commands_in(text):
 
 def test_the_manual_and_the_examples_of_the_help_have_valid_commands():
     texts = {name: path.read_text() for name, path in page_files().items()}
+    del texts["changelog"]  # It also names removed commands.
     texts["README"] = (ROOT / "README.md").read_text()
     texts["alert rules"] = (PACKAGE / "monitoring/alerts.yml").read_text()
     lines = {line: name for name, text in texts.items() for line in commands_in(text)}

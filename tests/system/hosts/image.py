@@ -112,7 +112,7 @@ def build_wheel(directory: Path, root: Path = ROOT) -> Path:
     for name in ("raftcore", "raftdjango", "docs"):
         ignore = shutil.ignore_patterns("__pycache__", "_build")
         shutil.copytree(root / name, source / name, ignore=ignore)
-    for name in ("LICENSE", "README.md", "pyproject.toml", "setup.py"):
+    for name in ("CHANGELOG.md", "LICENSE", "README.md", "pyproject.toml", "setup.py"):
         shutil.copy(root / name, source)
     options = ["--no-deps", "--no-index", "--no-build-isolation", "--no-cache-dir"]
     _run(sys.executable, "-m", "pip", "wheel", *options, "--wheel-dir", directory, source)

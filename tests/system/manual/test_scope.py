@@ -10,6 +10,7 @@ from tests import ROOT
 from tests.support.harness.releases import COMMITS
 
 PAGES = {"README": ROOT / "README.md", **page_files()}
+del PAGES["changelog"]
 LINK_TARGET = re.compile(r"\]\([^)]*\)")
 LOW_LEVEL_PAGES = {"guides/manual-deployment"}
 GUIDES = [
@@ -42,4 +43,4 @@ def test_pages_describe_only_the_current_version(name):
 def test_the_index_lists_every_page():
     index = PAGES["index"].read_text()
     titled = {name for name, path in page_files().items() if path.read_text().startswith("# ")}
-    assert set(re.findall(r"\]\((\w[\w/-]*)\.md", index)) == titled - {"index"}
+    assert set(re.findall(r"\]\((\w[\w/-]*)\.md", index)) == titled - {"index", "changelog"}

@@ -16,6 +16,8 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from types import SimpleNamespace
 
+import pytest
+
 from raftdjango import __version__
 from raftdjango.client.retirement import skipped_id
 from raftdjango.hosting.deploy import (
@@ -1069,3 +1071,13 @@ def _run_in_turn(function, items):
             future.set_exception(error)
         futures.append(future)
     return futures
+
+
+def rejection(fleet, **request):
+    """Return the error of a deploy that must not change anything."""
+    kinds = set()
+    fleet.on_step = kinds.add
+    with pytest.raises(OperationAborted) as raised:
+        fleet.deploy(3, **request)
+    assert kinds == {"query"}
+    return str(raised.value)

@@ -7,7 +7,7 @@ import pytest
 
 from raftdjango.manual.topics import Manual
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.hosting.deploy.test_old_versions import rejection
+from tests.raftdjango.hosting.deploy.fleet import rejection
 
 
 def mark_as_legacy(hosts, release_id):

@@ -11,10 +11,9 @@ import pytest
 from raftdjango import __version__
 from raftdjango.hosting.deploy.remote import installed
 from raftdjango.manual.topics import Manual
-from raftdjango.ops.errors import OperationAborted
 from raftdjango.wire.releases import is_at_least, is_supported, upgrade_path
 from tests import ROOT
-from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB
+from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB, rejection
 from tests.support.harness.releases import COMMITS
 
 RECORDED_KEYS = {
@@ -40,16 +39,6 @@ def backdate(hosts, release_id, version):
         record = json.loads(path.read_text())
         earlier = {key: record[key] for key in RECORDED_KEYS[version]}
         path.write_text(json.dumps({"packages": f"raftdjango=={version}\n", **earlier}))
-
-
-def rejection(fleet, **request):
-    """Return the error of a deploy that must not change anything."""
-    kinds = set()
-    fleet.on_step = kinds.add
-    with pytest.raises(OperationAborted) as raised:
-        fleet.deploy(3, **request)
-    assert kinds == {"query"}
-    return str(raised.value)
 
 
 @each_old_version

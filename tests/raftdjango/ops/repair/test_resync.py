@@ -27,7 +27,7 @@ def test_resync_times_out_only_while_no_snapshot_data_arrives(monkeypatch):
     clock = mock.Mock(monotonic=lambda: now[-1], sleep=lambda _: now.append(now[-1] + 40))
     waiting = {"ready": False, "not_ready_reason": "it waits", "copied_bytes": None}
     copying = [waiting | {"copied_bytes": [done, 9]} for done in range(9)]
-    done = {"ready": True, "applied_index": 2}
+    done = {"ready": True, "applied_index": 2, "from_copy": True}
     statuses = [*copying, done, waiting, waiting]
     monkeypatch.setattr(resync, "time", clock)
     monkeypatch.setattr(resync, "get_status", mock.Mock(side_effect=statuses))

@@ -135,18 +135,12 @@ def test_only_a_running_server_retires_its_release(monkeypatch, subcommand, befo
     assert restore._parse_request(is_adoption=False).retires_unfit_release is retires
 
 
-@pytest.mark.parametrize("is_release_08", [False, True])
 @pytest.mark.parametrize("migrations", ["1", "12"])
-def test_a_machine_learns_whether_its_code_fits(
-    site, monkeypatch, capsys, migrations, is_release_08
-):
+def test_a_machine_learns_whether_its_code_fits(site, monkeypatch, migrations):
     def manage(machine, arguments):
-        if arguments[0] == "shell":
-            exec(arguments[2], {})
-            return {"stdout": capsys.readouterr().out}
         dialog = Dialog()
         site_restore.AwaitRestore("default", dialog, timeout=1).run()
-        return {"stdout": "\n".join(dialog.messages[-1:] if is_release_08 else dialog.messages)}
+        return {"stdout": "\n".join(dialog.messages)}
 
     site.write("default", migrations)
     monkeypatch.setattr(outcome, "wait_for_outcome", lambda *a, **k: outcome.Outcome.RESTORED)

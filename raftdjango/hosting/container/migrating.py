@@ -195,8 +195,7 @@ def _migrate(release: str, aliases: list[str], inquiry: Inquiry, *, was_tried: b
     commands = list(map(_migrate_command, listed))
     if any(step["hazard"] or step["drops"] for step in steps):
         _cut_over(release, steps, commands, aliases)
-        for alias in _revocations(steps):
-            records.delete(DROPS_REVOKED, alias)
+        _forget_revocations(steps)
     else:
         _migrate_beside_running_code(commands)
         cutover_records.reinstate(aliases, release)
@@ -240,7 +239,7 @@ def _check_is_allowed(steps: list[Step], inquiry: Inquiry, *, was_tried: bool) -
     has_others = len(get_settings().nodes) > 1 and not inquiry.follows_restore
     hazards = _labels(step for step in steps if step["hazard"] and has_others)
     requirements = [
-        _require_for_drops([step for step in steps if step["drops"]]),
+        _require_for_drops(steps),
         _require(
             DOWNTIME_VARIABLE, hazards, "To stop the other containers until they are replaced"
         ),
@@ -255,8 +254,9 @@ def _check_is_allowed(steps: list[Step], inquiry: Inquiry, *, was_tried: bool) -
         )
 
 
-def _require_for_drops(drops: list[Step]) -> str:
+def _require_for_drops(steps: list[Step]) -> str:
     """After a restore, add its time to the migrations, so that no earlier value can name them."""
+    drops = [step for step in steps if step["drops"]]
     times = _revocations(drops).values()
     if not times:
         return _require(DROP_VARIABLE, _labels(drops), "To drop this data")
@@ -276,6 +276,11 @@ def _revocations(steps: list[Step]) -> dict[str, int]:
         for alias in aliases
         for restored_at in records.read(DROPS_REVOKED, alias).values()
     }
+
+
+def _forget_revocations(applied: list[Step]) -> None:
+    for alias in _revocations(applied):
+        records.delete(DROPS_REVOKED, alias)
 
 
 def _require(variable: str, names: set[str], purpose: str, *, accepts_all: bool = True) -> str:

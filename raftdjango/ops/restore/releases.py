@@ -53,9 +53,7 @@ def prepare_for_release(
     files: Mapping[str, Path], *, is_new_cluster: bool = False, may_retire: bool = False
 ) -> str | None:
     """Correct the retired releases in the files, and return a warning if a deploy is needed."""
-    if deploy_settings().container:
-        for alias in files.keys() & backed_up_aliases():
-            _revoke_drops(files[alias])
+    _revoke_drops(files)
     release = retirement.installed_release()
     if release is None:
         return None
@@ -81,12 +79,15 @@ def prepare_for_release(
     return warning
 
 
-def _revoke_drops(path: Path) -> None:
+def _revoke_drops(files: Mapping[str, Path]) -> None:
     """Keep a container's leftover `RAFTDJANGO_ALLOW_DROP` from dropping the restored data again."""
-    with reporting_full_disk(path.parent), open_for_editing(path) as database:
-        database.execute(CREATE_CONTAINER_TABLE)
-        sql = f"INSERT OR REPLACE INTO {CONTAINER_TABLE} (name, value) VALUES (?, ?)"
-        database.execute(sql, [DROPS_REVOKED, json.dumps(int(wall_time()))])
+    if not deploy_settings().container:
+        return
+    sql = f"INSERT OR REPLACE INTO {CONTAINER_TABLE} (name, value) VALUES (?, ?)"
+    for alias in files.keys() & backed_up_aliases():
+        with reporting_full_disk(files[alias].parent), open_for_editing(files[alias]) as database:
+            database.execute(CREATE_CONTAINER_TABLE)
+            database.execute(sql, [DROPS_REVOKED, json.dumps(int(wall_time()))])
 
 
 def _retire(release: str, restored: RecordsByAlias, tolerated: RecordsByAlias) -> None:

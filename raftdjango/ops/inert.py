@@ -12,7 +12,7 @@ from raftdjango.applier import open_for_editing
 from raftdjango.manual import help_command
 from raftdjango.ops.text.lists import format_list
 from raftdjango.sql.schema import has_table
-from raftdjango.wire.legacy_texts import FORMER_NIGHTLY_TASKS
+from raftdjango.system_tables.former_tasks import FORMER_HOUSEKEEPING_TASKS
 
 if TYPE_CHECKING:
     import sqlite3
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 PERIODIC_TASK_TABLE = "django_celery_beat_periodictask"
 DJANGO_Q_SCHEDULE_TABLE = "django_q_schedule"
-HOUSEKEEPING_TASKS = ("celery.backend_cleanup", *FORMER_NIGHTLY_TASKS)
+HOUSEKEEPING_TASKS = ("celery.backend_cleanup", *FORMER_HOUSEKEEPING_TASKS)
 """Periodic tasks that affect only the site in which they run, and that can safely be repeated."""
 OTHER_QUEUES = {
     "background_task": "1",

@@ -39,12 +39,3 @@ def is_rejected_entry(message: str) -> bool:
 
 FORK_REASONS_IN_0_3 = ("its cluster was recovered", "its cluster has gone back to an earlier state")
 """The values of `differs` that imply `has_forked` in a divergence marker of release 0.3."""
-
-FORMER_BACKUP_TASK = "raftdjango.celery.tasks.back_up"
-FORMER_NIGHTLY_TASKS = (
-    FORMER_BACKUP_TASK,
-    "raftdjango.celery.tasks.clear_sessions",
-    "raftdjango.celery.tasks.rehearse",
-    "raftdjango.celery.tasks.verify",
-)
-"""The tasks that releases up to 0.9 stored in `PeriodicTask` rows, and that no longer exist."""

@@ -9,9 +9,11 @@ from channels.layers import get_channel_layer
 from django.core.cache import cache, caches
 from django.core.signals import request_finished, request_started
 from django.db import connections, transaction
+from django.test import RequestFactory
 
 from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
 from raftdjango.client import request_reads
+from raftdjango.client.callers import current_caller
 from raftdjango.consistency import local
 from tests.support.project.models import Account
 
@@ -102,8 +104,12 @@ def click(page):
     """Call a function like a click within the site, which does not wait for current data."""
     reads = request_reads.RequestReads(is_safe=True)
     reads.is_exempt = True
-    with request_reads.using(reads):
-        return globals()[page]()
+    token = current_caller.set(RequestFactory().get("/"))
+    try:
+        with request_reads.using(reads):
+            return globals()[page]()
+    finally:
+        current_caller.reset(token)
 
 
 def visit(pages):

@@ -32,7 +32,10 @@ class Site(Cluster):
     def __init__(self, directory, size):
         linux.isolate_test_process()
         settings = "tests.system.small_disks.books.settings"
-        super().__init__(directory, size, django_settings=settings, COMMIT_TIMEOUT_S=60)
+        # A fork server that an earlier test has started would not see these mounts.
+        super().__init__(
+            directory, size, django_settings=settings, forks=False, COMMIT_TIMEOUT_S=60
+        )
         self.files.append("other.sqlite3")
 
     def _create_machine(self, name):

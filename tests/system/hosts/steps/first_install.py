@@ -128,4 +128,9 @@ def test_first_install_exposes_neither_the_application_nor_the_admin_endpoint(si
         host.run(f'runuser -u mysite -- python3 -c "{code}"')
         with pytest.raises(AssertionError, match="PermissionError"):
             host.run(f'runuser -u admin -- python3 -c "{code}"')
-    assert host.run("find -L /etc/mysite.proxy.json /var/lib/mysite-proxy -type f -perm /o=r") == ""
+    # Caddy chooses the mode of its access log, so only the directory protects that file.
+    files = "find -L /etc/mysite.proxy.json /var/lib/mysite-proxy -type f"
+    assert host.run(f"{files} -perm /o=r -not -name access.log") == ""
+    readable_by = files + " -exec runuser -u {} -- test -r {{}} ';' -print"
+    assert "access.log" in host.run(readable_by.format("mysite"))
+    assert host.run(readable_by.format("admin")) == ""

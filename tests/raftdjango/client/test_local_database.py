@@ -19,7 +19,7 @@ def test_corrupt_file_counts_as_data_that_a_restore_must_not_overwrite(tmp_path)
 def test_the_tables_of_a_pause_and_of_the_cache_are_not_data(tmp_path):
     path = tmp_path / "db.sqlite3"
     with closing(sqlite3.connect(path)) as database:
-        for statement in (records.CREATE_TABLE, *cache.SCHEMA):
+        for statement in (records.CREATE_CONTAINER_TABLE, *cache.SCHEMA):
             database.execute(statement)
         assert not has_project_tables(path)
         database.execute("CREATE TABLE shop_order (id)")

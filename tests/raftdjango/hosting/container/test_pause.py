@@ -127,7 +127,7 @@ def test_the_records_do_not_count_as_a_site(site, settings, tmp_path, monkeypatc
     monkeypatch.setattr(kept_connections, "database_path", lambda alias: path)
     assert not records.has_site()
     with closing(sqlite3.connect(path)) as database:
-        database.execute(records.CREATE_TABLE)
+        database.execute(records.CREATE_CONTAINER_TABLE)
         assert not records.has_site()
         database.execute("CREATE TABLE django_migrations (id)")
         assert records.has_site()

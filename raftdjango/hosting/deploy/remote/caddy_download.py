@@ -10,6 +10,7 @@ import tarfile
 import time
 import urllib.request
 from typing import TYPE_CHECKING, TypedDict
+from urllib.error import HTTPError
 from urllib.parse import urlsplit
 
 from . import toolchain
@@ -57,6 +58,8 @@ def provide(site: Site, source: Source, environment: dict[str, str]) -> Path:
         try:
             archive = _download(url, environment)
         except (OSError, ValueError, http.client.HTTPException) as error:
+            if isinstance(error, HTTPError):
+                error.close()  # It has the open response.
             raise StepFailed(f"The download of {url} failed ({error}).") from None
         if hashlib.sha512(archive).hexdigest() != checksum:
             raise StepFailed(f"{url} does not have the expected checksum.")

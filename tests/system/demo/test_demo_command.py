@@ -105,11 +105,10 @@ class TestStartupErrors:
         return caught.value
 
     def test_start_fails_when_port_is_in_use(self, directory: Path) -> None:
-        with socket.socket() as taken:
-            taken.bind(("127.0.0.1", 0))
-            taken.listen()
-            port = taken.getsockname()[1]
-            error = self.start_error(nodes=1, base_port=port - 1)
+        layout = free_layout()
+        port = layout.raft_port("n1")
+        with socket.create_server(("127.0.0.1", port)):
+            error = self.start_error(nodes=1, base_port=layout.base_port)
         assert f"port {port} is in use" in str(error)
         assert "make demo PORT=" in str(error)
         assert "demo-clean" not in str(error), "there is nothing to forget"
@@ -119,10 +118,9 @@ class TestStartupErrors:
         self, directory: Path
     ) -> None:
         """Changing only the ports would not help, because the Raft log records the addresses."""
-        with socket.socket() as taken:
-            taken.bind(("127.0.0.1", 0))
-            taken.listen()
-            save_layout(directory, Layout(nodes=1, base_port=taken.getsockname()[1] - 1))
+        layout = free_layout()
+        with socket.create_server(("127.0.0.1", layout.raft_port("n1"))):
+            save_layout(directory, layout)
             text = str(self.start_error())
         assert text.index("make demo-clean") < text.index("make demo PORT=")
 

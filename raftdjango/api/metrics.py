@@ -338,12 +338,6 @@ METRICS = (
         "Number of requests that this machine has rejected because of overload.",
         kind="counter",
     ),
-    Metric(
-        "stale_requests_total",
-        _counts(lambda counts: counts["stale_requests"]),
-        "Number of requests on this machine that read local data because their wait had failed.",
-        kind="counter",
-    ),
     Metric("term", _node(lambda status: status["term"]), "Current Raft term."),
     Metric(
         "commit_index",

@@ -34,7 +34,7 @@ class Request(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., lock: _Optional[_Union[LockRequest, _Mapping]] = ..., unlock: _Optional[_Union[Unlock, _Mapping]] = ..., keep_lock: _Optional[_Union[KeepLock, _Mapping]] = ..., wait_for_changes: _Optional[_Union[WaitForChanges, _Mapping]] = ..., lock_events: _Optional[_Iterable[_Union[LockEvent, _Mapping]]] = ...) -> None: ...
 
 class LockEvent(_message.Message):
-    __slots__ = ("caller", "event", "idle_ms", "idle_line", "idle_line_ms", "rejected_requests", "stale_requests")
+    __slots__ = ("caller", "event", "idle_ms", "idle_line", "idle_line_ms", "rejected_requests")
     class Event(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         NONE: _ClassVar[LockEvent.Event]
@@ -69,15 +69,13 @@ class LockEvent(_message.Message):
     IDLE_LINE_FIELD_NUMBER: _ClassVar[int]
     IDLE_LINE_MS_FIELD_NUMBER: _ClassVar[int]
     REJECTED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
-    STALE_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     caller: str
     event: LockEvent.Event
     idle_ms: int
     idle_line: str
     idle_line_ms: int
     rejected_requests: int
-    stale_requests: int
-    def __init__(self, caller: _Optional[str] = ..., event: _Optional[_Union[LockEvent.Event, str]] = ..., idle_ms: _Optional[int] = ..., idle_line: _Optional[str] = ..., idle_line_ms: _Optional[int] = ..., rejected_requests: _Optional[int] = ..., stale_requests: _Optional[int] = ...) -> None: ...
+    def __init__(self, caller: _Optional[str] = ..., event: _Optional[_Union[LockEvent.Event, str]] = ..., idle_ms: _Optional[int] = ..., idle_line: _Optional[str] = ..., idle_line_ms: _Optional[int] = ..., rejected_requests: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("version", "group", "database", "cluster_id", "release")
@@ -108,10 +106,12 @@ class Propose(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ..., fail_if_locked: bool = ..., wait_while_applying: bool = ..., holds_rows: bool = ...) -> None: ...
 
 class Refresh(_message.Message):
-    __slots__ = ("by_entry",)
+    __slots__ = ("by_entry", "may_skip_migration")
     BY_ENTRY_FIELD_NUMBER: _ClassVar[int]
+    MAY_SKIP_MIGRATION_FIELD_NUMBER: _ClassVar[int]
     by_entry: bool
-    def __init__(self, by_entry: bool = ...) -> None: ...
+    may_skip_migration: bool
+    def __init__(self, by_entry: bool = ..., may_skip_migration: bool = ...) -> None: ...
 
 class GetStatus(_message.Message):
     __slots__ = ("activity", "of_member", "readiness")

@@ -213,7 +213,6 @@ class CountsStatus(TypedDict):
     events: dict[str, int]
     elections: int
     rejected_requests: int
-    stale_requests: int
 
 
 class LoadStatus(TypedDict):

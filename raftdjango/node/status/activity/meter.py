@@ -100,7 +100,6 @@ class Totals:
     events: Counter[str] = field(default_factory=Counter)
     elections: int = 0
     rejected_requests: int = 0
-    stale_requests: int = 0
 
     def to_json(self) -> CountsStatus:
         """Return the `counts` section of the status."""
@@ -110,7 +109,6 @@ class Totals:
             "events": {name: self.events[name] for name in LOCK_EVENT_NAMES.values()},
             "elections": self.elections,
             "rejected_requests": self.rejected_requests,
-            "stale_requests": self.stale_requests,
         }
 
 
@@ -258,8 +256,7 @@ class Meter:
     def on_lock_events(self, events: Iterable[LockEvent]) -> None:
         """Record the lock events and idle times that an application process has reported."""
         for event in events:
-            if event.rejected_requests or event.stale_requests:
-                self.totals.stale_requests += event.stale_requests
+            if not event.caller:
                 self.totals.rejected_requests += event.rejected_requests
                 self._unreported_rejections += event.rejected_requests
                 continue

@@ -45,6 +45,8 @@ AWAIT_ALL_VARIABLE = "RAFTDJANGO_AWAIT_ALL_PEERS"
 """Set by `raftdjango run` for an empty raftnode, which forms no cluster while a peer is silent."""
 SHARDED_APPS = "SHARDED_APPS"
 """The key that `shard_databases()` adds to a `DATABASES` entry to mark it as a shard."""
+OPERATOR_COMMANDS = ("raftcerts", "raftctl", "raftfiles", "raftnode")
+"""The commands that must work while the site is broken. Other apps cannot override them."""
 STORAGE_BACKEND = "raftdjango.storage.ReplicatedStorage"
 PUBLIC_PREFIXES_OPTION = "public_prefixes"
 RESERVED_FOR = "RESERVED_FOR"

@@ -26,13 +26,13 @@ from asgiref.sync import iscoroutinefunction
 from django.db import Error, OperationalError, connections, router, transaction
 from django.db.models import CharField, Exists, F, OuterRef
 
-from raftdjango.backends.sqlite3.read_waits import wait_again
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.backends.sqlite3.write_lock import holding_lease
 from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.client.own_writes import unrecorded
 from raftdjango.client.waits import waiting
+from raftdjango.client.work import wait_again
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import LockLost, LockNotAcquired
 from raftdjango.messages.advice import command

@@ -16,7 +16,6 @@ import pytest
 from django.apps import apps
 
 from raftdjango.backends.sqlite3.capture import written_tables
-from raftdjango.client import stale_reads
 from tests.support import hypothesis_profile
 from tests.support.flushing import quick_flush
 from tests.support.needs import find
@@ -61,13 +60,6 @@ def _frozen_heap() -> None:
 def _forget_written_tables() -> None:
     """Keep earlier tests from determining which capture triggers a new connection has."""
     written_tables._tables.cache_clear()
-
-
-@pytest.fixture(autouse=True)
-def _forget_stale_reads() -> Generator[None]:
-    """Keep a test that has made a wait fail from failing a later test's first write."""
-    yield
-    stale_reads.paths().clear()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -16,7 +16,7 @@ from django.db import DatabaseError, OperationalError, connections, transaction
 
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.cache import blind, marks, refills, restores, tables, waits
+from raftdjango.cache import blind, marks, refills, restores, tables
 from raftdjango.cache.after_commit import mark_after_commit
 from raftdjango.cache.dropped_values import Reason, log_dropped_value
 from raftdjango.cache.event_loop import outside_event_loop
@@ -69,7 +69,7 @@ class CacheDatabase:
         replication = replication_of(connection)
         current = replication.transaction
         query: marks.Query = partial(_query_directly, replication)
-        with connection.wrap_database_errors, waits.reading(connection):
+        with connection.wrap_database_errors:
             if current.is_open and (current.state.history.has_writes or active_scope(self.alias)):
                 # Only the backend can restore a transaction's uncommitted writes after it has
                 # yielded the write lock, or move the transaction to a newer snapshot.
@@ -96,8 +96,7 @@ class CacheDatabase:
         if self._is_obsolete():
             return []
         try:
-            with waits.reading(connections[self.alias]):
-                return self._query_through_backend(sql, [self.options.namespace, *params])
+            return self._query_through_backend(sql, [self.options.namespace, *params])
         except OperationalError as error:
             tables.raise_unless_missing_table(error)
             return []
@@ -182,12 +181,11 @@ class CacheDatabase:
                 mark_after_commit(others, writer.written_buckets, self._mark_again)
                 return result
 
-        with waits.writing(connection):
-            if in_transaction:
-                with transaction.atomic(self.alias):
-                    result = run()
-            else:
-                result = atomic_retry(self.alias)(run)()
+        if in_transaction:
+            with transaction.atomic(self.alias):
+                result = run()
+        else:
+            result = atomic_retry(self.alias)(run)()
         if has_skipped_sets and not in_transaction:  # The caller may still roll back.
             self._skipped_sets.forget(skipped)
         # For example, the new holder of a lock must see what the previous holder has written.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from django.db import Error, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.cache import tables, waits
+from raftdjango.cache import tables
 from raftdjango.cache.failures import FailurePolicy
 from raftdjango.cache.sessions import SessionEngine, engine_of, session_key_prefix
 from raftdjango.cache.skipped_sets import SkippedSet, SkippedSets, digest
@@ -22,7 +22,6 @@ from raftdjango.transaction import atomic_retry
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from contextlib import AbstractContextManager
 
 
 class DjangoCacheTable:
@@ -33,17 +32,12 @@ class DjangoCacheTable:
         self._table = connections[alias].ops.quote_name(table)
         self.skipped_sets = SkippedSets(alias, table, self._delete_outdated)
 
-    def reading(self) -> AbstractContextManager[None]:
-        """Return the context for a read."""
-        return waits.reading(connections[self.alias])
-
     @contextmanager
     def writing(self) -> Iterator[None]:
         """Run a write, after deleting the values that skipped `set()` calls have left behind."""
         if self.skipped_sets.are_pending() and not FailurePolicy(self.alias).in_transaction():
             self._delete_outdated()
-        with waits.writing(connections[self.alias]):
-            yield
+        yield
 
     def record_skipped_set(self, key: str, pickled: bytes, expires: float | None) -> None:
         """Delete the key's current value when writes resume, unless it is a session's only copy."""

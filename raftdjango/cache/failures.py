@@ -19,9 +19,9 @@ from django.db import DatabaseError, connections, transaction
 
 from raftdjango.backends.sqlite3.replication import component_overrides, replication_of
 from raftdjango.cache.event_loop import outside_event_loop
+from raftdjango.client import outages
 from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.client.event_loops import is_blocking_event_loop
-from raftdjango.client.read_outages import WaitLimit, read_outages
 from raftdjango.client.starter import starter_for
 from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.conf import get_settings, group_of
@@ -107,7 +107,7 @@ class FailurePolicy:
         """Return whether to skip a write at once instead of waiting for an outage to end."""
         if not is_fill and self.alias not in _failing_aliases:
             return False
-        is_outage = read_outages.get().is_suspended(self.alias, WaitLimit.EVENT_LOOP)
+        is_outage = outages.is_known(self.alias)
         return (is_outage and is_blocking_event_loop()) or self.is_raftnode_down()
 
     def is_raftnode_down(self) -> bool:

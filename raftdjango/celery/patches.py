@@ -19,7 +19,6 @@ from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.celery import on_commit, reuse
 from raftdjango.celery.blocked_results import reject_blocked_joins, reject_blocked_waits
-from raftdjango.celery.bookkeeping import store_as_bookkeeping
 from raftdjango.celery.broker import SCHEME, broker_alias, sending
 from raftdjango.patches.table import Feature
 from raftdjango.shards.databases import all_shards
@@ -162,13 +161,6 @@ FEATURES = (
             "celery.backends.asynchronous:AsyncBackendMixin.iter_native": reject_blocked_waits,
             "celery.result:ResultSet.join": reject_blocked_joins,
         },
-    ),
-    CeleryFeature(
-        "store the state of a task that has read stale data",
-        patches={
-            "django_celery_results.managers:TaskResultManager.store_result": store_as_bookkeeping
-        },
-        condition=lambda: apps.is_installed("django_celery_results"),
     ),
     CeleryFeature(
         "keep SQLite connections open between tasks",

@@ -24,10 +24,9 @@ from django_celery_results.backends.database import DatabaseBackend, trigger_cal
 from django_celery_results.models import ChordCounter, TaskResult
 
 from raftdjango.backends.sqlite3.tracing import untraced
-from raftdjango.celery.bookkeeping import bookkeeping
 from raftdjango.celery.broker.sending import current_batch
 from raftdjango.celery.broker.worker import WorkerProcessState, defer_until_task_ends
-from raftdjango.client.stale_reads import handling_message
+from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -70,7 +69,7 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
         """Poll for a result, hiding all queries from tracers except those of the callback."""
         if callback := kwargs.get("on_interval"):
             kwargs["on_interval"] = partial(copy_context().run, callback)
-        with untraced(), bookkeeping(router.db_for_read(TaskResult)):
+        with untraced(), unchecked():
             return super().wait_for(*args, **kwargs)
 
     def chord_error_from_stack(self, *args: Any, **kwargs: Any) -> Any:
@@ -209,8 +208,7 @@ def retry_until_available(operation: Callable[[], object]) -> None:
     """Call `operation`, retrying indefinitely while the cluster is unavailable."""
     while True:
         try:
-            with handling_message():  # A retry must not hide the task's own stale reads.
-                operation()
+            operation()
         except (ClusterUnavailable, CommitUncertain) as error:
             logger.warning("Waiting for the cluster before updating a chord: %s", error)
             time.sleep(RETRY_DELAY_S)

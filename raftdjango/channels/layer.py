@@ -24,14 +24,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from raftdjango.backends.sqlite3 import forking
-from raftdjango.backends.sqlite3.read_waits import check_can_write
-from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.channels.calling_thread import has_calling_thread, in_calling_thread
 from raftdjango.channels.encoding import decode, encode
 from raftdjango.channels.endpoint import Endpoint, Read
 from raftdjango.channels.table import Kind, MessageTable, Operation
-from raftdjango.client import request_reads, stale_reads
-from raftdjango.conf import replicated_aliases
 from raftdjango.shards.current import current_shard_or_none
 from raftdjango.transaction.positions import other_databases, used_databases
 from raftdjango.transaction.yielding import yield_before_waiting
@@ -211,21 +207,12 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         if operation.payload:
             databases = used_databases(other_databases(self.database), current_shard_or_none())
             operation = operation._replace(databases=tuple(databases))
-        self._check_sender(operation)
         if not await in_calling_thread(lambda: self._write_in_transaction(operation)):
             future = self._endpoint.writer.submit(operation, len(operation.payload))
             await asyncio.wrap_future(future)
 
-    def _check_sender(self, operation: Operation) -> None:
-        """Treat a message as a write by its sender, which fails after a stale read."""
-        request = request_reads.current()
-        has_stale_reads = request.stale_alias_by_path if request else stale_reads.paths()
-        if has_stale_reads and operation.payload and self.database in replicated_aliases():
-            check_can_write(replication_of(connections[self.database]).django)
-
     def _write_in_transaction(self, operation: Operation) -> bool:
         """Handle the write if this thread is inside `atomic()`. Otherwise, return False."""
-        self._check_sender(operation)  # Outside a request or a message, each thread has a record.
         endpoint = self._endpoint
 
         def send_to_channel_layer() -> None:

@@ -8,10 +8,9 @@ from django.apps import apps
 from django.core.checks import register
 
 from raftdjango.checks.messages import warning
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import OPERATOR_COMMANDS, replicated_aliases
 from raftdjango.patches.commands import (
     EXTENDED_COMMANDS,
-    OPERATOR_COMMANDS,
     command_class,
     extends_django,
     find_other_app,

@@ -76,7 +76,7 @@ def _run(command: Command, words: list[str]) -> None:
 
 
 def _run_unlisted(name: str) -> None:
-    from raftdjango.patches.commands import OPERATOR_COMMANDS
+    from raftdjango.conf import OPERATOR_COMMANDS
 
     if name == "raftsite":
         from raftdjango.management.removed import describe_replaced

@@ -48,10 +48,9 @@ _is_unchecked = ContextVar("raftdjango_is_unchecked", default=False)
 
 @contextmanager
 def unchecked() -> Iterator[None]:
-    """Run a block or a function of raftdjango's own as if it were not part of its caller's work.
+    """Let a block or a function of raftdjango's own read without proof that the data is current.
 
-    Unless a consistency level is active, the block never waits for current data. It may write even
-    if its caller has read stale data, and the caller's own next write still fails in that case.
+    Unlike `local()`, this leaves any consistency level in force.
     """
     token = _is_unchecked.set(True)
     try:

@@ -107,10 +107,13 @@ class NodeClient(Protocol):
         write lock as soon as it has appended the leases. The caller must still call `unlock`.
         """
 
-    def refresh(self, *, timeout_s: float, is_strict: bool = False) -> int:
+    def refresh(
+        self, *, timeout_s: float, may_skip_migration: bool = False, retry: bool = True
+    ) -> int:
         """Wait until this node has applied all committed entries, and return its applied index.
 
-        If `is_strict` is true, don't wait beyond the timeout for the node to explain its failure.
+        If `may_skip_migration` is true, don't wait for a migration whose command is still running.
+        If `retry` is false, fail at once if the raftnode is not running or rejects the request.
         """
 
     def lock(self, request: LockRequest, *, timeout_s: float) -> LockState:

@@ -15,7 +15,7 @@ import random
 import threading
 import time
 from collections import deque
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -58,7 +58,7 @@ from raftdjango.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S
 from raftdjango.wire.releases import describe_old_release, is_supported
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from raftdjango.conf import Settings
@@ -116,7 +116,6 @@ class _RetryState:
 
     timeout_s: float
     deadline: float
-    grace_s: float
     absence: NodeAbsence | None = None
     delay_s: float = RECONNECT_DELAY_S_MIN
     maybe_accepted: bool = False
@@ -271,16 +270,58 @@ class SocketClient:
                     results[proposal_id] = outcome.apply_result
         return results
 
-    def refresh(self, *, timeout_s: float, is_strict: bool = False, by_entry: bool = False) -> int:
+    def refresh(
+        self,
+        *,
+        timeout_s: float,
+        may_skip_migration: bool = False,
+        retry: bool = True,
+        by_entry: bool = False,
+    ) -> int:
         """See `NodeClient.refresh`.
 
         If `by_entry` is true, append a log entry, which also advances the database's cluster time.
         """
         request = application_pb2.Request()
-        request.refresh.SetInParent()
+        request.refresh.may_skip_migration = may_skip_migration
         request.refresh.by_entry = by_entry
-        grace_s = 0.0 if is_strict else RESPONSE_GRACE_S
-        return self._read_only_request(request, timeout_s, grace_s).refreshed.applied_index
+        return self._read_only_request(request, timeout_s, retry=retry).refreshed.applied_index
+
+    def begin_refresh(self, *, timeout_s: float, may_connect: bool) -> None:
+        """Send the request of a default wait, or raise `ClusterUnavailable`.
+
+        Only `finish_refresh` or `close` may follow. Unless `may_connect` is true, use only a pooled
+        connection, because a handshake waits for the raftnode.
+        """
+        request = application_pb2.Request(timeout_ms=int(1000 * timeout_s))
+        request.refresh.may_skip_migration = True
+        self._reuse_pooled()
+        if self._stream is None and not may_connect:
+            raise ClusterUnavailable("There is no idle connection to the raftnode.")
+        with self._without_retries():
+            now = time.monotonic()
+            stream = self._stream or self._connect(now, maybe_accepted=False)
+            stream.send(request, now)
+
+    def finish_refresh(self, deadline: float) -> int:
+        """Return the result of `begin_refresh`, or raise `ClusterUnavailable`."""
+        assert self._stream is not None
+        with self._without_retries():
+            response = self._stream.next_response(deadline)
+        self._record_cluster_state(response)
+        if not response.HasField("refreshed"):
+            raise ClusterUnavailable(response.error.message)
+        return response.refreshed.applied_index
+
+    @contextmanager
+    def _without_retries(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            self._disconnect()  # A frame may have been only partially sent or received.
+            if isinstance(error, ConnectionLost | UnknownOutcome):
+                raise ClusterUnavailable(str(error)) from error
+            raise
 
     def lock(
         self, request: application_pb2.LockRequest, *, timeout_s: float
@@ -405,24 +446,18 @@ class SocketClient:
             self._time_may_lag = connection.time_may_lag
 
     def _read_only_request(
-        self,
-        request: application_pb2.Request | None,
-        timeout_s: float,
-        grace_s: float = RESPONSE_GRACE_S,
+        self, request: application_pb2.Request | None, timeout_s: float, *, retry: bool = True
     ) -> application_pb2.Response:
         """Send a request that writes no data, and return the response."""
         try:
-            return self._request(request, timeout_s, grace_s)
+            return self._request(request, timeout_s, retry=retry)
         except UnknownOutcome as error:
             # The request writes no data, so it doesn't matter whether a raftnode accepted it.
             reason = f"The request to the raftnode failed. {error}"
             raise unavailable_error(reason, has_remedy=error.has_remedy, prefix="") from error
 
     def _request(
-        self,
-        request: application_pb2.Request | None,
-        timeout_s: float,
-        grace_s: float = RESPONSE_GRACE_S,
+        self, request: application_pb2.Request | None, timeout_s: float, *, retry: bool = True
     ) -> application_pb2.Response:
         """Send a request and return the response. Only one request can be in flight at a time.
 
@@ -437,7 +472,7 @@ class SocketClient:
                 self._is_busy = True
                 while self._queued_lock_events and request is not None:
                     request.lock_events.append(self._queued_lock_events.popleft())
-                response = self._request_with_retries(request, timeout_s, grace_s)
+                response = self._request_with_retries(request, timeout_s, may_retry=retry)
             finally:
                 self._is_busy = False
             if self._was_interrupted and not response.HasField("outcome"):
@@ -466,7 +501,7 @@ class SocketClient:
             return responses
 
     def _request_with_retries(
-        self, request: application_pb2.Request | None, timeout_s: float, grace_s: float
+        self, request: application_pb2.Request | None, timeout_s: float, *, may_retry: bool
     ) -> application_pb2.Response:
         """Retry a request until it receives a response or times out, reconnecting as needed.
 
@@ -474,7 +509,7 @@ class SocketClient:
         have accepted the request. Otherwise, raise `ClusterUnavailable`, without waiting for the
         full timeout if no raftnode is running.
         """
-        retry = _RetryState(timeout_s, deadline=time.monotonic() + timeout_s, grace_s=grace_s)
+        retry = _RetryState(timeout_s, deadline=time.monotonic() + timeout_s)
         while True:
             was_sent = False
             has_remedy = False
@@ -499,7 +534,7 @@ class SocketClient:
             except BaseException:
                 self._disconnect()  # A frame may have been only partially sent or received.
                 raise
-            if not self._wait_for_retry(request, retry, reason):
+            if not (may_retry and self._wait_for_retry(request, retry, reason)):
                 raise _failure(reason, has_remedy=has_remedy, maybe_accepted=retry.maybe_accepted)
 
     def _send_attempt(
@@ -510,7 +545,7 @@ class SocketClient:
         respond_by = time.monotonic() if request.lock.optional else retry.deadline
         had_locks = self._stream_has_locks
         self._stream_has_locks |= request.HasField("lock")
-        response = self._round_trip(stream, request, respond_by + retry.grace_s)
+        response = self._round_trip(stream, request, respond_by + RESPONSE_GRACE_S)
         if response.error.reason == ErrorResponse.STOPPING:
             self._stream_has_locks = had_locks
         while response.WhichOneof("body") == "applying":

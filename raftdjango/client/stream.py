@@ -69,10 +69,23 @@ class Stream:
         The client checks this before it sends a proposal. Otherwise, the first proposal after a
         raftnode restart would have to be treated as possibly accepted.
         """
-        # No response is outstanding, so a readable socket means EOF or a final error message.
+        while self._is_readable():
+            # Only a request whose sender has lost interest can still get a response.
+            if not self._discard_response():
+                return False
+        return True
+
+    def _is_readable(self) -> bool:
         if self._poll is None:
-            return not select.select([self._socket], [], [], 0)[0]
-        return not self._poll.poll(0)
+            return bool(select.select([self._socket], [], [], 0)[0])
+        return bool(self._poll.poll(0))
+
+    def _discard_response(self) -> bool:
+        """Return False after EOF or a final error message."""
+        try:
+            return self._receive(time.monotonic()).sequence != 0
+        except ConnectionLost:
+            return False
 
     def close(self) -> None:
         """Close this process's end of the connection."""
@@ -83,6 +96,11 @@ class Stream:
     ) -> application_pb2.Response:
         """Send one request and wait for its response."""
         return self._send(self._frame(request), deadline) or self.next_response(deadline)
+
+    def send(self, request: application_pb2.Request, deadline: float) -> None:
+        """Send one request. The caller may wait for its response, or may ignore the response."""
+        if final_response := self._send(self._frame(request), deadline):
+            raise ConnectionLost(final_response.error.message)
 
     def pipeline(
         self, requests: Sequence[application_pb2.Request], deadline: float

@@ -34,8 +34,8 @@ from django.apps import apps
 from django.conf import settings
 from django.db.backends.signals import connection_created
 
+from raftdjango.conf import OPERATOR_COMMANDS
 from raftdjango.fileio.output import release_output, reserve_output
-from raftdjango.patches.commands import OPERATOR_COMMANDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -19,7 +19,6 @@ from raftdjango.backends.sqlite3.apply_errors import MIGRATION_LOCK_LOST, raise_
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.client.consistency_scopes import unchecked
-from raftdjango.client.stale_reads import handling_message
 from raftdjango.conf import get_settings
 from raftdjango.entries import FORMAT_VERSION, MigrationLock
 from raftdjango.exceptions import (
@@ -126,8 +125,7 @@ def migration_lock(
         replication.proposer.wait_for_format_version(FORMAT_VERSION)
         replication.proposer.fence = lock.holder
         _held_locks[lock.holder] = lock
-        # The holder reads the database again, so an app's stale read in `ready()` does not matter.
-        with _renew_in_background(lock), handling_message():
+        with _renew_in_background(lock):
             yield lock
     finally:
         replication.proposer.fence = b""

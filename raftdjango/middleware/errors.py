@@ -1,8 +1,9 @@
-"""Middleware that responds with 503 or 504 instead of 500 when the cluster cannot save a write."""
+"""Middleware that responds with 503 or 504 instead of 500 when the cluster is unavailable."""
 
 from __future__ import annotations
 
 import logging
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from django.contrib.sessions.backends.base import UpdateError
@@ -10,6 +11,7 @@ from django.http import HttpResponse, JsonResponse
 from django.template import TemplateDoesNotExist, loader
 from django.utils.translation import gettext
 
+from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.client.own_writes import WriteTracker, recording
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -20,14 +22,18 @@ from raftdjango.exceptions import (
     TransactionConflict,
 )
 from raftdjango.middleware.base import Middleware
+from raftdjango.middleware.maintenance_page import MAINTENANCE_PAGE
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from django.http import HttpRequest
     from django.http.response import HttpResponseBase
 
 logger = logging.getLogger("raftdjango.requests")
 
 WRITE_RECORD_ATTRIBUTE = "_raftdjango_written"
+MIDDLEWARE_ATTRIBUTE = "_raftdjango_error_middleware"
 TRANSIENT_ERRORS = (ClusterUnavailable, TransactionConflict, LockLost, LockNotAcquired)
 """Errors after which a retry may succeed. The failed transaction has not written anything."""
 
@@ -45,15 +51,14 @@ class ClusterErrorMiddleware(Middleware):
 
     def __call__(self, request: HttpRequest) -> Any:
         """Process the request while recording its writes."""
+        setattr(request, MIDDLEWARE_ATTRIBUTE, self)
         if self._async:
             return self._call_async(request)
-        with recording() as writes:
-            setattr(request, WRITE_RECORD_ATTRIBUTE, writes)
+        with recording_request(request):
             return self.get_response(request)
 
     async def _call_async(self, request: HttpRequest) -> HttpResponseBase:
-        with recording() as writes:
-            setattr(request, WRITE_RECORD_ATTRIBUTE, writes)
+        with recording_request(request):
             response: HttpResponseBase = await self.get_response(request)
         return response
 
@@ -87,7 +92,8 @@ class ClusterErrorMiddleware(Middleware):
             detail = interrupted_detail()
             return _error_response(request, 503, {"code": "interrupted", "detail": detail})
         detail = gettext("Nothing was saved. Please try again in a moment.")
-        response = _error_response(request, 503, {"code": "unavailable", "detail": detail})
+        page = MAINTENANCE_PAGE if request.method in SAFE_METHODS else ""
+        response = _error_response(request, 503, {"code": "unavailable", "detail": detail}, page)
         response.headers["Retry-After"] = str(self.retry_after_s)
         return response
 
@@ -98,6 +104,25 @@ class ClusterErrorMiddleware(Middleware):
             "trying again."
         )
         return _error_response(request, 504, {"code": "uncertain", "detail": detail})
+
+
+@contextmanager
+def recording_request(request: HttpRequest) -> Iterator[None]:
+    """Record the request's writes, unless an enclosing block already does."""
+    if hasattr(request, WRITE_RECORD_ATTRIBUTE):
+        yield
+        return
+    with recording() as writes:
+        setattr(request, WRITE_RECORD_ATTRIBUTE, writes)
+        yield
+
+
+def outage_response(request: HttpRequest, error: ClusterUnavailable) -> HttpResponse:
+    """Return the 503 response for an error that `process_exception()` has not seen."""
+    default = ClusterErrorMiddleware(lambda request: None)
+    middleware = getattr(request, MIDDLEWARE_ATTRIBUTE, default)
+    with recording_request(request):  # A decorator can convert exceptions outside any handler.
+        return middleware.unavailable(request, error)
 
 
 def interrupted_detail() -> str:
@@ -115,19 +140,23 @@ def underlying_replication_error(error: BaseException | None) -> ReplicationErro
     return error
 
 
-def _error_response(request: HttpRequest, status: int, content: dict[str, str]) -> HttpResponse:
+def _error_response(
+    request: HttpRequest, status: int, content: dict[str, str], default_page: str = ""
+) -> HttpResponse:
     """Build an error response in the format that the client prefers.
 
-    Unless the client prefers JSON, render the project's template for the status code, or fall back
-    to plain text if there is no such template.
+    Unless the client prefers JSON, render the project's template for the status code. If there is
+    no such template, or if it needs the database, fall back to `default_page` or to plain text.
     """
     options: dict[str, Any] = {"status": status, "headers": {"Cache-Control": "no-store"}}
     if request.get_preferred_type(["text/html", "application/json"]) == "application/json":
         return JsonResponse(content, **options)
     try:
-        template = loader.get_template(f"{status}.html")
-    except TemplateDoesNotExist:
-        return HttpResponse(content["detail"], content_type="text/plain; charset=utf-8", **options)
-    # Render without the request, as Django does for 500.html, because context processors might
-    # write to the database.
-    return HttpResponse(template.render(content), **options)
+        # Render without the request, as Django does for 500.html, because context processors might
+        # write to the database.
+        page = loader.get_template(f"{status}.html").render(content)
+    except (TemplateDoesNotExist, ClusterUnavailable):
+        page = default_page
+    if page:
+        return HttpResponse(page, **options)
+    return HttpResponse(content["detail"], content_type="text/plain; charset=utf-8", **options)

@@ -6,9 +6,8 @@ other clients. When a later request includes the token, the middleware waits unt
 database has applied that entry. Usually, the entry has already been applied. Tokens that belong to
 another cluster or have an invalid signature are ignored.
 
-A click within the site relies on the cookie alone, and does not wait for other clients' writes. No
-other request is exempt. A link from another site, such as a payment service, often follows a write
-by that site. A script's request may follow a streamed response, whose writes the cookie lacks.
+On a member, every request waits for all earlier writes anyway. The token matters on a replica, and
+for the reads that a project has made `local()` or `bounded()`.
 """
 
 from __future__ import annotations
@@ -26,7 +25,6 @@ from django.http import HttpResponse
 from django.http.request import HttpHeaders
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.client import request_reads
 from raftdjango.client.consistency_levels import at_least_level
 from raftdjango.client.own_writes import recording
 from raftdjango.conf import group_of, is_shard, replicated_aliases
@@ -81,8 +79,6 @@ class ReadYourWritesMiddleware(Middleware):
 
     def __call__(self, request: HttpRequest) -> Any:
         """Wait for the writes in the request's token, process the request, and add a new token."""
-        if (reads := request_reads.current()) and reads.is_safe and self._is_click(request):
-            reads.is_exempt = True
         if self._async:
             return self._call_async(request)
         positions: Positions = {}
@@ -111,16 +107,6 @@ class ReadYourWritesMiddleware(Middleware):
         return response
 
     # -- request handling -----------------------------------------------------------------------
-
-    def _is_click(self, request: HttpRequest) -> bool:
-        """Return whether a browser is going from one of this origin's pages to another."""
-        headers = request.META
-        return (
-            headers.get("HTTP_SEC_FETCH_SITE") == "same-origin"
-            and headers.get("HTTP_SEC_FETCH_DEST") == "document"
-            and "HTTP_AUTHORIZATION" not in headers
-            and self.cookie_name is not None
-        )
 
     def _requested_positions(self, request: HttpRequest) -> Positions:
         """Merge the tokens in the header and the cookie, keeping the highest index for each log."""

@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.core import management
 
+from raftdjango.conf import OPERATOR_COMMANDS
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from django.core.management.base import BaseCommand
 
-OPERATOR_COMMANDS = ("raftcerts", "raftctl", "raftfiles", "raftnode")
-"""Commands that other apps cannot override."""
 EXTENDED_COMMANDS = {
     **dict.fromkeys(("dumpdata", "flush", "loaddata", "migrate"), "raftdjango"),
     **dict.fromkeys(("showmigrations", "sqlflush", "sqlmigrate"), "raftdjango.shards"),

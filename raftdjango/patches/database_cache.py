@@ -109,12 +109,9 @@ def track_reads(get_many: Callable[..., Any]) -> Callable[..., Any]:
             return get_many(cache, keys, version)
         token = _is_reading.set(True)
         try:
-            with table.reading():
-                if table.skipped_sets.are_pending():
-                    keys = [
-                        key for key in keys if not table.is_outdated(cache.make_key(key, version))
-                    ]
-                return get_many(cache, keys, version)
+            if table.skipped_sets.are_pending():
+                keys = [key for key in keys if not table.is_outdated(cache.make_key(key, version))]
+            return get_many(cache, keys, version)
         finally:
             _is_reading.reset(token)
 
@@ -129,11 +126,10 @@ def omit_outdated(has_key: Callable[..., bool]) -> Callable[..., bool]:
         table = _replicated_table(cache)
         if table is None:
             return has_key(cache, key, version)
-        with table.reading():
-            is_pending = table.skipped_sets.are_pending()
-            if is_pending and table.is_outdated(cache.make_key(key, version)):
-                return False
-            return has_key(cache, key, version)
+        is_pending = table.skipped_sets.are_pending()
+        if is_pending and table.is_outdated(cache.make_key(key, version)):
+            return False
+        return has_key(cache, key, version)
 
     return wrapper
 

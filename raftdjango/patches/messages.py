@@ -1,10 +1,7 @@
-"""Marks the beginning of a task or message, where `close_old_connections()` is not enough.
+"""Marks each task and each message of a consumer as one unit of work (see `client/work.py`).
 
-Each Celery task and each message of a Channels consumer gets its own record of stale reads (see
-`client/stale_reads.py`). This applies with any broker and any channel layer. huey checks the
-connections only before a `db_task()`, so a busy worker's other tasks would look like one loop.
-
-Each task and message is also numbered like a request, so that `history` keeps their writes apart.
+This applies to Celery with any broker, to huey, and to Channels with any channel layer. Each task
+and message is also numbered like a request, so that `history` keeps their writes apart.
 """
 
 from __future__ import annotations
@@ -18,9 +15,8 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.conf import settings
 
-from raftdjango.client import stale_reads
-from raftdjango.client.ids import number_next_request, numbering_request
-from raftdjango.client.thread_activity import activity
+from raftdjango.client import work
+from raftdjango.client.ids import numbering_request
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -28,7 +24,7 @@ if TYPE_CHECKING:
 HUEY_APP = "huey.contrib.djhuey"
 
 _running_tasks: dict[int, ExitStack] = {}
-"""The context of each running task, keyed by the `id()` of its request."""
+"""The context of each running task, keyed by the `id()` of an object for that execution."""
 
 
 def mark_tasks_and_messages() -> None:
@@ -39,6 +35,7 @@ def mark_tasks_and_messages() -> None:
         signals.task_postrun.connect(_on_task_postrun)
     if apps.is_installed(HUEY_APP):
         import_module(HUEY_APP).pre_execute(__name__)(_before_huey_task)
+        import_module(HUEY_APP).post_execute(__name__)(_after_huey_task)
     if _may_use_channels():
         with suppress(ImportError, AttributeError):
             consumer = import_module("channels.consumer").AsyncConsumer
@@ -55,22 +52,31 @@ def _may_use_channels() -> bool:
 
 def _on_task_prerun(task: Any, **kwargs: Any) -> None:
     if not task.request.is_eager:  # An eager task is part of the code that has called it.
-        activity.restart()
-        stack = _running_tasks[id(task.request)] = ExitStack()
-        stack.enter_context(stale_reads.handling_message())
-        stack.enter_context(numbering_request())
+        _begin_task(task.request)
 
 
 def _on_task_postrun(task: Any, **kwargs: Any) -> None:
-    if stack := _running_tasks.pop(id(task.request), None):
-        stack.close()
+    _end_task(task.request)
 
 
 def _before_huey_task(task: Any) -> None:
     if not import_module(HUEY_APP).HUEY.immediate:
-        activity.restart()
-        stale_reads.paths().clear()
-        number_next_request()
+        _begin_task(task)
+
+
+def _after_huey_task(task: Any, *args: Any) -> None:
+    _end_task(task)
+
+
+def _begin_task(execution: object) -> None:
+    stack = _running_tasks[id(execution)] = ExitStack()
+    stack.enter_context(work.recognized())
+    stack.enter_context(numbering_request())
+
+
+def _end_task(execution: object) -> None:
+    if stack := _running_tasks.pop(id(execution), None):
+        stack.close()
 
 
 def _as_message(dispatch: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
@@ -78,7 +84,7 @@ def _as_message(dispatch: Callable[..., Awaitable[Any]]) -> Callable[..., Awaita
 
     @functools.wraps(dispatch)
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
-        with stale_reads.handling_message(), numbering_request():
+        with work.recognized(), numbering_request():
             return await dispatch(*args, **kwargs)
 
     return wrapper

@@ -1,39 +1,58 @@
-"""Patches that let each HTTP request see the writes that were acknowledged before it began.
+"""Patches that treat each HTTP request and each bulk command as one unit of work.
 
-These are patches rather than middleware, so that they also protect a project that has only added
-the app and the `ENGINE`, and so that they cover the reads of every middleware. They also number
-the requests, so that `history` can tell which transactions belong together.
+See `client/work.py`. These are patches rather than middleware, so that they also apply to a project
+that has only added the app and the `ENGINE`, and so that they cover the reads of every middleware.
+They also number the requests, so that `history` can tell which transactions belong together.
 """
 
 from __future__ import annotations
 
 import functools
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from django.http import StreamingHttpResponse
 
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
-from raftdjango.client import request_reads
+from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.client.early_proofs import EarlyProofs
 from raftdjango.client.ids import numbering_request
-from raftdjango.client.request_reads import RequestReads
-from raftdjango.consistency.health_checks import is_health_check
+from raftdjango.client.loading import LOCAL_COMMANDS
+from raftdjango.client.work import Work, recognized
+from raftdjango.middleware.errors import recording_request
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+    from contextlib import AbstractContextManager
 
     from django.core.handlers.base import BaseHandler
+    from django.core.management.base import BaseCommand
     from django.http import HttpRequest
+
+BULK_COMMANDS = (
+    "clearsessions",
+    "createcachetable",
+    "dumpdata",
+    "flush",
+    "inspectdb",
+    "loaddata",
+    "migrate",
+    "remove_stale_contenttypes",
+    "showmigrations",
+    "sqlflush",
+    "sqlmigrate",
+)
+"""The commands that do one job and end. Any other command may be a worker's endless loop."""
 
 
 def read_current_data(get_response: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `BaseHandler.get_response()` so that the request's reads wait for earlier writes."""
+    """Wrap `BaseHandler.get_response()` so that a request waits once for each database."""
 
     @functools.wraps(get_response)
     def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
-        reads = _begin(request)
-        with request_reads.using(reads), numbering_request():
+        with _handling(request) as work:
             response = get_response(self, request)
-        _finish(reads, response)
+        _finish(work, response)
         return response
 
     return wrapper
@@ -44,58 +63,76 @@ def read_current_data_async(get_response: Callable[..., Awaitable[Any]]) -> Call
 
     @functools.wraps(get_response)
     async def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
-        reads = _begin(request)
-        try:
-            with request_reads.using(reads), numbering_request():
-                response = await get_response(self, request)
-        except BaseException:  # Django cancels this coroutine if the visitor leaves.
-            reads.abandon()
-            raise
-        _finish(reads, response)
+        with _handling(request) as work:
+            response = await get_response(self, request)
+        _finish(work, response)
         return response
 
     return wrapper
 
 
-def _begin(request: HttpRequest) -> RequestReads:
-    reads = RequestReads(is_safe=request.method in SAFE_METHODS)
-    reads.is_exempt = is_health_check(request.method or "", request.path_info)
-    return reads
+@contextmanager
+def _handling(request: HttpRequest) -> Iterator[Work]:
+    early_proofs = EarlyProofs(request.method or "", request.path_info)
+    work = Work(is_unsafe_request=request.method not in SAFE_METHODS, early_proofs=early_proofs)
+    early_proofs.on_arrival()
+    try:
+        with work.running(), numbering_request(), recording_request(request):
+            yield work
+    except BaseException:  # Django cancels an async request if the visitor leaves.
+        work.end()
+        raise
 
 
-def _finish(reads: RequestReads, response: Any) -> None:
+def _finish(work: Work, response: Any) -> None:
     """End the request, or extend it over a body that is generated while it is being sent."""
     # A server can only pass a file to the operating system if the content has not been replaced.
     is_file = getattr(response, "file_to_stream", None) is not None
     if is_file or not isinstance(response, StreamingHttpResponse):
-        reads.deactivate()
+        work.end()
         return
-    reads.waits_once = False
-    reads.waited_s = 0.0
+    work.drop_early_proofs()  # The body may never be sent.
     content: Any = response.streaming_content
     stream = _stream_async if response.is_async else _stream
-    response.streaming_content = stream(reads, content)
+    response.streaming_content = stream(work, content)
 
 
-def _stream(reads: RequestReads, chunks: Iterator[bytes]) -> Iterator[bytes]:
-    while True:
-        with request_reads.using(reads):
-            chunk = next(chunks, None)
-        if chunk is None:
-            reads.deactivate()
-            return
-        yield chunk
-
-
-async def _stream_async(reads: RequestReads, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+def _stream(work: Work, chunks: Iterator[bytes]) -> Iterator[bytes]:
     try:
         while True:
-            with request_reads.using(reads):
-                chunk = await anext(chunks, None)
+            with work.running():
+                chunk = next(chunks, None)
             if chunk is None:
-                reads.deactivate()
                 return
             yield chunk
-    except BaseException:
-        reads.abandon()
-        raise
+    finally:
+        work.end()
+
+
+async def _stream_async(work: Work, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    try:
+        while True:
+            with work.running():
+                chunk = await anext(chunks, None)
+            if chunk is None:
+                return
+            yield chunk
+    finally:
+        work.end()
+
+
+def limit_command_waits(execute: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `BaseCommand.execute()` so that Django's commands don't wait for each query."""
+
+    @functools.wraps(execute)
+    def wrapper(self: BaseCommand, /, *args: Any, **options: Any) -> Any:
+        with _command_context(type(self).__module__.rpartition(".")[2]):
+            return execute(self, *args, **options)
+
+    return wrapper
+
+
+def _command_context(name: str) -> AbstractContextManager[None]:
+    if name in LOCAL_COMMANDS:
+        return unchecked()
+    return recognized() if name in BULK_COMMANDS else nullcontext()

@@ -1,6 +1,6 @@
 """Patches that adapt Django's request handling to replicated databases.
 
-* If the cluster cannot save a modified session, the response is HTTP 503.
+* If the cluster is unavailable, or cannot save a modified session, the response is HTTP 503.
 * With `ATOMIC_REQUESTS`, GET, HEAD and OPTIONS requests defer acquiring the write lock. If that
   causes a conflict, a view without side effects runs again.
 * Replicated connections are closed at the end of each ASGI request.
@@ -34,10 +34,11 @@ from raftdjango.client import side_effects
 from raftdjango.conf import followed_alias, replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
-from raftdjango.exceptions import ReplicationError
+from raftdjango.exceptions import ClusterUnavailable, ReplicationError
 from raftdjango.middleware.errors import (
     WRITE_RECORD_ATTRIBUTE,
     interrupted_detail,
+    outage_response,
     underlying_replication_error,
 )
 from raftdjango.middleware.retry import repeat_safe_view
@@ -54,6 +55,22 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.requests")
 
 RETRY_AFTER_S = 5
+
+
+def handle_outages(handle_uncaught_exception: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `handle_uncaught_exception()` to return 503 instead of 500 for `ClusterUnavailable`.
+
+    `ClusterErrorMiddleware` sees only the errors of views, and a project may not have installed it.
+    """
+
+    @functools.wraps(handle_uncaught_exception)
+    def wrapper(request: HttpRequest, resolver: Any, exc_info: Any) -> Any:
+        _, error, _ = exc_info
+        if isinstance(error, ClusterUnavailable) and not settings.DEBUG_PROPAGATE_EXCEPTIONS:
+            return outage_response(request, error)
+        return handle_uncaught_exception(request, resolver, exc_info)
+
+    return wrapper
 
 
 def handle_session_errors(process_response: ProcessResponse) -> ProcessResponse:

@@ -318,15 +318,20 @@ FEATURES = (
     ),
     # Request handling
     Feature(
-        "let each request see the writes that precede it",
+        "let a request or a bulk command wait only once for the writes that precede it",
         uses=("http.response#file_to_stream", "http.response#is_async"),
         patches={
             "core.handlers.base:BaseHandler.get_response": request_reads.read_current_data,
             "core.handlers.base:BaseHandler.get_response_async": (
                 request_reads.read_current_data_async
             ),
+            "core.management.base:BaseCommand.execute": request_reads.limit_command_waits,
         },
         protects_data=True,
+    ),
+    Feature(
+        "return HTTP 503 when the cluster is unavailable",
+        patches={"core.handlers.exception:handle_uncaught_exception": requests.handle_outages},
     ),
     Feature(
         "restore the original request before retrying a view",

@@ -17,8 +17,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from django.db import connections, transaction
 
 from raftdjango.backends.sqlite3.tracing import executemany_untraced
-from raftdjango.client import request_reads
-from raftdjango.client.read_outages import WaitLimit, read_outages
 from raftdjango.consistency import linearizable
 from raftdjango.transaction import atomic_retry
 
@@ -140,12 +138,7 @@ class FileTables:
         result = lookup()
         if result or connections[self._alias].in_atomic_block:
             return result
-        request = request_reads.current()
-        if request is None:
-            has_waited_in_vain = read_outages.get().is_suspended(self._alias, WaitLimit.WRITE)
-        else:
-            has_waited_in_vain = self._alias in request.stale_aliases
-        with linearizable(self._alias, timeout_s=OUTAGE_TIMEOUT_S if has_waited_in_vain else None):
+        with linearizable(self._alias):
             return lookup()
 
     def _select(self, sql: str, *params: Any) -> list[Any]:

@@ -383,7 +383,9 @@ class InProcessClient:
                 results[proposal_id] = outcome.apply_result
         return results
 
-    def refresh(self, *, timeout_s: float, is_strict: bool = False) -> int:
+    def refresh(
+        self, *, timeout_s: float, may_skip_migration: bool = False, retry: bool = True
+    ) -> int:
         """Catch up immediately and return the applied index, or trigger an injected fault."""
         injection.fail_wait_if_injected(self._django.alias)
         self.cluster.catch_up()

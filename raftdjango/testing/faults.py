@@ -8,17 +8,16 @@ Faults can only be injected into test databases, so they cannot be left enabled 
 
 from __future__ import annotations
 
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.backends.sqlite3.replication import component_overrides, replication_of
-from raftdjango.client.stale_reads import handling_message
 from raftdjango.testing.cluster import InProcessClient, InProcessCluster
 from raftdjango.testing.injection import Fault, Injection, activate, deactivate
-from raftdjango.testing.lagging import LaggingMachines, always_waiting
+from raftdjango.testing.lagging import LaggingMachines
 from raftdjango.testing.testcase import in_test_case
 
 if TYPE_CHECKING:
@@ -86,8 +85,7 @@ def inject(
     _commit_deferred_writes(using)
     activate(using, injection)
     try:
-        with _as_task() if fault is Fault.FAILED_WAIT else nullcontext():
-            yield injection
+        yield injection
         _commit_deferred_writes(using)
     finally:
         deactivate(using, injection)
@@ -124,13 +122,6 @@ def lag() -> Iterator[None]:
             "lag() had no effect, because Django did not handle any request in its block. Send "
             "requests with a test client instead of calling the views directly."
         )
-
-
-@contextmanager
-def _as_task() -> Iterator[None]:
-    """Let the block's reads wait, and keep stale reads from failing the rest of the test."""
-    with always_waiting(), handling_message():
-        yield
 
 
 def _check_arguments(injection: Injection) -> None:

@@ -9,13 +9,12 @@ or writes as usual, and `InProcessClient` then lets the file catch up.
 from __future__ import annotations
 
 import threading
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from django.core.handlers.base import BaseHandler
 
-from raftdjango.client import thread_activity
 from raftdjango.fileio.forks import PerProcess
 from raftdjango.transaction import positions
 
@@ -28,11 +27,6 @@ if TYPE_CHECKING:
     from raftdjango.testing.rewinding import SavedState
 
     States = dict[InProcessCluster, SavedState]
-
-
-def always_waiting() -> AbstractContextManager[object]:
-    """Treat every statement as if it followed a pause, so that no test depends on its timing."""
-    return mock.patch.object(thread_activity, "LAG_S_MAX", -1)
 
 
 class LaggingMachines:
@@ -56,7 +50,6 @@ class LaggingMachines:
                 stack.enter_context(closing(self._initial[cluster].copy))
                 stack.callback(cluster.rewinder.catch_up)
             stack.enter_context(self._handlers_wrapped())
-            stack.enter_context(always_waiting())
             # A position that one machine has reached says nothing about the next machine.
             stack.enter_context(mock.patch.object(positions, "REMEMBER_APPLIED_S", -1))
             yield

@@ -80,10 +80,10 @@ class ReadOnlyWaiter(ReadWaiter):
 
     _django: ReadOnlyState
 
-    def _is_current(self, moment: float) -> bool:
+    def _has_proof(self, moment: float) -> bool:
         transaction = self._django.followed_transaction()
         hold = transaction.lock.hold if transaction else None
-        return (hold is not None and not hold.is_lost) or super()._is_current(moment)
+        return (hold is not None and not hold.is_lost) or super()._has_proof(moment)
 
 
 class ReadOnlyTransaction(Transaction):

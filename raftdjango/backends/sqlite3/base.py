@@ -47,8 +47,6 @@ from raftdjango.backends.sqlite3.replication import (
 from raftdjango.backends.sqlite3.reuse import ProxyCursor, ReusableConnection, idle_connections
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
 from raftdjango.backends.sqlite3.transaction_state import Phase
-from raftdjango.client import stale_reads
-from raftdjango.client.thread_activity import activity
 from raftdjango.conf import database_directory_problem
 from raftdjango.sql.classify import StatementKind, classify
 
@@ -241,12 +239,7 @@ class ReplicatedDatabaseWrapperMixin:
         return cursor
 
     def close_if_unusable_or_obsolete(self) -> None:
-        """Extend Django's check to close the connection if the database file has been replaced.
-
-        Task queues call this method between tasks, so the next read waits for current data.
-        """
-        activity.restart()
-        stale_reads.forget_in_thread(self.replication.django.path)
+        """Extend Django's check to close the connection if the database file has been replaced."""
         with self.between_requests():
             super().close_if_unusable_or_obsolete()  # type: ignore[misc]
         self._close_if_file_replaced()

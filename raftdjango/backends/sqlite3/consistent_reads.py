@@ -40,15 +40,20 @@ process share these values, so `bounded()` contacts the leader only once per sta
 file may have been lost and rebuilt since the sync point, so a reader must still check that the file
 has reached the index.
 """
+_proof_by_path: dict[str, tuple[float, int]] = {}
+"""Like `_sync_point_by_path`, but the log up to the index may lack a migration that is running."""
 _NEVER_SYNCED = (-math.inf, 0)
 """The initial sync point of a file, used until this process first syncs with the leader."""
 
 
-def record_sync_point(path: str, requested_at: float, index: int) -> None:
+def record_sync_point(
+    path: str, requested_at: float, index: int, *, may_skip_migration: bool = False
+) -> None:
     """Record that the log up to `index` contains everything committed before `requested_at`."""
-    synced_at, _ = _sync_point_by_path.get(path, _NEVER_SYNCED)
-    if requested_at >= synced_at:
-        _sync_point_by_path[path] = requested_at, index
+    point = (requested_at, index)
+    _proof_by_path[path] = max(point, _proof_by_path.get(path, _NEVER_SYNCED))
+    if not may_skip_migration:
+        _sync_point_by_path[path] = max(point, _sync_point_by_path.get(path, _NEVER_SYNCED))
 
 
 class ConsistencyTracker:
@@ -133,9 +138,15 @@ class ConsistencyTracker:
     def _is_recent(self, level: Level, read_at: float) -> bool:
         return level.staleness_s == math.inf or self.has_commits_before(read_at - level.staleness_s)
 
-    def has_commits_before(self, moment: float) -> bool:
+    def latest_proven_index(self) -> int:
+        """Return the log index that this process's latest wait or commit has reached."""
+        _, index = _proof_by_path.get(self._django.path, _NEVER_SYNCED)
+        return index
+
+    def has_commits_before(self, moment: float, *, may_skip_migration: bool = False) -> bool:
         """Return whether the local file is known to contain all commits before a monotonic time."""
-        synced_at, synced_index = _sync_point_by_path.get(self._django.path, _NEVER_SYNCED)
+        points = _proof_by_path if may_skip_migration else _sync_point_by_path
+        synced_at, synced_index = points.get(self._django.path, _NEVER_SYNCED)
         if synced_at <= moment:
             return False
         if self._index < synced_index:
@@ -172,13 +183,20 @@ class ConsistencyTracker:
                 "local data, which may be stale, use raftdjango.consistency.local()."
             ) from error
 
-    def refresh(self, timeout_s: float, *, is_strict: bool = False) -> int:
-        """Wait until the local file contains all commits so far, and return the commit index."""
-        index = self._proposer.refresh(timeout_s, is_strict=is_strict)
+    def refresh(
+        self, timeout_s: float, *, may_skip_migration: bool = False, retry: bool = True
+    ) -> int:
+        """Wait until the local file contains all commits so far. See `NodeClient.refresh`."""
+        proposer = self._proposer
+        index = proposer.refresh(timeout_s, may_skip_migration=may_skip_migration, retry=retry)
+        self.accept_index(index)
+        return index
+
+    def accept_index(self, index: int) -> None:
+        """Record the raftnode's applied index, or raise an exception if it uses another file."""
         if not self._file.is_current():
             self._raise_file_replaced()
         self.record_index(index)
-        return index
 
     # -- The local file -------------------------------------------------------------------------
 

@@ -455,8 +455,10 @@ class Executor:
 
     def renew_snapshot(self, wait: Callable[[], object]) -> None:
         """Call `wait` to wait for newer data, then move the transaction to a new snapshot."""
-        if self.local.state is LocalState.WRITING:
-            self.close_local()  # Holding SQLite's write lock would block the applier.
+        # Holding SQLite's write lock would block the applier. A transaction that has only read
+        # keeps its snapshot in case the wait fails.
+        if self.local.state is LocalState.WRITING or not self.state.history.count:
+            self.close_local()
         wait()
         self.close_local()
 

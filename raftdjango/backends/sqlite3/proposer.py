@@ -164,11 +164,16 @@ class Proposer:
             )
         return command
 
-    def refresh(self, timeout_s: float, *, is_strict: bool = False) -> int:
-        """Wait until this machine has applied all commits so far, and return the commit index."""
+    def refresh(
+        self, timeout_s: float, *, may_skip_migration: bool = False, retry: bool = True
+    ) -> int:
+        """Wait until this machine has applied all commits so far. See `NodeClient.refresh`."""
+        path = self._django.path
         requested_at = time.monotonic()
-        index = self.client.refresh(timeout_s=timeout_s, is_strict=is_strict)
-        record_sync_point(self._django.path, requested_at, index)
+        index = self.client.refresh(
+            timeout_s=timeout_s, may_skip_migration=may_skip_migration, retry=retry
+        )
+        record_sync_point(path, requested_at, index, may_skip_migration=may_skip_migration)
         return index
 
     def wait_for_format_version(self, format_version: int) -> None:

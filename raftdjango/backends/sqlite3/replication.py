@@ -25,7 +25,6 @@ from raftdjango.backends.sqlite3.write_lock import WriteLock
 from raftdjango.client.local_database import adoption_instructions
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.starter import starter_for
-from raftdjango.client.thread_activity import activity
 from raftdjango.conf import ENGINE, database_path, get_settings, raw_settings
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.fileio.sqlite_wal import limit_wal_size
@@ -103,7 +102,6 @@ class Replication:
 
     def detach(self, *, in_child: bool = False) -> None:
         """Detach from a connection that is being closed or was inherited by a forked child."""
-        activity.restart()
         if self._is_attached:
             self._is_attached = False
             self.transaction.forget(in_child=in_child)

@@ -33,7 +33,6 @@ from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.transaction_state import AutocommitWrite, Phase, exclusive
 from raftdjango.backends.sqlite3.voluntary_yields import VoluntaryYields
 from raftdjango.client import INTERRUPTED
-from raftdjango.client.thread_activity import activity
 from raftdjango.entries import WaitPolicy
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.sql.classify import SAVEPOINT_KINDS, WRITE_KINDS, StatementKind, explains_pragma
@@ -102,8 +101,7 @@ class Transaction:
             state.begin(mode)
             state.start_preparing()
             self._prepare_triggers()
-            # If this wait fails, the first statement decides what that means.
-            if mode.name == modes.IMMEDIATE and self.waiter.try_wait():
+            if mode.name == modes.IMMEDIATE:
                 self._try_to_lock_at_begin()
             self.local.begin_read()
             state.resume(snapshot=None)
@@ -113,12 +111,11 @@ class Transaction:
             raise
 
     def _try_to_lock_at_begin(self) -> None:
+        if self._must_wait():
+            self._wait(is_write=True)
         if not self.lock.acquire(self.state.mode, optional=True):
-            self._continue_without_lock()
-
-    def _continue_without_lock(self) -> None:
-        self.state.record_outage()
-        self.state.stop_locking_for_queries()
+            self.state.record_outage()
+            self.state.stop_locking_for_queries()
 
     def _prepare_triggers(self) -> None:
         """Create the triggers that the transaction is likely to need, before it takes the lock."""
@@ -183,7 +180,6 @@ class Transaction:
         kind = statement.kind
         if kind in WRITE_KINDS:
             local.check_writable()
-            self.waiter.check_can_write()
         if kind is not StatementKind.READ and kind is not StatementKind.WRITE:
             unsupported.check_replicable(statement, self.django, in_transaction=self.is_open)
             # Waiting during a write would block the applier.
@@ -206,7 +202,7 @@ class Transaction:
             self.router.execute(statement, self.for_update)
         elif kind is StatementKind.READ:
             self.consistency.before_statement()
-            self.waiter.before_read()
+            self.waiter.wait()
             self.local.run(statement.run)
         else:
             self._write_in_autocommit(statement)
@@ -215,53 +211,50 @@ class Transaction:
         """Move the open transaction to a newer snapshot if its next statement requires that."""
         if kind is StatementKind.READ:
             self.consistency.inside_transaction(self.router.renew_snapshot)
-            self._wait_before_first_read()
-            self.state.record_query()
-        elif kind in WRITE_KINDS:
+        if kind in WRITE_KINDS:
             self._wait_before_required_lock()
         elif kind not in SAVEPOINT_KINDS:
-            self._wait_before_first_read()
+            self._wait_before_read()
 
     def _must_wait(self) -> bool:
-        """Return whether the open transaction can and must move to current data."""
-        state = self.state
-        # A `TestCase` has one transaction for a whole test, and never needs a replay.
-        has_snapshot = self.needs_locks and (state.has_queried or state.history.has_writes)
-        return self.lock.hold is None and not has_snapshot and self.waiter.is_pending
+        """Return whether the open transaction needs a proof of current data, and has none yet."""
+        if self.state.has_proof:
+            return False
+        if self.waiter.is_settled:
+            self._record_proof()
+            return False
+        return self.waiter.is_required
 
-    def _wait_before_first_read(self) -> None:
-        def wait() -> None:
-            if not self.waiter.before_read():
-                self._continue_without_lock()  # It could not write, and would only wait again.
+    def _wait(self, *, is_write: bool = False) -> None:
+        self.waiter.wait(is_write=is_write)
+        self._record_proof()
 
+    def _record_proof(self) -> None:
+        if self.needs_locks:  # A `TestCase` has one transaction for many requests.
+            self.state.record_proof()
+
+    def _wait_before_read(self) -> None:
+        """Wait for a proof. If earlier statements have run without one, they are replayed."""
         if self._must_wait():
-            self.router.renew_snapshot(wait)
+            self.router.renew_snapshot(self._wait)
 
     def _wait_before_required_lock(self) -> None:
-        """Wait before a first statement that needs a lock. Abort the transaction if that fails."""
+        """Wait before a statement that needs a lock. Abort the transaction if that fails."""
         if self.needs_locks and self._must_wait():
             try:
-                self.router.renew_snapshot(self.waiter.before_required_lock)
+                self.router.renew_snapshot(functools.partial(self._wait, is_write=True))
             except ClusterUnavailable as error:
                 self.executor.abort(error)
                 raise
 
     @exclusive
-    def before_unchecked_write(self) -> None:
-        """Wait as a write in the open transaction would, before one that is `unchecked()`."""
-        self._ensure_begun()
-        self._wait_before_required_lock()
-
     def before_direct_query(self) -> None:
         """Wait as a query would, before a read that bypasses `execute()` and takes no lock."""
-        activity.before_statement()
         self.consistency.before_statement()
         if not self.is_open:
-            self.waiter.before_read()
+            self.waiter.wait()
         elif not self.state.rejects_writes:
-            with self.state.mutex:
-                self._wait_before_first_read()
-        activity.after_statement()
+            self._wait_before_read()
 
     def _explain(self, statement: UserStatement) -> None:
         """Run an EXPLAIN statement without making it part of the transaction.
@@ -469,7 +462,5 @@ class Transaction:
     def sync_schema(self) -> None:
         """Ensure that `local.spec()` matches the schema that the next query will see."""
         self._ensure_begun()
-        if self.for_update is WaitPolicy.WAIT:
-            self.waiter.check_can_write()  # The query announces a write, or even a side effect.
         self._wait_before_required_lock()
         self.executor.sync_schema(needs_lock=self.for_update is WaitPolicy.WAIT)

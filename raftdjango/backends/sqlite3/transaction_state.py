@@ -42,8 +42,7 @@ from raftdjango.backends.sqlite3.history import StatementHistory
 from raftdjango.backends.sqlite3.keys import KeyTracker
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.modes import DEFERRED, READER_HOLD_LIMIT_S, Mode
-from raftdjango.client import own_writes
-from raftdjango.client.thread_activity import activity
+from raftdjango.client import own_writes, work
 from raftdjango.sql.classify import StatementKind
 
 if TYPE_CHECKING:
@@ -115,8 +114,8 @@ class TransactionState:
         """Whether a new local transaction must replay the history before the next statement."""
         self.lock_at_next_query = mode.name != DEFERRED
         """Whether the next query tries to acquire the write lock."""
-        self.has_queried = False
-        """Whether the application may have seen a result, so that a new snapshot needs a replay."""
+        self.has_proof = False
+        """Whether the snapshot is known to be current, so that no later statement waits."""
         self.autocommit_write: AutocommitWrite | None = None
         self.had_outage = False
         """Whether the transaction ran without the lock because of a leader or raftnode outage."""
@@ -227,9 +226,9 @@ class TransactionState:
         self.voluntary_yield = None
         self.is_suspended = False
 
-    def record_query(self) -> None:
-        """Record that the application is about to read from the transaction's snapshot."""
-        self.has_queried = True
+    def record_proof(self) -> None:
+        """Record that the snapshot has the writes that came before the transaction."""
+        self.has_proof = True
 
     def start_preparing(self) -> None:
         """Reject writes from signal handlers during lock acquisition and the replay."""
@@ -353,17 +352,14 @@ def exclusive(method: Callable[Concatenate[T, P], R]) -> Callable[Concatenate[T,
         state = self.state
         with state.mutex:
             was_rejecting_writes = state.rejects_writes
-            was_busy = activity.is_busy
             try:
-                activity.before_statement()
-                activity.is_busy = True
+                work.before_statement()
                 return method(self, *args, **kwargs)
             finally:
                 # Don't move this into a method or a context manager. Python runs signal handlers on
                 # entry to a function, and an exception there would leave writes rejected forever.
                 state.rejects_writes = was_rejecting_writes
-                activity.is_busy = was_busy
                 state.idle_since = time.monotonic()
-                activity.after_statement()
+                work.after_statement()
 
     return wrapper

@@ -56,7 +56,7 @@ def write_with_retry(using: str, write: Callable[[], None]) -> None:
         return
     while True:
         try:
-            with unchecked():  # `check_task_can_send()` has decided whether a stale read matters.
+            with unchecked():
                 write()
         except (ClusterUnavailable, CommitUncertain) as error:
             logger.warning(

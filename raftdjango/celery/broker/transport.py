@@ -35,7 +35,6 @@ from kombu.utils.json import loads
 from raftdjango import __version__
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.blocked_results import record_uncommitted
-from raftdjango.celery.bookkeeping import bookkeeping, check_task_can_send
 from raftdjango.celery.broker import (
     PREFIX,
     SCHEME,
@@ -56,6 +55,7 @@ from raftdjango.celery.broker.worker import (
 )
 from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.celery.models import Notice
+from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.conf import replicated_aliases
 from raftdjango.events.wakeups import on_table_change
 
@@ -171,8 +171,6 @@ class Channel(virtual.Channel):
     @outside_event_loop
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **kwargs: Any) -> None:
         """Write a message to all matching shared queues. If there are none, post it as a notice."""
-        if "task" in message["headers"]:
-            check_task_can_send(self.using, message["headers"])
         if revoke := parse_revocation(current_app, self.using, exchange, message):
             self._write(revoke)
         self._inplace_augment_message(message, exchange, routing_key)
@@ -300,7 +298,7 @@ class Channel(virtual.Channel):
     def _get(self, queue: str, timeout: float | None = None) -> Any:
         """Remove and return the next message. The `rpc://` backend uses this to read results."""
         if queues.has_work(self.using, [queue]):
-            with bookkeeping(self.using), transaction.atomic(self.using):
+            with unchecked(), transaction.atomic(self.using):
                 replication_of(connections[self.using]).transaction.acquire_write_lock()
                 payload = queues.pop(self.using, queue)
             if payload is not None:

@@ -254,7 +254,6 @@ EXPLAINED = {
         "admission/gate.py": 1,
         "admission/rejections.py": 2,
         "cache/skipped_sets.py": 1,
-        "client/read_outages.py": 2,
         "patches/error_emails.py": 2,
         "applier/regexp.py": 1,
         "backends/sqlite3/idle/warning.py": 1,

@@ -8,7 +8,7 @@ from django.core.management import get_commands, load_command_class
 
 from raftdjango.cli.catalog import COMMANDS, LOW_LEVEL, Needs
 from raftdjango.cli.parser import Parser
-from raftdjango.patches.commands import OPERATOR_COMMANDS
+from raftdjango.conf import OPERATOR_COMMANDS
 
 WAGTAIL_COMMANDS = {"fixtree", "rebuild_references_index"}
 VALID_VALUES = {"--database": "default", "--follow": "https://n1.example.com:7001"}

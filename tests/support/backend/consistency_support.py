@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections import deque
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from django.db import connection, connections
 
 from raftdjango.backends.sqlite3 import consistent_reads, proposer, read_waits
-from raftdjango.client import consistency_scopes, request_reads, stale_reads, thread_activity
-from raftdjango.client.thread_activity import WAIT_SAMPLES
+from raftdjango.client import consistency_scopes, outages, work
 from raftdjango.exceptions import ClusterUnavailable
 from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Account
@@ -20,14 +17,7 @@ from tests.support.backend.models import Account
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-CLOCK_USERS = (
-    consistency_scopes,
-    consistent_reads,
-    proposer,
-    read_waits,
-    request_reads,
-    thread_activity,
-)
+CLOCK_USERS = (consistency_scopes, consistent_reads, outages, proposer, read_waits, work)
 
 
 class Clock:
@@ -35,6 +25,7 @@ class Clock:
 
     def __init__(self) -> None:
         self.now = 1000.0
+        self._cpu_s = 0.0
 
     def monotonic(self) -> float:
         self.now += 0.000_001
@@ -42,6 +33,14 @@ class Clock:
 
     def sleep(self, seconds: float) -> None:
         self.now += seconds
+
+    def compute(self, seconds: float) -> None:
+        """Advance both the time and the CPU time, which all threads share here."""
+        self.now += seconds
+        self._cpu_s += seconds
+
+    def thread_time(self) -> float:
+        return self._cpu_s
 
 
 class Node:
@@ -57,7 +56,7 @@ class Node:
         self._refresh = self.client.refresh
         self._lock = self.client.lock
 
-    def refresh(self, *, timeout_s: float, is_strict: bool = False) -> int:
+    def refresh(self, *, timeout_s: float, **options: bool) -> int:
         self.asked.append(timeout_s)
         self._catch_up()
         return self._refresh(timeout_s=timeout_s)
@@ -84,10 +83,10 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
     clock = Clock()
     for module in CLOCK_USERS:
         monkeypatch.setattr(module, "time", clock)
-    monkeypatch.setattr(thread_activity.activity, "_restarted_at", -math.inf)
-    monkeypatch.setattr(thread_activity, "_times", ContextVar("times", default=(-math.inf,) * 2))
-    monkeypatch.setattr(thread_activity, "_pause_s", thread_activity.PAUSE_S_MIN)
-    monkeypatch.setattr(thread_activity, "_recent_waits_s", deque(maxlen=WAIT_SAMPLES))
+    monkeypatch.setattr(work, "_blocked_s_max", work.BLOCKED_S_MIN)
+    monkeypatch.setattr(work, "_fastest_wait_s", math.inf)
+    monkeypatch.setattr(outages, "_failed_at", {})
+    monkeypatch.setattr(consistent_reads, "_proof_by_path", {})
     monkeypatch.setattr(consistent_reads, "_sync_point_by_path", {})
     _forget_waits()
     yield clock
@@ -96,7 +95,6 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
 
 def _forget_waits() -> None:
     """Discard the moments that were recorded with another clock."""
-    stale_reads.paths().clear()
     for wrapper in connections.all(initialized_only=True):
         if wrapper.connection is not None and hasattr(wrapper, "replication"):
             wrapper.replication.transaction.waiter._settled_moment = -math.inf
@@ -116,16 +114,3 @@ def node(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> Node:
 
 def balance() -> int:
     return Account.objects.get(name="ada").balance
-
-
-def read_stale_data(node: Node) -> None:
-    """Read during a brief outage, so that the caller's next write must fail."""
-    node.down = True
-    assert balance() == 0
-    node.down = False
-
-
-def assert_next_write_fails() -> None:
-    """Assert that nothing has used up the failure that follows a stale read."""
-    with pytest.raises(ClusterUnavailable, match="may have read stale data"):
-        Account.objects.update(balance=1)

@@ -1,0 +1,37 @@
+"""Recognizes the code that cannot simply fail when a read has no proof of current data.
+
+Many apps query the database while they load. An error there would end a worker or a web server for
+good, and would keep the operator from running the commands that end the outage.
+"""
+
+from __future__ import annotations
+
+import sys
+from traceback import walk_stack
+
+from django.apps import apps
+
+from raftdjango.client.callers import current_caller
+from raftdjango.conf import OPERATOR_COMMANDS
+
+LOCAL_COMMANDS = ("check", "collectstatic", "makemigrations")
+"""Django's commands that prepare a release, which may happen before its raftnode runs."""
+_COMMANDS_WITHOUT_DATA = (*LOCAL_COMMANDS, "help", "test", "testserver")
+
+
+def is_local_process() -> bool:
+    """Return whether this process reads the local data, because it must not need a raftnode."""
+    command = sys.argv[1] if len(sys.argv) > 1 else ""
+    if command in OPERATOR_COMMANDS:
+        return True
+    return not apps.ready and (command in _COMMANDS_WITHOUT_DATA or "_pytest" in sys.modules)
+
+
+def is_loading() -> bool:
+    """Return whether the caller is part of the process's start, and not of a request or command."""
+    if current_caller.get() is not None:
+        return False
+    return not apps.ready or any(
+        frame.f_code.co_filename == "<frozen importlib._bootstrap>"
+        for frame, _ in walk_stack(sys._getframe())
+    )

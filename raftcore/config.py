@@ -126,6 +126,11 @@ class Config:
     likewise delayed for followers outside the fastest majority. A value of 0 disables the delay.
     """
 
+    early_reads: bool = False
+    """Whether `ReadReady` arrives as soon as its index is committed and durable on this node. The
+    driver must then wait until it has applied every entry up to that index that affects the read.
+    """
+
     def __post_init__(self) -> None:
         if not is_node_id(self.node_id):
             raise ValueError(f"node_id ({self.node_id!r}) must be a string of 1 to 255 characters.")

@@ -434,7 +434,7 @@ class RaftCore:
         if node.apply_state.offered_index < node.log.commit_index:
             effects += node.apply_state.take(node.log, node.config.apply_bytes_max)
         if has_reads:
-            effects += node.reads.take(node.apply_state.applied_index)
+            effects += node.reads.take(reads.ready_index(node))
         node.log.trim(node.apply_state.offered_index)
         self._report_role_change(effects)
         return effects

@@ -110,7 +110,7 @@ class ReadReady:
     """Tells the driver that it may serve a linearizable read from the state machine (thesis §6.4).
 
     The state machine has applied at least `index`, so it reflects every write that was acknowledged
-    before the read began.
+    before the read began. With `Config.early_reads`, the driver must wait for that itself.
     """
 
     read_id: int

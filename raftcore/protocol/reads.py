@@ -133,6 +133,14 @@ def dispatch(node: Node) -> None:
         _ask_leader(node)
 
 
+def ready_index(node: Node) -> int:
+    """Return the highest read index for which the driver may receive a `ReadReady`."""
+    applied_index = node.apply_state.applied_index
+    if node.config.early_reads:
+        return max(applied_index, min(node.log.commit_index, node.log.stable_index))
+    return applied_index
+
+
 def may_serve(node: Node) -> bool:
     """Return whether this node is the leader, has waiting reads, and has committed an entry of its
     term.

@@ -112,13 +112,13 @@ class PendingReads:
         self.refused += [ReadRefused(read_id, reason) for read_id in reads]
         self.pending -= len(reads)
 
-    def take(self, applied_index: int) -> list[ReadReady | ReadRefused]:
+    def take(self, ready_index: int) -> list[ReadReady | ReadRefused]:
         """Return effects for the reads that were rejected or became ready since the last call."""
         if not (self.refused or self.confirmed):
             return []
         outcomes: list[ReadReady | ReadRefused] = [*self.refused]
         self.refused = []
-        while self.confirmed and self.confirmed[0].index <= applied_index:
+        while self.confirmed and self.confirmed[0].index <= ready_index:
             done = self.confirmed.popleft()
             outcomes += [ReadReady(read_id, done.index) for read_id in done.reads]
             self.pending -= len(done.reads)

@@ -45,6 +45,19 @@ class Command(_message.Message):
     subscribe: Subscribe
     def __init__(self, proposal_id: _Optional[bytes] = ..., expires_at_ms: _Optional[int] = ..., write_set: _Optional[_Union[WriteSet, _Mapping]] = ..., key_lease: _Optional[_Union[KeyLease, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., form_cluster: _Optional[_Union[FormCluster, _Mapping]] = ..., bind_incarnation: _Optional[_Union[BindIncarnation, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ..., raise_format_version: _Optional[_Union[RaiseFormatVersion, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., transfer_leadership: _Optional[_Union[TransferLeadership, _Mapping]] = ..., restore: _Optional[_Union[Restore, _Mapping]] = ..., compare: _Optional[_Union[Compare, _Mapping]] = ..., stage: _Optional[_Union[Stage, _Mapping]] = ..., unstage: _Optional[_Union[Unstage, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ...) -> None: ...
 
+class CommandOutline(_message.Message):
+    __slots__ = ("write_set", "migration_lock")
+    class Fenced(_message.Message):
+        __slots__ = ("fence",)
+        FENCE_FIELD_NUMBER: _ClassVar[int]
+        fence: bytes
+        def __init__(self, fence: _Optional[bytes] = ...) -> None: ...
+    WRITE_SET_FIELD_NUMBER: _ClassVar[int]
+    MIGRATION_LOCK_FIELD_NUMBER: _ClassVar[int]
+    write_set: CommandOutline.Fenced
+    migration_lock: MigrationLock
+    def __init__(self, write_set: _Optional[_Union[CommandOutline.Fenced, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ...) -> None: ...
+
 class WriteSet(_message.Message):
     __slots__ = ("schema_version", "foreign_keys_off", "tables", "operations", "expected_digest", "reads", "fence")
     SCHEMA_VERSION_FIELD_NUMBER: _ClassVar[int]

@@ -122,7 +122,9 @@ class DatabaseMigration:
                 self._start_progress(
                     progress_stack, "Waiting for the migration lock...", lambda: ("", "")
                 )
-                lock = migration_lock(replication, on_wait=self._report_lock_holder)
+                lock = migration_lock(
+                    replication, on_wait=self._report_lock_holder, must_release=True
+                )
                 self._lock = lock_stack.enter_context(lock)
             return self._migrate_with_retries(replication)
 

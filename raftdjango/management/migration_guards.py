@@ -42,7 +42,8 @@ def guarded(warn: Callable[[str], None]) -> Iterator[None]:
             # This check needs no lock, so a container that repeats it cannot obstruct a restore.
             check_is_restored()
             replication = replication_of(connections[main_alias()])
-            stack.enter_context(migration_lock(replication, on_wait=report_holder))
+            lock = migration_lock(replication, on_wait=report_holder, must_release=True)
+            stack.enter_context(lock)
             _check_running_code()
         except (OperationAborted, MigrationProblem, ReplicationError) as error:
             raise CommandError(f"Nothing was migrated. {error}") from None

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from copy import copy
 from typing import TYPE_CHECKING
 
+from django.core.management.base import CommandError
 from django.db import connections
 
 from raftdjango.backends.sqlite3.apply_errors import MIGRATION_LOCK_LOST, raise_apply_error
@@ -50,6 +51,11 @@ POLL_INTERVAL_S = 0.5
 HOLDER_NONCE_BYTES = 16
 """Length of the random prefix of a holder's id. The rest of the id is the process's name."""
 NO_HOLDER = b""
+RELEASE_FAILED_MESSAGE = (
+    "The migrations are complete, but the migration lock could not be released, so another machine "
+    "may not show their changes yet. Run migrate again when the cluster is available. The error "
+    "was: {error}"
+)
 
 _held_locks: dict[bytes, MigrationLease] = {}
 """The locks held by this process, keyed by fencing token."""
@@ -92,10 +98,11 @@ class MigrationLease:
         if self.is_lost:
             raise MigrationLockLost(MIGRATION_LOCK_LOST)
 
-    def release(self) -> None:
+    def release(self, *, wait_while_applying: bool = False) -> None:
         """Release the lock, unless it belongs to the parent process."""
         if not self.is_inherited:
-            self._propose(MigrationLock(self.holder, 0, release=True), wait_while_applying=False)
+            body = MigrationLock(self.holder, 0, release=True)
+            self._propose(body, wait_while_applying=wait_while_applying)
 
     def _propose(self, body: MigrationLock, *, wait_while_applying: bool) -> bool:
         outcome = self.replication.proposer.propose(
@@ -107,12 +114,15 @@ class MigrationLease:
 
 @contextmanager
 def migration_lock(
-    replication: Replication, *, on_wait: Callable[[str], None]
+    replication: Replication, *, on_wait: Callable[[str], None], must_release: bool = False
 ) -> Iterator[MigrationLease]:
     """Acquire the lock, wait until the previous holder's writes are visible locally, and yield.
 
     While waiting for the lock, call `on_wait` with the name of each process that holds it. The lock
     is reentrant, because an app's `migrate` command may call `migrate` on the same connection.
+
+    Reads on other machines may skip the holder's writes until the release has been committed. With
+    `must_release`, a successful block therefore raises an error if the release fails.
     """
     outer_lock = _held_locks.get(replication.proposer.fence)
     if outer_lock is not None:
@@ -120,6 +130,7 @@ def migration_lock(
         return
     lock = MigrationLease(replication)
     _wait_for_lock(lock, on_wait)
+    has_succeeded = False
     try:
         replication.refresh()
         replication.proposer.wait_for_format_version(FORMAT_VERSION)
@@ -127,12 +138,16 @@ def migration_lock(
         _held_locks[lock.holder] = lock
         with _renew_in_background(lock):
             yield lock
+        has_succeeded = True
     finally:
         replication.proposer.fence = b""
         _held_locks.pop(lock.holder, None)
+        is_required = must_release and has_succeeded
         try:
-            lock.release()
+            lock.release(wait_while_applying=is_required)
         except ReplicationError as error:
+            if is_required:
+                raise CommandError(RELEASE_FAILED_MESSAGE.format(error=error)) from error
             # The migrations remain applied. The next command just waits for the lease to expire.
             logger.warning(
                 "Could not release the migration lock, so the next migrate command may have to "

@@ -220,6 +220,9 @@ class Group:
     def on_caught_up(self) -> None:
         self._check_readiness()
 
+    def on_migration_applied(self) -> None:
+        self._send_reports()  # The leader keeps the write lock until it learns of this.
+
     # -- The status ----------------------------------------------------------------------------
 
     def status(self) -> Status:

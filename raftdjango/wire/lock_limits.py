@@ -10,6 +10,8 @@ LOCK_DRAIN_TIMEOUT_S = 15.0
 This covers a payment and the waits for the write lock around it. Together with the other steps of a
 stop, it must fit into the 30 seconds that installed systemd units allow.
 """
+LONG_MIGRATION_S = 0.5
+"""A migration that takes this long to apply keeps the write lock until all members have it."""
 LOCKING_TRANSACTIONS_MAX = 8192
 """Maximum number of transactions that hold or wait for locks, on the leader and on each node."""
 LOCKED_ROWS_MAX = 5000

@@ -255,6 +255,7 @@ class Status(TypedDict, total=False):
     certificate_warning: str
     write_lock_holder: str | None
     long_entry: LongEntryStatus | None
+    migrating_members: list[str]
     stuck_entry: StuckEntryStatus | None
     # Information about the other machines.
     members: list[MemberStatus]

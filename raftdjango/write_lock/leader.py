@@ -15,6 +15,9 @@ A write whose sender does not hold the lock is held back until the current holde
 If the write is still waiting after `HOLD_BACK_TIMEOUT_S`, the leader rejects it, and the
 application process queues for the lock instead.
 
+A migration keeps the write lock after it has been appended, while the members apply it (see
+`node/raft/migrations.py`).
+
 Row locks end only with their transaction or its process, or `ROW_LOCK_TIMEOUT_S` after their last
 renewal. Once another voter has heard of them, a failure of a node or a connection does not end
 them, because the process may still be running a job that another worker would repeat. A write
@@ -171,6 +174,9 @@ class LockManager:
         self._is_advancing = False
         self._has_changed = False
         self.witness = Witness()
+        self.migrating_machines: Callable[[], list[str]] = list
+        """Returns the machines for which a migration keeps the write lock."""
+        self._has_waited_for_migration = False
         self._rows_restored_at = -math.inf
         self.begin_term(())
 
@@ -419,7 +425,7 @@ class LockManager:
 
     def _request_write_lock(self, token: bytes, wait_policy: WaitPolicy) -> None:
         self._unlock(token)
-        if wait_policy is WaitPolicy.NOWAIT and (self.holder is not None or self._queue):
+        if wait_policy is WaitPolicy.NOWAIT and (not self._is_free() or self._queue):
             self._respond(token, LockMessage.DENIED)
         else:
             self._queue[token] = None
@@ -581,6 +587,9 @@ class LockManager:
             message.holder = f"{holder.process_name} on {member_name(holder.node_id)}"
             message.holder_waits_for_rows = holder.waits_for_rows
             message.held_ms = int(1000 * (self._host.now() - self._granted_at))
+        elif requester.response is None and (machines := self.migrating_machines()):
+            message.holder = f"a migration that is still being applied on {', '.join(machines)}"
+            message.held_ms = int(1000 * (self._host.now() - self._granted_at))
         self._send(requester.node_id, message)
 
     def _respond(self, token: bytes, kind: LockMessage.Kind, **fields: object) -> None:
@@ -609,7 +618,7 @@ class LockManager:
         if not is_write(command) or self.is_from_holder(proposal_id):
             return None
         if (
-            self.holder
+            not self._is_free()
             or self._unreported_nodes
             or self._may_conflict_with_rows(proposal_id, command)
         ):
@@ -617,6 +626,18 @@ class LockManager:
             self._send_prompt_notice()
             return NotAppended.HELD
         return None
+
+    def _is_free(self) -> bool:
+        """Return whether neither a transaction nor a migration has the write lock."""
+        if self.holder is not None:
+            return False
+        self._has_waited_for_migration = bool(self.migrating_machines())
+        return not self._has_waited_for_migration
+
+    def on_applied(self) -> None:
+        """Pass the write lock on after a small migration, without waiting for a sweep."""
+        if self._has_waited_for_migration and len(self):
+            self._advance()
 
     def _may_conflict_with_rows(self, token: bytes, command: bytes) -> bool:
         """Return whether a command might write rows that other transactions have locked."""
@@ -707,14 +728,14 @@ class LockManager:
             self._adopt_witnessed_rows()
         if self._deferred_by_token:
             self._retry_deferred()
-        if self.holder is None:
+        if self._is_free():
             for proposal_id in list(self._held_back_at_by_id):
                 self._host.append_held_back(proposal_id)
         if self._has_changed:
             # Locks may have been released. Start over so that held-back writes go first.
             return
         self._grant_unblocked_rows()
-        if self.holder is None and self._host.now() >= self._paused_until:
+        if self._is_free() and self._host.now() >= self._paused_until:
             self._grant_to_next_waiter()
 
     def _grant_to_next_waiter(self) -> None:

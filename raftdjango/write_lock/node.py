@@ -755,6 +755,7 @@ class Locks:
         tokens = self._awaiting_apply
         self._awaiting_apply = set()
         self._advance_all(sorted(tokens))
+        self.manager.on_applied()
 
     def _advance_all(self, tokens: Iterable[bytes]) -> None:
         for token in tokens:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from raftdjango.backends.sqlite3.capture.packing import check_memory, translating_memory_errors
 from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
 from raftdjango.client import proposal_ids, retirement, waits
+from raftdjango.client.migration_wait import wait_for_members
 from raftdjango.client.own_writes import proposing, record_commit, record_write
 from raftdjango.conf import get_settings
 from raftdjango.entries import ApplyResultKind, Command, WriteSet, encode_command
@@ -103,7 +104,16 @@ class Proposer:
                 record_commit()
         if isinstance(body, WriteSet):
             self.record_write_set(outcome.log_index, requested_at, is_applied=is_applied)
+            if self.fence:
+                self._wait_for_members(requested_at)
         return outcome
+
+    def _wait_for_members(self, proposed_at: float) -> None:
+        self.is_proposing = True
+        try:
+            wait_for_members(self.client, proposed_at)
+        finally:
+            self.is_proposing = False
 
     def propose_leases(
         self, leases: Iterable[KeyLease], token: bytes, timeout_s: float, *, is_yielding: bool

@@ -306,7 +306,12 @@ class AppSession:
             failure = RequestFailure(FailureReason.UNAVAILABLE, message)
             on_refreshed(self._proposals.close_failure or failure)
             return
-        self._reads.refresh(deadline=deadline, on_refreshed=on_refreshed, by_entry=by_entry)
+        self._reads.refresh(
+            deadline=deadline,
+            on_refreshed=on_refreshed,
+            by_entry=by_entry,
+            may_skip_migration=parsed.request.refresh.may_skip_migration,
+        )
 
     def _acquire_lock(self, parsed: ParsedRequest, deadline: float) -> None:
         sequence = parsed.request.sequence

@@ -28,6 +28,7 @@ from raftcore.types import EntryKind, data_bytes
 from raftdjango.applier import EnvironmentFault, Locked, LogEntry
 from raftdjango.applier.conflict_winners import ConflictWinners
 from raftdjango.entries.immutable import immutable
+from raftdjango.entries.outline import Effect, effect_of
 from raftdjango.node.duration_average import DurationAverage
 from raftdjango.node.limits import (
     APPLY_BATCH_BYTES_MAX,
@@ -335,6 +336,9 @@ class ApplierRunner:
         batch: list[Entry] = []
         size = 0
         while backlog and len(batch) < APPLY_BATCH_ENTRIES_MAX and size < APPLY_BATCH_BYTES_MAX:
+            # Reads may skip a migration only if the writes before it have been reported as applied.
+            if batch and _is_migration(backlog[0]):
+                break
             entry = backlog.popleft()
             size += len(entry.data)
             batch.append(entry)
@@ -401,6 +405,10 @@ class ApplierRunner:
             hand_over_to=hand_over_to,
             changed_tables=applier.take_changed_tables(),
         )
+
+
+def _is_migration(entry: Entry) -> bool:
+    return entry.kind is EntryKind.COMMAND and effect_of(entry.data) is Effect.MIGRATION
 
 
 def apply_log(applier: Applier, log: LogStore, last_index: int) -> None:

@@ -90,7 +90,6 @@ class RaftLoop:
         self.group_commit = GroupCommit(core, loop, on_due=self.schedule_step)
         self._offered_index = core.applied_index
         """The index of the last entry that was passed to `apply`."""
-        self._pending_read_count = 0
         """The number of reads for which the core has not yet reported an outcome."""
 
     def start(self) -> None:
@@ -160,7 +159,7 @@ class RaftLoop:
             self.core.applied(index)
         except Exception as error:
             self._fail(error)
-        if self._pending_read_count or self.core.commit_index > self._offered_index:
+        if self.core.commit_index > self._offered_index:
             self.schedule_step()
 
     def resume_after_snapshots(self) -> None:
@@ -173,7 +172,6 @@ class RaftLoop:
     def read_index(self) -> int:
         """Start a ReadIndex request and return its id. The outcome is passed to `on_reads`."""
         read_id = self.core.read_index(monotonic_ms())
-        self._pending_read_count += 1
         self.schedule_step()
         return read_id
 
@@ -228,7 +226,6 @@ class RaftLoop:
             elif isinstance(effect, SendSnapshot):
                 self._snapshot_requests.append(effect)
         if reads:
-            self._pending_read_count -= len(reads)
             self._on_reads(reads)
 
     def _hold_send(self, send: Send) -> None:

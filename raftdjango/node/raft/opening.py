@@ -272,6 +272,7 @@ def _make_core(
             # 20% of its CPU time.
             inflight_max=4,
             gather_ms=20,
+            early_reads=True,  # A read may skip a migration (see reads.py).
             cache_bytes_max=LOG_CACHE_BYTES_MAX,
             # The node, not the core, decides when to compact the log (see compaction.py).
             snapshots=True,

@@ -1,7 +1,8 @@
 """Consistent reads, which wait until the local database contains all previously committed writes.
 
 `IndexReads` requests a read index from the core. The leader confirms its leadership without
-writing to the log (see docs/internals/read-index.md).
+writing to the log (see docs/internals/read-index.md). The read then waits until this node has
+applied that index. If the applier is busy, a read may skip the entries that `migrations.py` allows.
 
 `BarrierReads` proposes an empty entry instead and waits until this node has applied it. A barrier
 is as expensive as a write, but it also advances the cluster time in the database.
@@ -33,11 +34,14 @@ if TYPE_CHECKING:
     from raftdjango.applier import Applied
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.loop import RaftLoop
+    from raftdjango.node.raft.migrations import Migrations
     from raftdjango.node.raft.proposals.pending import Proposals
     from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
 
+SKIP_DELAY_S = 0.25
+"""How long a read waits for the applier before it skips entries, so that small ones are seen."""
 TOO_MANY_READS = RequestFailure(FailureReason.BUSY, "Too many consistent reads are pending.")
 
 ReadCallback = Callable[[int | RequestFailure], None]
@@ -50,8 +54,12 @@ class PendingRead:
 
     deadline: float
     on_refreshed: ReadCallback
+    may_skip_migration: bool = False
     term: int = 0
     """The term in which the read was last passed to the core."""
+    index: int = 0
+    """The read index, once it is confirmed and committed."""
+    confirmed_at: float = 0.0
 
 
 class IndexReads:
@@ -62,9 +70,15 @@ class IndexReads:
     """
 
     def __init__(
-        self, state: GroupState, barriers: BarrierReads, loop: RaftLoop, database: LocalDatabase
+        self,
+        state: GroupState,
+        barriers: BarrierReads,
+        loop: RaftLoop,
+        database: LocalDatabase,
+        migrations: Migrations,
     ) -> None:
         self._state = state
+        self._migrations = migrations
         self._barriers = barriers
         self._raft_loop = loop
         self._database = database
@@ -72,11 +86,15 @@ class IndexReads:
         """The reads that the core is processing, keyed by read id."""
         self._deferred: list[PendingRead] = []
         """The reads that are waiting to be retried."""
+        self._confirmed: list[PendingRead] = []
+        """The reads that are waiting for the applier to reach their index."""
+        self._busy_index: int | None = None
+        """The applied index at which the applier has last kept a read waiting for too long."""
         self._is_open = False
         self._close_failure: RequestFailure | None = None
 
     def __len__(self) -> int:
-        return len(self._in_flight) + len(self._deferred)
+        return len(self._in_flight) + len(self._deferred) + len(self._confirmed)
 
     def open(self) -> None:
         """Start serving reads. Call this once the cluster has formed."""
@@ -86,18 +104,25 @@ class IndexReads:
     def close(self, failure: RequestFailure) -> None:
         """Fail all pending and future reads because the node is stopping or out of service."""
         self._close_failure = failure
-        reads = [*self._in_flight.values(), *self._deferred]
+        reads = [*self._in_flight.values(), *self._deferred, *self._confirmed]
         self._in_flight = {}
         self._deferred = []
+        self._confirmed = []
         for read in reads:
             _complete(read, failure)
 
     def refresh(
-        self, *, deadline: float, on_refreshed: ReadCallback, by_entry: bool = False
+        self,
+        *,
+        deadline: float,
+        on_refreshed: ReadCallback,
+        by_entry: bool = False,
+        may_skip_migration: bool = False,
     ) -> None:
         """Call `on_refreshed` once the local database contains every write committed so far.
 
         If `by_entry` is true, use a barrier entry, which advances the cluster time in the database.
+        If `may_skip_migration` is true, the database may lack the writes of a running `migrate`.
         """
         if self._close_failure is not None:
             on_refreshed(self._close_failure)
@@ -106,7 +131,7 @@ class IndexReads:
         elif len(self) >= WAITING_READS_MAX:
             on_refreshed(TOO_MANY_READS)
         else:
-            self._request_index(PendingRead(deadline, on_refreshed))
+            self._request_index(PendingRead(deadline, on_refreshed, may_skip_migration))
 
     def on_outcomes(self, outcomes: Sequence[ReadReady | ReadRefused]) -> None:
         """Complete or defer the reads for which the core has reported an outcome.
@@ -118,7 +143,9 @@ class IndexReads:
             if read is None:
                 continue  # The read has already timed out.
             if isinstance(outcome, ReadReady):
-                _complete(read, max(outcome.index, self._state.applied_index))
+                read.index = outcome.index
+                read.confirmed_at = self._state.now()
+                self._complete_or_keep(read)
             elif outcome.reason == "busy":
                 _complete(read, TOO_MANY_READS)
             elif read.term != self._state.term:
@@ -127,12 +154,33 @@ class IndexReads:
             else:
                 self._deferred.append(read)
 
+    def on_applied(self) -> None:
+        """Complete the confirmed reads that no longer have to wait for the applier."""
+        confirmed, self._confirmed = self._confirmed, []
+        for read in confirmed:
+            self._complete_or_keep(read)
+
+    def _complete_or_keep(self, read: PendingRead) -> None:
+        applied_index = self._state.applied_index
+        if read.index <= applied_index or self._should_skip(read):
+            _complete(read, applied_index)
+        else:
+            self._confirmed.append(read)
+
+    def _should_skip(self, read: PendingRead) -> bool:
+        if not (read.may_skip_migration and self._migrations.may_skip_to(read.index)):
+            return False
+        if self._state.now() - read.confirmed_at >= SKIP_DELAY_S:
+            self._busy_index = self._state.applied_index
+        return self._busy_index == self._state.applied_index
+
     def on_leader(self) -> None:
         """Retry the deferred reads after a change of leader or term."""
         self._retry_deferred()
 
     def sweep(self) -> None:
         """Fail the reads whose deadline has passed, and retry the remaining deferred reads."""
+        self.on_applied()
         for read in self._remove_expired(self._state.now()):
             _complete(read, self._timeout_failure())
         self._retry_deferred()
@@ -140,8 +188,9 @@ class IndexReads:
     def _remove_expired(self, now: float) -> list[PendingRead]:
         expired_ids = [read_id for read_id, read in self._in_flight.items() if now >= read.deadline]
         expired = [self._in_flight.pop(read_id) for read_id in expired_ids]
-        expired += [read for read in self._deferred if now >= read.deadline]
-        self._deferred = [read for read in self._deferred if now < read.deadline]
+        for reads in (self._deferred, self._confirmed):
+            expired += [read for read in reads if now >= read.deadline]
+            reads[:] = [read for read in reads if now < read.deadline]
         return expired
 
     def _retry_deferred(self) -> None:

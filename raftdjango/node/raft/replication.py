@@ -82,6 +82,8 @@ class ReplicationOwner(Protocol):
 
     def on_caught_up(self) -> None: ...
 
+    def on_migration_applied(self) -> None: ...
+
 
 class RaftReplication(Component):
     """Runs Raft for a group and acts as the transport's `Receiver`."""
@@ -125,8 +127,9 @@ class RaftReplication(Component):
         self._writes = WritePath(state, self.loop, database, overloaded=self._is_overloaded)
         self.proposals = self._writes.proposals
         self.locks = self._writes.locks
+        self.migrations = self._writes.migrations
         self.reads: IndexReads = IndexReads(
-            state, BarrierReads(state, self.proposals), self.loop, database
+            state, BarrierReads(state, self.proposals), self.loop, database, self.migrations
         )
         self.compaction: LogCompactor = LogCompactor(
             state, self.loop, database, on_failure=self._on_log_failure
@@ -203,13 +206,18 @@ class RaftReplication(Component):
         self._last_active_at = state.now()
         if batch.hand_over_to not in {"", state.node_id}:
             self.leadership.begin_handover(batch.hand_over_to)
+        is_awaited = self.migrations.on_applied()
         self._writes.on_applied(batch)
         state.format_version = batch.format_version
         self.locks.on_applied()
+        self.reads.on_applied()
         self.loop.applied(batch.last_index)
+        if is_awaited:
+            self._owner.on_migration_applied()
 
     def _persist(self, effect: Persist) -> None:
         self._state.ticker.wake()
+        self.migrations.on_persist(effect.entries)
         self._owner.on_persist(effect.entries)
         if effect.hard_state is not None:
             self._hard_state = effect.hard_state
@@ -312,6 +320,8 @@ class RaftReplication(Component):
         else:
             self._state.peers.record(sender, item)
             self._state.handlers[type(item)](sender, item)
+            if isinstance(item, MemberReport) and not self._state.peers[sender].diverged_at:
+                self.migrations.on_report(item)
 
     def on_undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
         for item in items:
@@ -450,7 +460,7 @@ class RaftReplication(Component):
                 f"The node is at index {state.applied_index} and is still applying entries that "
                 "were committed before it started."
             )
-        return ""
+        return self.migrations.describe_delay()
 
     def _needs_snapshot(self) -> bool:
         """Return whether the leader has reported that this node needs a snapshot."""

@@ -79,6 +79,7 @@ class RaftStatus(Component):
                 "apply_bytes": self.database.runner.pending_bytes,
             },
             "turns": raft.locks.manager.status(),
+            "migrating_members": raft.migrations.awaited_machines(),
             "long_row_lock": self._describe_long_row_lock(report),
         }
 

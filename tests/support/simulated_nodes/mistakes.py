@@ -98,7 +98,7 @@ MISTAKES = (
     Mistake(
         "a fresh read asks no leader",
         NODE + "raft/reads.py",
-        "            self._request_index(PendingRead(deadline, on_refreshed))",
+        "            self._request_index(PendingRead(deadline, on_refreshed, may_skip_migration))",
         "            on_refreshed(self._state.applied_index)",
     ),
     Mistake(

@@ -108,12 +108,13 @@ def test_migrate_and_all_kinds_of_writers_wait_for_the_appliers(
 
     for gate in quick:
         gate.open()
+    wait_until(lambda: cluster.status("n1").get("migrating_members") == ["n3"], "only n3 to lag")
+    assert readers[2].call("read_in_transaction") == 1
+    slow.open()
     shown = (
         r"\n +\d+ s: waiting for the nodes to apply it\n  Applying growing.0002_customer... OK\n"
     )
     assert re.search(shown, migrating.result())
-    readers[0].call("write_blindly", "while one machine is still at it")
-    slow.open()
     for writer, _ in writers.values():
         writer.result()
     assert_second_migration(cluster, is_applied=True)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from raftcore.types import Role
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.node.raft.migrations import Migrations
 from raftdjango.node.raft.proposals.forwarded import Forwards
 from raftdjango.node.raft.proposals.leader import Intake
 from raftdjango.node.raft.proposals.pending import Proposals
@@ -55,6 +56,8 @@ class WritePath:
             election_timeout_s=state.settings.election_timeout_ms / 1000,
             drain=state.process.drain,
         )
+        self.migrations = Migrations(state)
+        self.locks.manager.migrating_machines = self.migrations.awaited_machines
         self.handover_term = 0
         """The latest term in which a leader has asked this node to take over."""
         self._intake = Intake(
@@ -101,6 +104,7 @@ class WritePath:
         if not isinstance(placement, NotAppended):
             self._raft_loop.schedule_step()
             index, _ = placement
+            self.migrations.on_append(index, command)
             self.locks.manager.appended(proposal_id, index, command)
         return placement
 

@@ -72,6 +72,20 @@ class TestLock(MigrationTestCase):
         assert all(held)
         assert not lock_row()
 
+    def test_migrate_fails_if_it_cannot_release_the_lock(self) -> None:
+        """Until the release is committed, a read on another machine may skip the migrations."""
+        release = MigrationLease.release
+
+        def release_uncertainly(lease: MigrationLease, **options: bool) -> None:
+            release(lease, **options)
+            raise CommitUncertain("The apply result is late.")
+
+        with (
+            mock.patch.object(MigrationLease, "release", release_uncertainly),
+            pytest.raises(CommandError, match="migrations are complete, but the migration lock"),
+        ):
+            call_command("migrate", verbosity=0)
+
     def test_plan_and_check_take_no_lock(self) -> None:
         before = raw("SELECT applied_index FROM raftdjango_state")
         call_command("migrate", plan=True, stdout=io.StringIO())

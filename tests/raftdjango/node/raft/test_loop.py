@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from raftcore.effects import Apply, Persist, ReadReady, RoleChanged, Send, SendSnapshot
+from raftcore.effects import Apply, Persist, RoleChanged, Send, SendSnapshot
 from raftcore.errors import InvariantViolation
 from raftcore.types import Entry, EntryKind, Role
 from raftdjango.node.raft import group_commit
@@ -176,10 +176,6 @@ async def test_disk_and_applier_bring_a_step_only_if_something_waits_for_them(dr
     core.announces_writes = False
     core.role = Role.CANDIDATE
     assert await steps_after(driver, persisted) == 1, "its own vote may decide"
-    await steps_after(driver, raft_loop.read_index)
-    assert await steps_after(driver, applied) == 1
-    await driver.turn(ReadReady(1, 1))
-    assert await steps_after(driver, applied) == 0
 
 
 @on_loop

@@ -38,7 +38,7 @@ class FakeGroup:
         self.entries: list[Any] = []
         """The callbacks of the reads that wait for a barrier entry."""
         self.holder = ""
-        self.reads = IndexReads(self, self, self, self)
+        self.reads = IndexReads(self, self, self, self, self)
         self.reads.open()
 
     def now(self) -> float:
@@ -62,7 +62,8 @@ class FakeGroup:
         return got
 
     def ready(self, index: int) -> None:
-        """Answer all pending read index requests with `index`."""
+        """Answer all pending read index requests with `index`, which has been applied."""
+        self.applied_index = max(self.applied_index, index)
         asked, self.asked = self.asked, []
         self.reads.on_outcomes([ReadReady(number, index) for number in asked])
 
@@ -125,7 +126,7 @@ def test_read_that_is_rejected_after_a_new_leader_is_known_is_retried_at_once(vi
 
 
 def test_a_read_waits_until_the_cluster_has_formed(view):
-    reads = view.reads = IndexReads(view, view, view, view)
+    reads = view.reads = IndexReads(view, view, view, view, view)
     got = view.ask()
     view.pass_time(0.05)
     assert view.asked == []

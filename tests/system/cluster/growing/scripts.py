@@ -13,7 +13,7 @@ from django.db import connection, transaction
 
 from raftdjango import locks
 from raftdjango.backends.sqlite3 import write_lock
-from raftdjango.client import request_reads
+from raftdjango.client import work
 from raftdjango.management import migration_lease, migration_progress
 from raftdjango.transaction import transaction_mode
 from tests.support.project.models import Item
@@ -53,8 +53,7 @@ def rows(sql: str) -> list[tuple[object, ...]]:
 
 def read_in_transaction() -> int:
     """Read in a transaction, as a GET request does with `ATOMIC_REQUESTS`."""
-    request = request_reads.using(request_reads.RequestReads(is_safe=True))
-    with request, transaction_mode("DEFERRED"), transaction.atomic():
+    with work.recognized(), transaction_mode("DEFERRED"), transaction.atomic():
         return len(rows("SELECT * FROM growing_gate"))
 
 

@@ -23,6 +23,8 @@ DIRECTORY = "lazy applier"
 """Exists while the machine is lazy, and contains a file for each call in progress."""
 JOURNAL = "calls to the raftnode"
 POLL_S = 0.002
+CALLS = ("_request", "_try_pipeline", "finish_refresh")
+"""The methods of `SocketClient` that wait for a response."""
 
 
 def install(machine: Path) -> None:
@@ -30,8 +32,9 @@ def install(machine: Path) -> None:
     if "raftnode" in sys.argv:
         _delay_entries(machine / DIRECTORY)
     else:
-        SocketClient._request = _announcing(SocketClient._request, machine)
-        SocketClient._try_pipeline = _announcing(SocketClient._try_pipeline, machine)
+        for name in CALLS:
+            if call := getattr(SocketClient, name, None):  # Earlier releases have no early proofs.
+                setattr(SocketClient, name, _announcing(call, machine))
 
 
 @contextmanager

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
 from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
-from raftdjango.client import loading, outages, waits, work
+from raftdjango.client import loading, outages, waits, work, worker_waits
 from raftdjango.client.consistency_levels import PER_REQUEST
 from raftdjango.client.consistency_scopes import active_scope, has_explicit_level, is_unchecked
 from raftdjango.client.interface import failure_reason, unavailable_error
@@ -105,7 +105,7 @@ class ReadWaiter:
         if not (self._has_raftnode and self._is_exempt()):
             try:
                 self._is_waiting = True
-                self._prove(moment)
+                worker_waits.wait(lambda: self._prove(moment), self._consistency.check_file)
             except ClusterUnavailable as error:
                 raise self._explain(error, is_write=is_write) from error
             finally:

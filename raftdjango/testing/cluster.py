@@ -133,6 +133,11 @@ class InProcessCluster:
         return address
 
     @classmethod
+    def serves(cls, path: str) -> bool:
+        """Return whether a file is one of this process's test databases."""
+        return _absolute_path(path) in cls._registered_paths
+
+    @classmethod
     def of(cls, path: str) -> InProcessCluster:
         """Return the cluster for a test database, creating the cluster if necessary."""
         path = _absolute_path(path)
@@ -388,6 +393,8 @@ class InProcessClient:
     ) -> int:
         """Catch up immediately and return the applied index, or trigger an injected fault."""
         injection.fail_wait_if_injected(self._django.alias)
+        if not InProcessCluster.serves(self._django.path):
+            return 0  # A test can read another file, but nothing in the test writes to that file.
         self.cluster.catch_up()
         return self._commit_index()
 

@@ -100,6 +100,8 @@ class TransactionState:
         self.mutex = threading.RLock()
         self.idle_since = 0.0
         """The monotonic time at which the connection's thread last left an `exclusive` method."""
+        self.is_busy = False
+        """Whether an `exclusive` method is running."""
         self.rejects_writes = False
         """Whether the running call is acquiring the lock, replaying, committing or rolling back."""
         self.is_detached = False
@@ -352,13 +354,17 @@ def exclusive(method: Callable[Concatenate[T, P], R]) -> Callable[Concatenate[T,
         state = self.state
         with state.mutex:
             was_rejecting_writes = state.rejects_writes
+            was_busy = state.is_busy
             try:
-                work.before_statement()
+                if not was_busy:  # Otherwise, the enclosing call's waits would look like a pause.
+                    work.before_statement()
+                state.is_busy = True
                 return method(self, *args, **kwargs)
             finally:
                 # Don't move this into a method or a context manager. Python runs signal handlers on
                 # entry to a function, and an exception there would leave writes rejected forever.
                 state.rejects_writes = was_rejecting_writes
+                state.is_busy = was_busy
                 state.idle_since = time.monotonic()
                 work.after_statement()
 

@@ -13,12 +13,12 @@ from django.db.models import Prefetch, Sum
 from django.test.utils import isolate_apps
 
 from raftdjango.consistency import ConsistentManager, ConsistentQuerySet, linearizable
-from tests.support.backend.consistency_support import Node, balance, clock, node
+from tests.support.backend.consistency_support import Node, balance, clock, local_by_default, node
 from tests.support.backend.helpers import applied_index
 from tests.support.backend.models import Account, Tag
 
-__all__ = ["clock", "node"]
-pytestmark = pytest.mark.django_db(transaction=True)
+__all__ = ["clock", "local_by_default", "node"]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("local_by_default")]
 
 
 def accounts() -> ConsistentQuerySet[Account]:

@@ -19,13 +19,13 @@ from raftdjango.client.own_writes import recording
 from raftdjango.consistency import last_write
 from raftdjango.middleware import ReadYourWritesMiddleware
 from raftdjango.middleware.read_your_writes import SALT
-from tests.support.backend.consistency_support import Node, balance, clock, node
+from tests.support.backend.consistency_support import Node, balance, clock, local_by_default, node
 from tests.support.backend.helpers import applied_index
 from tests.support.backend.models import Account
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("local_by_default")]
 
-__all__ = ["clock", "node"]
+__all__ = ["clock", "local_by_default", "node"]
 committed = pytest.mark.django_db(transaction=True)
 COOKIE = ReadYourWritesMiddleware.cookie_name
 

@@ -112,5 +112,11 @@ def node(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> Node:
     return node
 
 
+@pytest.fixture
+def local_by_default(settings: Any) -> None:
+    """Turn off the default wait, so that only the consistency level under test causes waits."""
+    settings.RAFTDJANGO = {**getattr(settings, "RAFTDJANGO", {}), "DEFAULT_CONSISTENCY": "local"}
+
+
 def balance() -> int:
     return Account.objects.get(name="ada").balance

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from contextlib import suppress
 from functools import wraps
 
@@ -31,7 +30,6 @@ def record_calls(owner: type, name: str, kind: str) -> None:
 
 def read_all_databases() -> None:
     for alias in replicated_aliases():
-        time.sleep(0.01)  # Code waits again after a pause.
         connections[alias].introspection.table_names()
 
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -72,18 +70,5 @@ def read_beside_a_transaction(go_file: str) -> list[int]:
         return [in_thread, int(subprocess.check_output(shell, timeout=TIMEOUT_S))]
 
 
-def fork_in_outage(count: int) -> list[int]:
-    """Fork while the probe's thread runs, and return the exit statuses of children that read."""
-    Item.objects.count()
-    assert "raftdjango-reads" in [thread.name for thread in threading.enumerate()]
-    children = []
-    for _ in range(count):
-        if (pid := os.fork()) == 0:
-            status = 1
-            try:
-                Item.objects.count()
-                status = 0
-            finally:
-                os._exit(status)
-        children.append(pid)
-    return [os.waitpid(pid, 0)[1] for pid in children]
+def get_order() -> int:
+    return Client(raise_request_exception=False).get("/orders/first").status_code

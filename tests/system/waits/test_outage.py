@@ -1,4 +1,4 @@
-"""Commands work without a majority and without a raftnode, after one wait at most."""
+"""Without a majority or a raftnode, the project's reads fail and the operator's commands work."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from tests.system.waits.site import Site
 
 pytestmark = pytest.mark.cluster
 
-READ = "from tests.system.waits.apps import read_all_databases as read; read(); read()"
-DJANGO_COMMANDS = [["shell", "-c", READ], ["check"], ["migrate", "--plan"]]
+READ = "from tests.system.waits.apps import read_all_databases as read; read()"
 
 
 @pytest.fixture
@@ -31,31 +30,37 @@ def count_waits(site: Site, *command: str, reads_in_ready: bool = True, status: 
     site.forget_notes()
     done = site.manage("n1", *command)
     assert done.returncode == status, done.stdout + done.stderr
-    assert "Traceback" not in done.stderr
+    assert "Traceback" not in done.stderr or status
     return len(site.notes("wait"))
 
 
 def test_a_site_can_be_inspected_and_recovered(site: Site, tmp_path: Path) -> None:
-    for command in DJANGO_COMMANDS:
-        assert count_waits(site, *command) == 1
-    assert (
-        count_waits(site, "raftctl", "status", "--all", "--timeout=60", reads_in_ready=False) == 0
-    )
-    assert site.worker("n1").call("fork_in_outage", 3) == [0, 0, 0]
+    site.broker.settings["STATIC_ROOT"] = str(tmp_path / "static")
+    assert count_waits(site, "shell", "-c", READ, reads_in_ready=False, status=1) == 1
+    web = site.worker("n1")
+    assert web.call("get_order") == 503
+    assert count_waits(site, "raftctl", "status", "--all", "--timeout=60") == 0
 
     assert site.stop("n1") == 0
-    for command in DJANGO_COMMANDS:
-        assert count_waits(site, *command) == 1
+    assert web.call("get_order") == 503
+    assert count_waits(site, "check") == 0
+    assert count_waits(site, "collectstatic", "--no-input") == 0
     (tmp_path / "backups").mkdir()
-    assert count_waits(site, "raftctl", "backup", "--all", str(tmp_path / "backups")) == 1
+    assert count_waits(site, "raftctl", "backup", "--all", str(tmp_path / "backups")) == 0
     site.nodes_setting["n1"] = {"n1": site.urls["n1"]}
-    assert count_waits(site, "raftctl", "recover", "--yes") == 1
+    assert count_waits(site, "raftctl", "recover", "--yes") == 0
+
+    # The only member needs no proof, and therefore no raftnode.
+    site.settings["COMMIT_TIMEOUT_S"] = 60
+    site.start("n1")
+    site.await_ready("n1")
+    assert site.stop("n1") == 0
+    assert count_waits(site, "shell", "-c", READ) == 0
 
 
 def test_a_build_does_not_wait_for_a_raftnode_that_has_never_run(tmp_path: Path) -> None:
     with Site(tmp_path) as site:
-        site.broker.settings["STATIC_ROOT"] = str(tmp_path / "static")
-        assert count_waits(site, "collectstatic", "--no-input") == 0
+        assert count_waits(site, "shell", "-c", READ) == 0
 
 
 @pytest.mark.slow

@@ -117,4 +117,3 @@ def test_a_transaction_that_waits_for_readers_on_its_machine_does_not_deadlock(
         client.refresh(timeout_s=TIMEOUT_S, by_entry=True)
     (tmp_path / "go").touch()
     assert holder.result() == [0, 0]
-    assert "stale data" not in site.log_path(name, "worker.log").read_text()

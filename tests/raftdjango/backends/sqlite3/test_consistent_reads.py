@@ -15,11 +15,19 @@ from raftdjango.client.own_writes import recording
 from raftdjango.consistency import at_least, bounded, last_write, linearizable, local
 from raftdjango.entries import MigrationLock
 from raftdjango.exceptions import ClusterUnavailable
-from tests.support.backend.consistency_support import Clock, Node, balance, clock, node
+from tests.support.backend.consistency_support import (
+    Clock,
+    Node,
+    balance,
+    clock,
+    local_by_default,
+    node,
+)
 from tests.support.backend.helpers import applied_index, elsewhere, raw
 from tests.support.backend.models import Account
 
-__all__ = ["clock", "node"]
+__all__ = ["clock", "local_by_default", "node"]
+pytestmark = pytest.mark.usefixtures("local_by_default")
 committed = pytest.mark.django_db(transaction=True)
 
 

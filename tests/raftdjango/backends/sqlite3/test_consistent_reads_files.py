@@ -14,11 +14,19 @@ from raftdjango.consistency import at_least, bounded, linearizable
 from raftdjango.data_dir.database_marker import record_database
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import transaction_mode
-from tests.support.backend.consistency_support import Clock, Node, balance, clock, node
+from tests.support.backend.consistency_support import (
+    Clock,
+    Node,
+    balance,
+    clock,
+    local_by_default,
+    node,
+)
 from tests.support.backend.helpers import applied_index
 from tests.support.backend.models import Account
 
-__all__ = ["clock", "node"]
+__all__ = ["clock", "local_by_default", "node"]
+pytestmark = pytest.mark.usefixtures("local_by_default")
 
 committed = pytest.mark.django_db(transaction=True)
 

@@ -13,12 +13,19 @@ from django.test import override_settings
 from raftdjango.consistency import at_least, bounded, linearizable, local
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from raftdjango.transaction import transaction_mode
-from tests.support.backend.consistency_support import Clock, Node, balance, clock, node
+from tests.support.backend.consistency_support import (
+    Clock,
+    Node,
+    balance,
+    clock,
+    local_by_default,
+    node,
+)
 from tests.support.backend.helpers import applied_index, elsewhere, far_key
 from tests.support.backend.models import Account, Tag
 
-__all__ = ["clock", "node"]
-pytestmark = pytest.mark.django_db(transaction=True)
+__all__ = ["clock", "local_by_default", "node"]
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("local_by_default")]
 
 
 @pytest.fixture(autouse=True)

@@ -1,34 +1,33 @@
-"""Code outside requests sees the writes that precede it, or else its first write fails."""
+"""Code outside requests sees the writes that precede it, or else its read fails."""
 
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import importlib
+import math
 import os
 import sys
-import threading
+from io import StringIO
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
-from celery import Celery
-from celery.app.trace import build_tracer
-from channels.consumer import AsyncConsumer, SyncConsumer
-from channels.db import database_sync_to_async
-from django.db import close_old_connections, connection, connections, transaction
+from django.core.checks import registry
+from django.core.management import call_command
+from django.db import connection, connections, transaction
+from greenlet import greenlet
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftdjango.backends.sqlite3 import read_waits
-from raftdjango.client import read_outages, stale_reads, thread_activity
+from raftdjango.backends.sqlite3.read_waits import OUTAGE_TIMEOUT_S
+from raftdjango.client import work
 from raftdjango.client.consistency_scopes import unchecked
-from raftdjango.client.event_loops import blocking_event_loop
-from raftdjango.client.ids import ORIGIN_SLICE, proposal_ids
-from raftdjango.client.read_outages import EVENT_LOOP_WAIT_S, ReadOutages
-from raftdjango.client.thread_activity import LAG_S_MAX, PAUSE_S_MIN
-from raftdjango.consistency import bounded, local
+from raftdjango.client.work import BLOCKED_S_MIN
+from raftdjango.consistency import bounded, linearizable, local
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.patches.messages import HUEY_APP, mark_tasks_and_messages
 from raftdjango.transaction import transaction_mode, yield_lock
 from tests.support.backend.consistency_support import balance, clock, node
 from tests.support.backend.helpers import raw
@@ -36,13 +35,6 @@ from tests.support.backend.models import Account
 
 __all__ = ["clock", "node"]
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
-
-STALE = r"Nothing was written.*stale data .* Read the data again"
-
-
-@pytest.fixture(autouse=True)
-def _after_a_pause(node, clock):
-    clock.sleep(10)
 
 
 def in_transaction(mode, first):
@@ -93,46 +85,42 @@ def test_every_kind_of_read_waits_and_does_so_before_it_requests_a_lock(node, mo
     assert read() == 7
 
 
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+def test_a_loop_that_never_pauses_waits_once_for_each_query_or_transaction(node, read):
+    for amount in (8, 9):
+        node.behind(lambda amount=amount: Account.objects.filter(name="ada").update(balance=amount))
+        assert read() == amount
+        with local():
+            Account.objects.exclude(name="ada").delete()
+    assert len(node.asked) == 2
+
+
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=30)
 @given(
     st.lists(
         st.tuples(
-            st.sampled_from([0, 0, 0, 0.0005, 0.002, 0.4, 3]),
-            st.sampled_from([None, None, None, close_old_connections, connections.close_all]),
+            st.sampled_from([0, 0, 0, 0.0005, 0.002, 3]),
+            st.sampled_from([0, 0.002, 3]),
+            st.booleans(),
             st.sampled_from(["query", "iterator", "atomic, query", "DEFERRED, query"]),
         ),
         max_size=12,
     )
 )
-def test_a_read_waits_exactly_after_a_pause_or_the_end_of_a_task(node, clock, steps):
-    clock.sleep(10)
-    balance()
-    for pause_s, end_of_task, read in steps:
-        node.asked.clear()
-        clock.sleep(pause_s)
-        if end_of_task:
-            end_of_task()
-        READS[read]()
-        assert len(node.asked) == (pause_s > PAUSE_S_MIN or end_of_task is not None)
-
-
-def test_a_persistent_connection_waits_after_it_has_been_checked(node, monkeypatch):
-    balance()
-    monkeypatch.setattr(connection, "close_at", None)
-    node.behind(lambda: Account.objects.update(balance=8))
-    connection.close_if_unusable_or_obsolete()
-    assert connection.connection is not None
-    assert balance() == 8
-
-
-def test_a_loop_that_never_pauses_waits_once_a_second(node, clock):
-    for _ in range(2500):
+def test_work_waits_again_exactly_after_it_has_been_blocked(node, clock, steps):
+    with work.recognized():
         balance()
-        clock.sleep(0.0009 * LAG_S_MAX)
-    assert len(node.asked) == 3
+        for blocked_s, computing_s, reconnects, read in steps:
+            node.asked.clear()
+            clock.sleep(blocked_s)
+            clock.compute(computing_s)
+            if reconnects:
+                connections.close_all()
+            READS[read]()
+            assert len(node.asked) == (blocked_s > BLOCKED_S_MIN)
 
 
-def test_a_loop_is_not_paused_by_its_own_waits_and_commits(node, clock, monkeypatch):
+def test_work_is_not_blocked_by_its_own_waits_and_commits(node, clock, monkeypatch):
     waited_for = []
 
     def delay(alias, name):
@@ -149,36 +137,17 @@ def test_a_loop_is_not_paused_by_its_own_waits_and_commits(node, clock, monkeypa
     for alias in ("default", "other"):
         delay(alias, "refresh")
         delay(alias, "propose")
-    for number in range(5):
-        balance()
-        Account.objects.using("other").count()
-        with transaction.atomic():
-            Account.objects.create(name=str(number))
+    with work.recognized():
+        for number in range(5):
+            balance()
+            Account.objects.using("other").count()
+            with transaction.atomic():
+                Account.objects.create(name=str(number))
     assert [alias for alias, name in waited_for if name == "refresh"] == ["default", "other"]
 
 
-def test_a_busy_asyncio_task_does_not_hide_the_pause_of_another(node, clock):
-    async def subscribe(event):
-        await sync_to_async(balance)()
-        await event.wait()
-        return await sync_to_async(balance)()
-
-    async def keep_busy():
-        event = asyncio.Event()
-        subscription = asyncio.create_task(subscribe(event))
-        await asyncio.sleep(0)
-        await sync_to_async(balance)()
-        node.behind(lambda: Account.objects.update(balance=8))
-        for _ in range(10):
-            clock.sleep(PAUSE_S_MIN / 2)
-            assert await sync_to_async(balance)() == 7
-        event.set()
-        return await subscription
-
-    assert async_to_sync(keep_busy)() == 8
-
-
-def test_a_pause_before_one_database_counts_for_the_others(node, clock):
+@work.recognized()
+def test_a_block_before_one_database_counts_for_the_others(node, clock):
     balance()
     node.behind(lambda: Account.objects.update(balance=8))
     clock.sleep(0.1)
@@ -187,28 +156,93 @@ def test_a_pause_before_one_database_counts_for_the_others(node, clock):
     assert balance() == 8
 
 
+@work.recognized()
+def test_a_busy_asyncio_task_does_not_hide_that_another_is_blocked(node, clock):
+    async def call_a_service(event):
+        await sync_to_async(balance)()
+        await event.wait()
+        return await sync_to_async(balance)()
+
+    def compute_and_read():
+        clock.compute(0.1)
+        return balance()
+
+    async def keep_busy():
+        event = asyncio.Event()
+        caller = asyncio.create_task(call_a_service(event))
+        await asyncio.sleep(0)
+        await sync_to_async(balance)()
+        await sync_to_async(compute_and_read)()
+        node.behind(lambda: Account.objects.update(balance=8))
+        event.set()
+        return await caller
+
+    assert async_to_sync(keep_busy)() == 8
+
+
+def test_a_busy_greenlet_does_not_hide_that_another_is_blocked(clock):
+    @work.recognized()
+    def call_a_service():
+        work.after_statement()
+        began_at = work.moment()
+        caller.parent.switch()
+        work.before_statement()
+        return work.moment() > began_at
+
+    caller = greenlet(call_a_service)
+    caller.switch()
+    clock.compute(0.1)
+    assert caller.switch() is True
+
+
+def test_code_that_outlives_its_work_waits_for_each_query(node):
+    with work.recognized():
+        balance()
+        context = contextvars.copy_context()
+    node.behind(lambda: Account.objects.update(balance=8))
+    assert context.run(balance) == 8
+
+
+@work.recognized()
+def test_a_forked_child_is_not_part_of_the_work():
+    if (pid := os.fork()) == 0:
+        os._exit(work.current() is not None)
+    assert os.waitpid(pid, 0)[1] == 0
+
+
 @pytest.mark.parametrize(
-    ("waits_s", "pause_s"),
+    ("round_trips_s", "limit_s"),
     [
-        ([0.0001], PAUSE_S_MIN),
-        ([5.0], 2 * PAUSE_S_MIN),
+        ([0.0001], BLOCKED_S_MIN),
+        ([5.0], 2 * BLOCKED_S_MIN),
         ([0.02] * 5, 0.02),
-        ([0.02] * 5 + [3.0] * 10, 0.02),
+        ([0.02] * 5 + [3.0] * 100, 0.02),
         ([0.02] * 5 + [0.003], 0.003),
-        ([0.003] + [0.02] * 40, 0.02),
     ],
 )
-def test_a_pause_is_as_long_as_the_fastest_recent_wait(node, clock, waits_s, pause_s):
-    for wait_s in waits_s:
-        thread_activity.record_wait(wait_s)
-    activity = thread_activity.activity
-    activity.before_statement()
-    resumed_at = activity.resumed_at
-    for factor in (0.9, 1.1):
-        activity.after_statement()
-        clock.sleep(factor * pause_s)
-        activity.before_statement()
-        assert (activity.resumed_at > resumed_at) == (factor > 1)
+def test_work_may_be_blocked_for_as_long_as_the_fastest_wait(clock, round_trips_s, limit_s):
+    for duration_s in round_trips_s:
+        work.record_round_trip(duration_s)
+    with work.recognized():
+        began_at = work.moment()
+        for factor in (0.9, 1.1):
+            work.after_statement()
+            clock.sleep(factor * limit_s)
+            work.before_statement()
+            assert (work.moment() > began_at) == (factor > 1)
+
+
+def test_waits_for_a_slow_disk_do_not_let_work_be_blocked_for_longer(node, clock):
+    def apply_slowly():
+        clock.sleep(0.1)
+        Account.objects.create(name=f"at {clock.now}")
+
+    balance()
+    work._fastest_wait_s = math.inf
+    for _ in range(10):
+        node.behind(apply_slowly)
+        balance()
+    assert work._blocked_s_max == BLOCKED_S_MIN
 
 
 @pytest.mark.parametrize("mode", ["IMMEDIATE", "DEFERRED"])
@@ -218,6 +252,37 @@ def test_a_transaction_waits_only_before_its_first_query(node, clock, mode):
         yield_lock()
         clock.sleep(5)
         balance()
+    assert len(node.asked) == 1
+
+
+@pytest.mark.parametrize("scope", [local, unchecked])
+@pytest.mark.parametrize(
+    "first",
+    [lambda: raw("SELECT 1"), lambda: raw("UPDATE backend_account SET name = name WHERE 0")],
+)
+def test_a_transaction_that_began_without_a_proof_waits_when_it_needs_one(
+    node, monkeypatch, scope, first
+):
+    monkeypatch.setitem(vars(node.client), "lock", node._lock)
+    with transaction_mode("DEFERRED"), transaction.atomic():
+        with scope():
+            first()
+        assert node.asked == []
+        node.meanwhile.clear()
+        balance()
+        balance()
+        assert len(node.asked) == 1
+
+
+def test_a_transaction_does_not_keep_the_snapshot_of_a_local_query(node):
+    with transaction_mode("DEFERRED"), transaction.atomic():
+        assert local()(Account.objects.count)() == 1
+        assert balance() == 7
+
+
+def test_a_linearizable_query_is_the_proof_of_its_transaction(node):
+    with transaction_mode("DEFERRED"), transaction.atomic():
+        assert [linearizable()(balance)(), balance()] == [7, 7]
     assert len(node.asked) == 1
 
 
@@ -239,38 +304,56 @@ def test_nothing_waits_if_local_reads_are_the_default(node, settings):
     assert balance() == 0
 
 
+def test_a_bulk_command_waits_once(node):
+    output = StringIO()
+    call_command("dumpdata", "backend", stdout=output)
+    assert '"balance": 7' in output.getvalue()
+    assert len(node.asked) == 1
+
+
+def test_the_check_command_reads_locally(node, monkeypatch):
+    def query_in_a_check(**kwargs):
+        assert balance() == 0
+        return []
+
+    query_in_a_check.tags = ()
+    monkeypatch.setattr(registry.registry, "registered_checks", {query_in_a_check})
+    node.down = True
+    call_command("check", stdout=StringIO())
+
+
 @pytest.fixture
-def outages(node, monkeypatch):
-    """Treat the node as a real raftnode. The test takes the place of the probing thread."""
-    outages = ReadOutages()
-    monkeypatch.setattr(outages, "_start_thread", lambda: None)
-    monkeypatch.setattr(read_outages.read_outages, "get", lambda: outages)
+def _raftnode(node, monkeypatch):
+    """Treat the node as the raftnode of a member that has peers."""
     monkeypatch.setattr(read_waits, "starter_for", lambda alias: None)
+    monkeypatch.setattr(read_waits, "is_sole_member", lambda *args: False)
     # The test database has no data directory, and its size depends on the preceding tests.
     monkeypatch.setattr(read_waits, "_is_new_machine", lambda path: False)
-    for alias in ("default", "other"):
-        connections[alias].ensure_connection()
-        waiter = connections[alias].replication.transaction.waiter
-        monkeypatch.setattr(waiter, "_has_raftnode", True)
-    return outages
+    monkeypatch.setattr(connection.replication.transaction.waiter, "_has_raftnode", True)
 
 
-@pytest.mark.usefixtures("outages")
+@pytest.mark.usefixtures("_raftnode")
 @pytest.mark.parametrize(
     "place",
     [
         mock.patch.object(sys, "argv", ["manage.py", "raftnode"]),
+        mock.patch.object(sys, "argv", ["manage.py", "raftctl", "status"]),
         mock.patch.object(read_waits, "is_replica", return_value=True),
         mock.patch.object(
             read_waits, "starter_for", return_value=SimpleNamespace(is_claimed=lambda: False)
         ),
     ],
-    ids=["raftnode", "replica", "on demand"],
+    ids=["raftnode", "operator", "replica", "on demand"],
 )
-def test_nothing_waits_in_some_places(node, clock, place):
+def test_nothing_waits_in_some_places(node, place):
     with place:
         assert balance() == 0
-    clock.sleep(1)
+    assert balance() == 7
+
+
+@pytest.mark.usefixtures("_raftnode")
+def test_a_script_waits_even_if_its_argument_is_the_name_of_a_command(node, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["stock.py", "check"])
     assert balance() == 7
 
 
@@ -289,58 +372,25 @@ def test_a_signal_handler_can_read_during_a_wait(node, monkeypatch):
 # -- Outages ---------------------------------------------------------------------------------------
 
 
-def read_in_outage(node):
+@pytest.mark.usefixtures("_raftnode")
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+def test_every_kind_of_read_fails_without_a_proof_and_works_afterward(node, read):
     node.down = True
-    account = Account.objects.get()
+    with pytest.raises(ClusterUnavailable, match="No raftnode answers"):
+        read()
     node.down = False
-    assert account.balance == 0
-    return account
+    assert read() == 7
 
 
-def test_a_process_waits_once_and_then_reads_locally_until_the_probe_succeeds(node, clock, outages):
+def test_the_error_says_whether_a_read_or_a_write_has_failed(node):
     node.down = True
-    for read in ("query", "iterator", "atomic, query", "IMMEDIATE, query"):
-        with mock.patch.dict(vars(node.client), lock=None):
-            assert READS[read]() == 0
-        assert Account.objects.using("other").count() == 0
-        clock.sleep(5)
-    assert node.asked == [10]
-    node.down = False
-    outages._suspended.clear()
-    assert balance() == 7
-
-
-def test_the_first_write_after_a_stale_read_fails_even_after_a_later_wait(node, clock):
-    account = read_in_outage(node)
-    clock.sleep(5)
-    connection.close()
-    assert balance() == 7
-    Account.objects.using("other").create(name="other")
-    with unchecked():
-        Account.objects.create(name="raftdjango's own")
-    with pytest.raises(ClusterUnavailable, match=STALE):
-        account.save()
-    account.refresh_from_db()
-    account.save()
-    assert balance() == 7
-
-
-def test_each_stale_read_fails_another_write(node, outages):
-    for _ in range(2):
-        with pytest.raises(ClusterUnavailable, match=STALE):
-            read_in_outage(node).save()
-
-
-@pytest.mark.parametrize("first", ["write", "row lock", "skip_locked", "named lock"])
-def test_a_statement_that_needs_a_lock_fails_with_its_wait(node, outages, first):
-    node.down = True
+    with pytest.raises(ClusterUnavailable, match=r"^The database 'default' cannot be read.*status"):
+        balance()
     with pytest.raises(ClusterUnavailable, match=r"^Nothing was written: No raftnode answers"):
-        READS[f"atomic, {first}"]()
-    node.down = False
-    assert READS[f"atomic, {first}"]() == 7
+        READS["atomic, write"]()
 
 
-def test_a_transaction_cannot_commit_after_it_has_caught_that_failure(node):
+def test_a_transaction_cannot_commit_after_it_has_caught_the_failure_of_a_write(node):
     def ignore_failure():
         node.down = True
         with pytest.raises(ClusterUnavailable):
@@ -351,151 +401,56 @@ def test_a_transaction_cannot_commit_after_it_has_caught_that_failure(node):
         ignore_failure()
 
 
-def test_a_task_that_begins_with_a_write_tries_even_while_reads_do_not_wait(node, outages):
-    read_in_outage(node)
-    close_old_connections()
-    connection.ensure_connection()
-    assert READS["atomic, write"]() == 7
+@pytest.mark.usefixtures("_raftnode")
+def test_only_the_first_read_of_an_outage_waits_as_long_as_a_write(node, clock):
+    def fail():
+        node.down = True
+        with pytest.raises(ClusterUnavailable):
+            balance()
+        node.down = False
 
-
-def test_an_event_loop_waits_briefly_and_other_code_still_waits(node, outages):
-    node.down = True
-    with blocking_event_loop():
-        assert [balance(), balance()] == [0, 0]
-    node.down = False
+    fail()
+    fail()
     assert balance() == 7
-    assert node.asked == [EVENT_LOOP_WAIT_S, 10]
+    fail()
+    clock.sleep(60)
+    fail()
+    assert node.asked == [10, OUTAGE_TIMEOUT_S, OUTAGE_TIMEOUT_S, 10, 10]
 
 
-# -- A new task or message -------------------------------------------------------------------------
+@pytest.mark.usefixtures("_raftnode")
+@pytest.mark.parametrize(("leader", "timeouts"), [(None, [10]), ("n2", [10, 10, 10, 5])])
+def test_a_machine_that_is_merely_behind_waits_longer(node, clock, monkeypatch, leader, timeouts):
+    def time_out(*, timeout_s, **options):
+        node.asked.append(timeout_s)
+        clock.sleep(timeout_s)
+        raise ClusterUnavailable("The node could not catch up before the timeout.")
+
+    monkeypatch.setitem(vars(node.client), "refresh", time_out)
+    monkeypatch.setitem(vars(node.client), "status", lambda timeout_s: {"leader": leader})
+    with pytest.raises(ClusterUnavailable):
+        balance()
+    assert node.asked == pytest.approx(timeouts, abs=0.01)
 
 
-def rename():
-    return Account.objects.update(name="eva")
+@pytest.mark.usefixtures("_raftnode")
+@pytest.mark.parametrize("outage_s", [60, 6000])
+def test_a_module_that_queries_while_it_loads_outlasts_an_outage(
+    node, clock, monkeypatch, tmp_path, caplog, outage_s
+):
+    ends_at = clock.now + outage_s
 
+    def refresh(**kwargs):
+        node.down = clock.now < ends_at
+        return node.refresh(**kwargs)
 
-def test_a_new_task_can_write(node):
-    read_in_outage(node)
-    close_old_connections()
-    assert rename() == 1
-
-
-def test_another_thread_can_write(node):
-    read_in_outage(node)
-    thread = threading.Thread(target=lambda: (rename(), connections.close_all()))
-    thread.start()
-    thread.join()
-    assert Account.objects.get().name == "eva"
-
-
-def test_a_forked_task_starts_without_stale_reads(node):
-    read_in_outage(node)
-    assert stale_reads.paths()
-    if (pid := os.fork()) == 0:
-        os._exit(len(stale_reads.paths()))
-    assert os.waitpid(pid, 0)[1] == 0
-
-
-@pytest.fixture
-def _marked(monkeypatch):
-    """This process may have set up Django before it imported the two libraries."""
-    monkeypatch.setattr(AsyncConsumer, "dispatch", AsyncConsumer.dispatch)
-    mark_tasks_and_messages()
-
-
-def run_as_celery_task(function, *, is_eager=False):
-    """Run a function as a worker would, but without Celery's own closing of connections."""
-    app = Celery(set_as_current=False, fixups=[])
-
-    @app.task(shared=False)
-    def task():
-        return function()
-
-    trace = build_tracer(task.name, task, app=app, eager=True, propagate=True)
-    return trace("id", (), {}, {"is_eager": is_eager}).retval
-
-
-@pytest.mark.usefixtures("_marked")
-def test_a_celery_task_has_its_own_stale_reads(node):
-    def task():
-        read_in_outage(node)
-        close_old_connections()
-        run_as_celery_task(rename, is_eager=True)
-
-    with pytest.raises(ClusterUnavailable, match=STALE):
-        run_as_celery_task(task)
-    run_as_celery_task(lambda: read_in_outage(node))
-    assert run_as_celery_task(balance) == 7
-    assert run_as_celery_task(rename) == 1
-
-
-@pytest.mark.usefixtures("_marked")
-def test_a_celery_task_waits_even_without_a_pause(node):
-    run_as_celery_task(balance)
-    node.behind(lambda: Account.objects.update(balance=8))
-    assert run_as_celery_task(balance) == 8
-
-
-@pytest.mark.usefixtures("_marked")
-def test_history_can_tell_the_writes_of_two_celery_tasks_apart():
-    def origin():
-        return proposal_ids.next()[ORIGIN_SLICE]
-
-    assert len({origin(), run_as_celery_task(origin), run_as_celery_task(origin)}) == 3
-
-
-@pytest.mark.parametrize("is_immediate", [False, True])
-def test_a_task_of_a_huey_worker_starts_from_current_data(node, monkeypatch, is_immediate):
-    hooks = []
-    huey = SimpleNamespace(
-        pre_execute=lambda name: hooks.append, HUEY=SimpleNamespace(immediate=is_immediate)
-    )
-    monkeypatch.setitem(sys.modules, HUEY_APP, huey)
-    monkeypatch.setattr(AsyncConsumer, "dispatch", AsyncConsumer.dispatch)
-    with mock.patch("django.apps.apps.is_installed", HUEY_APP.__eq__):
-        mark_tasks_and_messages()
-    (before_task,) = hooks
-    balance()
-    node.behind(lambda: Account.objects.update(balance=8))
-    before_task(None)
-    assert balance() == (7 if is_immediate else 8)
-
-
-class Consumer(AsyncConsumer):
-    async def call(self, message):
-        for function in message["functions"]:
-            await database_sync_to_async(function)()
-
-
-class BlockingConsumer(SyncConsumer):
-    def call(self, message):
-        for function in message["functions"]:
-            function()
-
-
-@pytest.mark.usefixtures("_marked")
-@pytest.mark.parametrize("consumer", [Consumer(), BlockingConsumer()], ids=["async", "sync"])
-def test_a_message_has_its_own_stale_reads(node, consumer):
-    async def send(*functions):
-        await consumer.dispatch({"type": "call", "functions": functions})
-
-    async def converse():
-        with pytest.raises(ClusterUnavailable, match=STALE):
-            await send(lambda: read_in_outage(node), rename)
-        await send(lambda: read_in_outage(node))
-        await send(rename)
-
-    async_to_sync(converse)()
-    assert Account.objects.values_list("name", "balance").get() == ("eva", 7)
-
-
-@pytest.mark.usefixtures("_marked")
-def test_another_consumer_on_the_same_thread_does_not_clear_a_stale_read(node):
-    class Slow(AsyncConsumer):
-        async def call(self, message):
-            account = await sync_to_async(read_in_outage)(node)
-            await asyncio.create_task(Consumer().dispatch({"type": "call", "functions": [balance]}))
-            await account.asave()
-
-    with pytest.raises(ClusterUnavailable, match=STALE):
-        async_to_sync(Slow().dispatch)({"type": "call"})
+    monkeypatch.setitem(vars(node.client), "refresh", refresh)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "queries.py").write_text(f"from {balance.__module__} import *\nBALANCE = balance()")
+    if outage_s < read_waits.LOADING_TIMEOUT_S:
+        assert importlib.import_module("queries").BALANCE == 7
+        del sys.modules["queries"]
+    else:
+        with pytest.raises(ClusterUnavailable):
+            importlib.import_module("queries")
+    assert caplog.text.count("waits for the cluster") == 1

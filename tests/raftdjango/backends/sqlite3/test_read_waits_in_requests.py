@@ -1,4 +1,4 @@
-"""A request sees the writes that precede it, or else reads locally and cannot write."""
+"""A request sees the writes that precede it, or else gets status 503."""
 
 from __future__ import annotations
 
@@ -15,20 +15,19 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.core.cache import cache
 from django.core.files.base import ContentFile
 from django.core.management import call_command
-from django.db import connection, connections, transaction
+from django.db import connections, transaction
 from django.http import FileResponse, HttpResponse, StreamingHttpResponse
 from django.test import AsyncClient, Client, RequestFactory
 from django.test.client import AsyncClientHandler
 from django.urls import re_path
 
-from raftdjango.client import request_reads, waits
+from raftdjango.client import waits, work
 from raftdjango.consistency import at_least, bounded, linearizable, local
-from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.middleware import HealthCheckMiddleware, ReadYourWritesMiddleware
+from raftdjango.middleware import ClusterErrorMiddleware
+from raftdjango.middleware.maintenance_page import MAINTENANCE_PAGE
 from raftdjango.storage import ReplicatedStorage
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 from raftdjango.system_tables.cache import CACHE_TABLES
-from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import transaction_mode, yield_lock
 from raftdjango.transaction.positions import current_positions
 from tests.support.backend.consistency_support import balance, clock, node
@@ -42,7 +41,6 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 
 COOKIES = "raftdjango.middleware.ReadYourWritesMiddleware"
 CLICK = {"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Dest": "document"}
-OTHER_SITES = ("none", "same-site", "cross-site")
 _views = []
 urlpatterns = [re_path("", lambda request: _views[-1]())]
 
@@ -57,13 +55,15 @@ def _site(settings):
 
 def respond(view, method="GET", path="/", headers=None):
     _views.append(view)
-    return Client().generic(method, path, headers=headers)
+    return Client(raise_request_exception=False).generic(method, path, headers=headers)
 
 
 def serve(function, *args, **kwargs):
     """Call a function in the view of a request, and return its result."""
     results = []
-    respond(lambda: HttpResponse(results.append(function())), *args, **kwargs)
+    response = respond(lambda: HttpResponse(results.append(function())), *args, **kwargs)
+    if response.exc_info:
+        raise response.exc_info[1]
     return results[0]
 
 
@@ -109,9 +109,17 @@ def test_the_wait_comes_with_the_first_read_of_each_database(node):
     assert node.asked == []
 
 
-def test_a_request_waits_only_once_even_if_it_pauses(node, clock):
-    assert serve(lambda: [balance(), clock.sleep(5), balance()]) == [7, None, 7]
+def test_a_request_waits_only_once_however_long_it_renders(node, clock):
+    assert serve(lambda: [balance(), clock.compute(5), balance()]) == [7, None, 7]
     assert len(node.asked) == 1
+
+
+def test_a_request_sees_the_write_that_it_has_caused_on_another_machine(node, clock):
+    def call_own_api():
+        node.behind(lambda: Account.objects.update(balance=8))
+        clock.sleep(0.005)
+
+    assert serve(lambda: [balance(), call_own_api(), balance()]) == [7, None, 8]
 
 
 @pytest.mark.parametrize("keep_lock", [False, True])
@@ -160,14 +168,9 @@ def test_another_default_level_replaces_the_wait(node, settings, setting):
     assert serve(balance, "PATCH") == 0
 
 
-def test_health_checks_do_not_wait(node, settings):
-    settings.MIDDLEWARE = ["raftdjango.middleware.HealthCheckMiddleware"]
-    with mock.patch.object(HealthCheckMiddleware, "_respond", lambda *_: HttpResponse(balance())):
-        assert Client().get("/raft/health").content == b"0"
-
-
-def test_a_catch_all_view_waits_at_the_path_of_the_health_check(node):
-    assert serve(balance, path="/raft/health") == serve(balance) != 0
+def test_a_click_within_the_site_waits(node, settings):
+    settings.MIDDLEWARE = [COOKIES]
+    assert serve(balance, headers=CLICK) == 7
 
 
 def test_admission_counts_the_wait(node):
@@ -187,52 +190,6 @@ def test_admission_counts_the_wait(node):
     assert awaited == [("default", 1)]
 
 
-# -- Browsers --------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("method", "headers", "waits_for_writes"),
-    [
-        ("GET", CLICK, False),
-        ("HEAD", CLICK, False),
-        ("GET", {}, True),
-        ("GET", {"Cookie": "raft_position=token"}, True),
-        ("GET", {"Sec-Fetch-Mode": "navigate"}, True),
-        *[("GET", CLICK | {"Sec-Fetch-Site": site}, True) for site in OTHER_SITES],
-        *[("GET", CLICK | {"Sec-Fetch-Dest": dest}, True) for dest in ("empty", "iframe", "image")],
-        ("GET", CLICK | {"Authorization": "Token 1"}, True),
-        ("POST", CLICK, True),
-    ],
-)
-def test_only_a_click_within_the_site_is_exempt(node, settings, method, headers, waits_for_writes):
-    settings.MIDDLEWARE = [COOKIES]
-    assert serve(balance, method, headers=headers) == (7 if waits_for_writes else 0)
-    assert bool(node.asked) == waits_for_writes
-
-
-def test_a_thread_is_exempt_with_the_context_of_a_click_until_the_click_has_ended(node, settings):
-    settings.MIDDLEWARE = [COOKIES]
-
-    def view():
-        with mock.patch.object(InProcessClient, "refresh", side_effect=AssertionError):
-            assert elsewhere(partial(contextvars.copy_context().run, balance)) == 0
-        return contextvars.copy_context()
-
-    context = serve(view, headers=CLICK)
-    connection.close_if_unusable_or_obsolete()
-    assert context.run(balance) == 7
-
-
-class HeaderOnlyMiddleware(ReadYourWritesMiddleware):
-    cookie_name = None
-
-
-@pytest.mark.parametrize("middleware", [[], [f"{__name__}.HeaderOnlyMiddleware"]])
-def test_a_browser_waits_if_the_site_sets_no_cookie(node, settings, middleware):
-    settings.MIDDLEWARE = middleware
-    assert serve(balance, headers=CLICK) == 7
-
-
 # -- ASGI and streaming ----------------------------------------------------------------------------
 
 
@@ -243,7 +200,7 @@ def test_an_asgi_request_waits(node):
 
 def test_a_streaming_body_belongs_to_its_request(node):
     response = respond(lambda: StreamingHttpResponse(str(balance()) for _ in range(2)))
-    assert request_reads.current() is None, "the server's code between the chunks does not"
+    assert work.current() is None, "the server's code between the chunks does not"
     assert response.getvalue() == b"77"
     assert len(node.asked) == 1
 
@@ -275,15 +232,15 @@ def test_a_file_response_keeps_its_file():
     assert handler.get_response(RequestFactory().get("/")).file_to_stream is file
 
 
-def test_a_view_that_outlives_its_visitor_still_waits():
+def test_a_view_that_outlives_its_visitor_still_waits(node):
     has_started = threading.Event()
     has_left = threading.Event()
-    states = []
+    balances = []
 
     def view():
         has_started.set()
         has_left.wait(TIMEOUT_S)
-        states.append(request_reads.current())
+        balances.append(balance())
         return HttpResponse()
 
     async def leave_early():
@@ -297,16 +254,12 @@ def test_a_view_that_outlives_its_visitor_still_waits():
 
     _views.append(view)
     async_to_sync(leave_early)()
-    (state,) = states
-    assert state is not None
+    assert balances == [7]
 
 
-@pytest.mark.parametrize(("method", "headers"), [("GET", {}), ("GET", CLICK), ("PATCH", {})])
+@pytest.mark.parametrize("method", ["GET", "PATCH"])
 @pytest.mark.parametrize("stage", ["view", "stream"])
-def test_a_task_that_outlives_an_abandoned_request_keeps_waiting(
-    node, clock, settings, stage, method, headers
-):
-    settings.MIDDLEWARE = [COOKIES]
+def test_a_task_that_outlives_an_abandoned_request_keeps_waiting(node, stage, method):
     contexts = []
 
     def start_task_and_lose_visitor():
@@ -319,7 +272,7 @@ def test_a_task_that_outlives_an_abandoned_request_keeps_waiting(
 
     async def visit():
         with pytest.raises(asyncio.CancelledError):
-            await anext(aiter(await AsyncClient().generic(method, "/", headers=headers)))
+            await anext(aiter(await AsyncClient().generic(method, "/")))
 
     is_stream = stage == "stream"
     _views.append(
@@ -327,121 +280,73 @@ def test_a_task_that_outlives_an_abandoned_request_keeps_waiting(
     )
     async_to_sync(visit)()
     node.behind(lambda: Account.objects.update(balance=8))
-    clock.sleep(60)
     assert contexts[0].run(balance) == 8
 
 
 # -- A failed wait ---------------------------------------------------------------------------------
 
 
-def save_stale_row():
-    account = Account.objects.get()
-    account.name = "eva"
-    account.save()
+def read_in_middleware(get_response):
+    return lambda request: (balance(), get_response(request))[1]
 
 
-WRITES = {
-    "save": save_stale_row,
-    "insert": lambda: Account.objects.create(name="eva"),
-    "delete": lambda: Account.objects.all().delete(),
-    "raw SQL": lambda: raw("UPDATE backend_account SET name = 'eva'"),
-    "transaction": transaction.atomic()(save_stale_row),
-    "explicit level": linearizable()(save_stale_row),
-    "row lock": transaction.atomic()(lambda: Account.objects.select_for_update().get()),
-}
+class BrandedErrorMiddleware(ClusterErrorMiddleware):
+    def unavailable(self, request, error):
+        return HttpResponse("Back soon", status=503)
 
 
-@pytest.mark.parametrize("method", ["GET", "PATCH"])
-@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
-def test_a_request_reads_locally_after_a_failed_wait_and_cannot_write(node, write, method):
+ERRORS = "raftdjango.middleware.ClusterErrorMiddleware"
+READER = f"{__name__}.read_in_middleware"
+
+
+@pytest.mark.parametrize("middleware", [[], [ERRORS], [READER], [ERRORS, READER], [READER, ERRORS]])
+@pytest.mark.parametrize("debug", [False, True])
+def test_a_visitor_gets_the_maintenance_page_in_every_setup(node, settings, middleware, debug):
+    settings.MIDDLEWARE = middleware
+    settings.DEBUG = debug
+    node.down = True
+    response = respond(lambda: HttpResponse(balance()), headers=CLICK)
+    assert (response.status_code, response.content.decode()) == (503, MAINTENANCE_PAGE)
+    assert response["Cache-Control"] == "no-store"
+    assert response["Retry-After"]
+
+
+def test_an_asgi_request_gets_status_503(node):
+    node.down = True
+    _views.append(lambda: HttpResponse(balance()))
+    assert async_to_sync(AsyncClient(raise_request_exception=False).get)("/").status_code == 503
+
+
+def test_the_projects_own_response_covers_the_failures_of_middleware(node, settings):
+    settings.MIDDLEWARE = [f"{__name__}.BrandedErrorMiddleware", READER]
+    node.down = True
+    assert respond(HttpResponse).content == b"Back soon"
+
+
+def test_a_failed_read_after_a_commit_does_not_invite_a_retry(node, clock):
     def view():
+        Account.objects.create(name="eva")
         node.down = True
-        assert [balance(), balance()] == [0, 0]
-        assert len(node.asked) == 1
-        assert request_reads.current().stale_aliases == {"default"}
-        node.down = False
-        Account.objects.using("other").create(name="other")
-        with pytest.raises(ClusterUnavailable, match=r"stale data .* Send the request again\."):
-            write()
+        clock.sleep(1)
+        return HttpResponse(balance())
 
-    serve(view, method)
-    assert Account.objects.get().name == "ada"
-    serve(save_stale_row, method)
-    assert Account.objects.values_list("name", "balance").get() == ("eva", 7)
+    response = respond(view, "POST", headers={"Accept": "application/json"})
+    assert (response.status_code, response.json()["code"]) == (503, "partly_saved")
+    assert "Retry-After" not in response
 
 
-def test_a_transaction_that_gets_neither_the_lock_nor_current_data_cannot_write(node):
-    def view():
-        with transaction.atomic():
-            node.down = True
-            assert balance() == 0
-            node.down = False
-            with pytest.raises(ClusterUnavailable, match="stale data"):
-                Account.objects.update(name="eva")
-
-    serve(view, "POST")
-
-
-def test_only_the_first_write_of_a_task_that_outlives_a_stale_request_fails(node):
+def test_an_error_page_that_needs_the_database_is_replaced(node):
     node.down = True
-    account, context = serve(lambda: (Account.objects.get(), contextvars.copy_context()))
-    node.down = False
-    with pytest.raises(ClusterUnavailable, match=r"stale data .* Read the data again"):
-        context.run(account.save)
-    context.run(save_stale_row)
-    assert Account.objects.values_list("name", "balance").get() == ("eva", 7)
+    template = mock.Mock(render=lambda context: balance())
+    with mock.patch("django.template.loader.get_template", return_value=template):
+        assert respond(lambda: HttpResponse(balance())).content.decode() == MAINTENANCE_PAGE
 
 
-def test_a_linearizable_get_waits_as_long_as_a_write_and_can_write(node):
-    serve(linearizable()(save_stale_row))
-    assert node.asked == [10]
-    assert Account.objects.values_list("name", "balance").get() == ("eva", 7)
-
-
-def test_a_thread_that_gets_the_context_of_a_request_waits(node):
-    def view():
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(InProcessClient, "refresh", mock.Mock(side_effect=ClusterUnavailable))
-            elsewhere(balance)
-            assert not request_reads.current().stale_aliases
-            elsewhere(partial(contextvars.copy_context().run, balance))
-        return request_reads.current().stale_aliases
-
-    assert serve(view) == {"default"}
-
-
-def test_a_safe_request_has_two_seconds_for_all_databases(node, clock, monkeypatch):
-    other = connections["other"].replication.client
-
-    def refresh_slowly(*, timeout_s, is_strict):
-        assert is_strict
-        clock.now += 1.5
-        return 0
-
-    monkeypatch.setitem(vars(other), "refresh", refresh_slowly)
-    serve(lambda: (Account.objects.using("other").count(), balance()))
-    assert node.asked == [pytest.approx(0.4, abs=0.01)]
-
-
-@pytest.mark.parametrize(("leader", "timeouts"), [(None, [10]), ("n2", [10, 10, 10, 5])])
-def test_an_unsafe_request_waits_as_long_as_a_write(node, clock, monkeypatch, leader, timeouts):
-    def time_out(*, timeout_s, is_strict):
-        node.asked.append(timeout_s)
-        clock.now += timeout_s
-        raise ClusterUnavailable("The node could not catch up before the timeout.")
-
-    monkeypatch.setitem(vars(node.client), "refresh", time_out)
-    monkeypatch.setitem(vars(node.client), "status", lambda timeout_s: {"leader": leader})
-    assert serve(balance, "POST") == 0
-    assert node.asked == pytest.approx(timeouts, abs=0.01)
-
-
-def test_an_unsafe_request_waits_out_an_outage_only_once(node, monkeypatch):
-    other = connections["other"].replication.client
-    monkeypatch.setitem(vars(other), "refresh", node.refresh)
+@pytest.mark.parametrize("atomic_requests", [False, True])
+def test_a_local_view_stays_up(node, monkeypatch, atomic_requests):
+    monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", atomic_requests)
     node.down = True
-    serve(lambda: (Account.objects.using("other").count(), balance()), "POST")
-    assert node.asked == [10, 1.9]
+    assert serve(local()(balance)) == 0
 
 
 # -- The cache and the uploads ---------------------------------------------------------------------
@@ -478,32 +383,9 @@ def test_a_cache_read_waits(node, wrap):
     assert len(node.asked) == 1
 
 
-@pytest.mark.usefixtures("_cache")
-def test_a_stale_request_can_still_write_to_the_cache(node):
-    def view():
-        node.down = True
-        assert cache.get("code") == "old"
-        node.down = False
-        assert cache.add("count", 1)
-        assert cache.incr("count") == 2
-        assert cache.delete("code")
-        cache.set("page", "text")
-
-    serve(view)
-    assert cache.get_many(["code", "count", "page"]) == {"count": 2, "page": "text"}
-
-
 @pytest.mark.usefixtures("_drop_tables")
 def test_reading_an_upload_waits(node):
     storage = ReplicatedStorage(database="default", allow_overwrite=True)
     storage.save("report.txt", ContentFile(b"old"))
     node.behind(lambda: storage.save("report.txt", ContentFile(b"new")))
     assert serve(lambda: storage.open("report.txt").read()) == b"new"
-
-    node.down = True
-    node.asked.clear()
-    assert serve(lambda: storage.open("report.txt").read()) == b"new"
-    with pytest.raises(ClusterUnavailable):
-        serve(lambda: storage.exists("missing.txt"))
-    assert sum(node.asked[1:]) < 2, "confirming the miss must not delay the request further"
-    node.down = False

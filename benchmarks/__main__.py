@@ -27,7 +27,7 @@ SUBJECTS = {
         Benchmark("waiting", "pages.waiting", "What does waiting inside a transaction cost?"),
         Benchmark("web", "web.benchmark", "What do the proxy, slow visitors and threads cost?"),
         Benchmark("rush", "rush.benchmark", "What happens when too many visitors arrive?"),
-        Benchmark("outages", "pages.outages", "How fast are an API's reads during an outage?"),
+        Benchmark("outages", "pages.outages", "How soon do reads fail in an outage?"),
     ],
     "Writes": [
         Benchmark("rows", "writes.rows", "How many rows can the ORM write per second?"),
@@ -52,9 +52,8 @@ SUBJECTS = {
     ],
     "Services": [
         Benchmark("cache", "services.cache", "How fast is the cache, compared with Redis?"),
-        Benchmark(
-            "background", "pages.background", "What do commands and tasks pay for current data?"
-        ),
+        Benchmark("background", "pages.background", "What do tasks pay for current data?"),
+        Benchmark("script", "pages.script", "What does a script pay for current data?"),
         Benchmark("tasks", "services.tasks", "How fast is the Celery broker, compared with Redis?"),
         Benchmark(
             "channels",

@@ -1,7 +1,7 @@
-"""Measure a command's queries and Celery's tasks, which wait for current data outside requests.
+"""Measure Celery's tasks, which wait for current data before they read.
 
-The shop and the machines are the same as in the `pages` benchmark. The command runs on a follower's
-machine. Each machine has a prefork worker, and the two followers' machines send the tasks.
+The shop and the machines are the same as in the `pages` benchmark. Each machine has a prefork
+worker, and the two followers' machines send the tasks.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from benchmarks.common.timing import add_seconds_option
 from benchmarks.pages.benchmark import add_compare_option, compared_sites, make_setup
 from benchmarks.pages.network import Network
 from benchmarks.pages.sites import MACHINES, RaftDjango
-from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.support.waiting import wait_until
 
 WORKER = ["celery", "--app=shop.celery", "worker", "--include=shop.background"]
 POLL_INTERVAL_S = 0.2
@@ -50,9 +50,6 @@ class Background:
         wait_until(lambda: count_workers() == len(MACHINES), "the workers to respond")
         self.tasks_per_s("reading", 1)  # Warm up.
 
-    def loop_ms(self, queries: int) -> float:
-        return 1000 * self._senders[-1].call("query_in_a_loop", queries, timeout_s=5 * TIMEOUT_S)
-
     def tasks_per_s(self, task: str, seconds: float) -> float:
         """Return the rate at which tasks are both sent and run."""
         file = self.site.directory / "times"
@@ -73,7 +70,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--delays", nargs="+", type=float, default=[1], help="round-trip times, in ms")
     add_compare_option(parser)
-    add("--queries", type=int, default=20_000, help="the number of queries in the command's loop")
     add("--concurrency", type=int, default=2, help="the processes per worker")
     add("--rounds", type=int, default=3)
     add_seconds_option(parser)
@@ -81,7 +77,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def measure(options: argparse.Namespace, sites: list[Background], network: Network) -> Figures:
     measures: dict[str, Callable[[Background], float]] = {
-        f"{options.queries:,} queries (ms)": lambda site: site.loop_ms(options.queries),
         "Empty tasks per second": lambda site: site.tasks_per_s("empty", options.seconds),
         "Tasks that read a row, per second": lambda site: site.tasks_per_s(
             "reading", options.seconds

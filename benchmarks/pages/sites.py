@@ -145,9 +145,14 @@ class Site(ABC):
     def start(self) -> None:
         """Start and fill the database. Call `serve()` afterwards."""
         self._start_database()
-        fill = [sys.executable, "-m", "shop.fill"]
-        output = subprocess.check_output(fill, env=self._environment("n1"), cwd=self.root)
-        self.session = output.decode().strip()
+        self.session = self.run_module("n1", "shop.fill")
+
+    def run_module(self, name: str, *arguments: str) -> str:
+        """Run a module of the shop on a machine, and return its output."""
+        command = [sys.executable, "-m", *arguments]
+        return subprocess.check_output(
+            command, env=self._environment(name), cwd=self.root, text=True
+        ).strip()
 
     def close(self) -> None:
         with self._started:

@@ -66,11 +66,18 @@ def test_short_run_of_waiting_transactions_has_no_errors(tmp_path: Path) -> None
 
 @pytest.mark.slow
 @pytest.mark.needs("caddy")
-def test_short_run_of_commands_and_tasks_reports_each_measurement() -> None:
-    options = "--queries 100 --concurrency 1 --rounds 1 --seconds 0.2"
+def test_short_run_of_tasks_reports_each_measurement() -> None:
+    options = "--concurrency 1 --rounds 1 --seconds 0.2"
     command = [sys.executable, "-m", "benchmarks", "background", *options.split()]
     printed = subprocess.check_output(command, cwd=ROOT, text=True)
-    assert printed.count("| 1 | raftdjango |") == 3
+    assert printed.count("| 1 | raftdjango |") == 2
+
+
+@pytest.mark.slow
+@pytest.mark.needs("initdb")
+def test_short_run_of_a_script_reports_both_machines() -> None:
+    command = [sys.executable, "-m", "benchmarks", "script", "--rounds=1", "--seconds=0.2"]
+    assert subprocess.check_output(command, cwd=ROOT, text=True).count("| 1 |") == 2
 
 
 @pytest.fixture

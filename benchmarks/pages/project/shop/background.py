@@ -1,19 +1,10 @@
-"""The command and the tasks of the `background` benchmark."""
+"""The tasks of the `background` benchmark."""
 
 import time
 from pathlib import Path
 
 from shop.celery import app
-from shop.fill import PRODUCTS
 from shop.models import Product
-
-
-def query_in_a_loop(count: int) -> float:
-    """Read single rows, and return the total time in seconds."""
-    began_s = time.perf_counter()
-    for number in range(count):
-        Product.objects.get(pk=1 + number % PRODUCTS)
-    return time.perf_counter() - began_s
 
 
 @app.task(acks_late=True, ignore_result=True)

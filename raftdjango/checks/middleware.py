@@ -70,8 +70,8 @@ def _check_read_your_writes_position(paths: list[str]) -> list[CheckMessage]:
         warning(
             "W062",
             f"{paths[position]} is listed after middleware that may use the database "
-            f"({', '.join(earlier_paths)}). That middleware may read stale data, and its writes "
-            "may not be visible to the user's next request.",
+            f"({', '.join(earlier_paths)}). On a replica or under local(), that middleware may "
+            "read stale data, and its writes may not be visible to the user's next request.",
             "Move ReadYourWritesMiddleware to the beginning of MIDDLEWARE, after "
             "HealthCheckMiddleware if you use it.",
         )

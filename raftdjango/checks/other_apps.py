@@ -214,8 +214,8 @@ RULES = (
     Rule(
         "W117",
         _find_health_checks,
-        "These health checks write to the cluster: {}. Without a majority, they fail on every "
-        "machine, although each machine can still serve pages that only read.",
+        "These health checks write to the cluster: {}. While a migration blocks writes, they "
+        "fail on every machine, although each machine can still serve pages that only read.",
         "Remove them from any URL that a load balancer or a container's probe uses. A load "
         "balancer can use /raft/health instead. If you use these checks only for alerts, you can "
         "silence this warning.",

@@ -24,8 +24,8 @@ SUBJECTS: dict[str, str] = {
 IMPACTS: dict[str, str] = {
     Health.HEALTHY: "The cluster is healthy. Reads and writes work.",
     Health.DEGRADED: "The cluster is degraded. Reads and writes still work.",
-    Health.READ_ONLY: "Writes fail. Machines that are in service can still serve local reads.",
-    Health.DOWN: "Writes fail, because no raftnode is available. Local reads may still work.",
+    Health.READ_ONLY: "Writes fail, and so do the pages that need current data.",
+    Health.DOWN: "No raftnode is available. Writes fail, and so do the pages that need current data.",
 }
 UNKNOWN_IMPACT = "The state of some databases is unknown, because no raftnode reported it in time."
 

@@ -95,6 +95,11 @@ class Recorder:
         """Record the end of an operation."""
         self._write(is_=outcome, process=process, number=number, result=result, error=error)
 
+    def size(self) -> int:
+        """Return the offset at which the next line will begin."""
+        with self._mutex:
+            return self._file.tell()
+
     def close(self) -> None:
         self._file.close()
 
@@ -104,17 +109,20 @@ class Recorder:
             self._file.write(line + "\n")
 
 
-def read(paths: Iterable[Path]) -> list[Operation]:
-    """The operations of all files, in the order of their calls."""
-    operations = [operation for path in paths for operation in _read(path)]
+def read(paths: Iterable[Path], offset: int = 0) -> list[Operation]:
+    """The operations that begin at or after a byte offset in the files, in the order of calls."""
+    operations = [operation for path in paths for operation in _read(path, offset)]
     return sorted(operations, key=lambda operation: operation.called)
 
 
-def _read(path: Path) -> Iterable[Operation]:
+def _read(path: Path, offset: int) -> Iterable[Operation]:
     begun: dict[tuple[str, int], dict[str, Any]] = {}
     ended: dict[tuple[str, int], dict[str, Any]] = {}
-    for text in path.read_text().splitlines(keepends=True):
-        if not text.endswith("\n"):
+    with path.open("rb") as file:
+        file.seek(offset)
+        texts = file.readlines()
+    for text in texts:
+        if not text.endswith(b"\n"):
             break  # The process was killed mid-line, before it acknowledged anything.
         line = json.loads(text)
         kind = begun if line["is"] == "invoke" else ended

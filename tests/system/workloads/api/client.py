@@ -1,44 +1,54 @@
-"""A client that keeps no cookies and no `Raft-Position`, behind a balancer that picks at random.
+"""Browsers and API clients, behind a balancer that picks a machine at random.
 
-The client records each request as a read or a write of keys. A key stands for something that the
+A client records each request as a read or a write of keys. A key stands for something that the
 API stores, such as one field of a row or the validity of a token. Its value is None while that
-thing does not exist.
+thing is empty or does not exist.
 """
 
 from __future__ import annotations
 
 import json
 import random
+import socket
 import threading
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from http import HTTPStatus
-from http.client import HTTPException
+from http.client import HTTPConnection, HTTPException
+from http.cookies import SimpleCookie
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import urlencode
 
+from tests.support.waiting import TIMEOUT_S
 from tests.system.workloads.history import UNEXPECTED, Outcome, Recorder
 
 if TYPE_CHECKING:
-    from tests.support.harness.web import WebServer
     from tests.system.workloads.api.processes import Processes
 
 PROTOCOLS = ("wsgi", "asgi")
+CLICKS = ("wsgi-click", "asgi-click")
 BACKGROUND_READERS = ("task", "consumer", "thread", "pool", "command")
-READERS = (*PROTOCOLS, *BACKGROUND_READERS)
-"""The kinds of code that can perform a step. A protocol stands for a request to that server."""
-FAILED_WAITS_HEADER = "Failed-Waits"
-STALE = "its wait has failed"
-"""The error of a request whose response may be stale."""
-UNCONFIRMED = "the absence of its file could not be confirmed"
-"""The error of a request that has read the uploads after a failed wait, and got status 503."""
+READERS = (*PROTOCOLS, *CLICKS, *BACKGROUND_READERS)
+"""The kinds of code that can perform a step. A protocol stands for an API call to that server."""
+CLICK_HEADERS = {
+    "Accept": "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8",
+    "Referer": "http://localhost/",
+    "Sec-Fetch-Dest": "document",
+    "Sec-Fetch-Mode": "navigate",
+    "Sec-Fetch-Site": "same-origin",
+    "Sec-Fetch-User": "?1",
+    "Upgrade-Insecure-Requests": "1",
+}
+"""The headers that a browser sends for a click within the site."""
 ABSENT = (HTTPStatus.UNAUTHORIZED, HTTPStatus.NOT_FOUND)
 """The statuses which say that a token or another object does not exist."""
 
 
 class Interrupted(Exception):
-    """A request has failed or may have been stale, so its flow cannot continue."""
+    """A request has failed, so its flow cannot continue."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +57,8 @@ class Request:
     path: str
     data: Any = None
     token: str | None = None
-    headers: Mapping[str, str] = field(default_factory=dict)
+    cookies: SimpleCookie | None = None
+    """A browser's cookies, which the response updates. An API client has none."""
 
     def __str__(self) -> str:
         return f"{self.method} {self.path}"
@@ -61,26 +72,41 @@ class Server(NamedTuple):
 class Response(NamedTuple):
     status: int
     data: Any
-    failed_waits: frozenset[str] = frozenset()
-    """The databases that the request has read although its wait had failed."""
 
 
-def send(web: WebServer, request: Request) -> Response:
-    """Send a request on a new connection. If the connection breaks, the status is 502."""
-    headers = {"Accept": "application/json", "Content-Type": "application/json", **request.headers}
-    if request.token:
-        headers["Authorization"] = f"Token {request.token}"
-    body = None if request.data is None else json.dumps(request.data)
+def send(path: Path | str, request: Request) -> Response:
+    """Send a request to the server at a socket's path. If the connection breaks, return 502."""
+    url, body = request.path, None
+    if request.data is not None and request.method == "GET":
+        url += ("&" if "?" in url else "?") + urlencode({"data": json.dumps(request.data)})
+    elif request.data is not None:
+        body = json.dumps(request.data)
     try:
-        with closing(web.connect()) as connection:
-            connection.request(request.method, request.path, body, headers)
+        with closing(HTTPConnection("localhost")) as connection:
+            connection.sock = socket.socket(socket.AF_UNIX)
+            connection.sock.settimeout(TIMEOUT_S)
+            connection.sock.connect(str(path))
+            connection.request(request.method, url, body, _headers(request))
             with connection.getresponse() as response:
                 text = response.read().decode()
     except (OSError, HTTPException) as error:
         return Response(HTTPStatus.BAD_GATEWAY, repr(error))
+    if request.cookies is not None:
+        for header in response.headers.get_all("Set-Cookie", ()):
+            request.cookies.load(header)
     is_json = text and response.headers.get_content_type() == "application/json"
-    failed_waits = frozenset(response.headers.get(FAILED_WAITS_HEADER, "").split())
-    return Response(response.status, json.loads(text) if is_json else text, failed_waits)
+    return Response(response.status, json.loads(text) if is_json else text)
+
+
+def _headers(request: Request) -> dict[str, str]:
+    headers = {"Accept": "application/json", "Content-Type": "application/json"}
+    if request.token:
+        headers["Authorization"] = f"Token {request.token}"
+    if request.cookies is not None:
+        headers |= CLICK_HEADERS
+    if request.cookies:
+        headers["Cookie"] = "; ".join(f"{c.key}={c.coded_value}" for c in request.cookies.values())
+    return headers
 
 
 class Balancer:
@@ -116,7 +142,6 @@ class Client:
         name: str,
         *,
         flow: str,
-        database: str,
         readers: Sequence[str],
         token: str,
         balancer: Balancer,
@@ -130,7 +155,7 @@ class Client:
         """A name that all clients of the run share."""
         self.rng = random.Random(f"{seed} {name}")
         self._flow = flow
-        self._database = database
+        self._cookies = SimpleCookie()
         self._readers = readers
         self._balancer = balancer
         self._recorder = recorder
@@ -145,16 +170,12 @@ class Client:
         """Send a request that reads keys. `fields` maps each key to its field in the response."""
         number, response = self._send("read", request, {"keys": [*fields]})
         if response.status == HTTPStatus.OK:
-            values = {key: response.data[name] for key, name in fields.items()}
+            values = {key: response.data[name] or None for key, name in fields.items()}
         elif response.status in ABSENT:
             values = dict.fromkeys(fields)
-        elif self._is_unconfirmed_miss(response):
-            self._recorder.end(self.name, number, Outcome.FAIL, error=UNCONFIRMED)
-            raise Interrupted
         else:
             raise self._record_failure(number, response)
-        error = STALE if self._may_be_stale(response) else ""
-        self._recorder.end(self.name, number, Outcome.OK, values, error)
+        self._recorder.end(self.name, number, Outcome.OK, values)
 
     def write(
         self, request: Request, values: Mapping[str, str | None], needs: Sequence[str] = ()
@@ -166,34 +187,37 @@ class Client:
         """
         number, response = self._send("write", request, {"values": dict(values)})
         if response.status in ABSENT and needs:
-            error = STALE if self._may_be_stale(response) else ""
-            self._recorder.end(self.name, number, Outcome.FAIL, dict.fromkeys(needs), error)
+            self._recorder.end(self.name, number, Outcome.FAIL, dict.fromkeys(needs))
             raise Interrupted
         if response.status >= HTTPStatus.MULTIPLE_CHOICES:
             raise self._record_failure(number, response)
-        error = ""
-        if self._may_be_stale(response) and self._database != "cache":
-            error = f"{UNEXPECTED}The request wrote to {self._database} after its wait had failed."
-        self._recorder.end(self.name, number, Outcome.OK, error=error)
+        self._recorder.end(self.name, number, Outcome.OK)
         return response.data
 
+    def write_and_read(self, request: Request, key: str, value: str, callee: str) -> None:
+        """Send a request that has the machine `callee` write a key, and then reads that key.
+
+        The read is recorded after the write. That is safe only if nothing else changes the key.
+        """
+        number, response = self._send("write", request, {"values": {key: value}, "callee": callee})
+        if response.status != HTTPStatus.OK:
+            # The write may have succeeded even if the read has failed.
+            raise self._record_failure(number, response._replace(data=str(response.data)))
+        self._recorder.end(self.name, number, Outcome.OK)
+        number = self._invoke("read", request, {"keys": [key], "callee": callee})
+        self._recorder.end(self.name, number, Outcome.OK, {key: response.data})
+
     def _send(self, action: str, request: Request, keys: dict[str, Any]) -> tuple[int, Response]:
-        with self._balancer.pick(self.rng, self._readers) as server:
-            argument = {"request": str(request), "server": "/".join(server), **keys}
-            number = self._recorder.invoke(self.name, server.machine, self._flow, action, argument)
-            return number, self._balancer.machines[server.machine].send(server.reader, request)
+        with self._balancer.pick(self.rng, self._readers) as self._server:
+            machine, reader = self._server
+            if reader in CLICKS and request.cookies is None:
+                request = replace(request, cookies=self._cookies)
+            number = self._invoke(action, request, keys)
+            return number, self._balancer.machines[machine].send(reader, request)
 
-    def _may_be_stale(self, response: Response) -> bool:
-        """Return whether the wait for the flow's database has failed. Other waits excuse nothing."""
-        return self._database in response.failed_waits
-
-    def _is_unconfirmed_miss(self, response: Response) -> bool:
-        """Return whether the storage has refused to call a file missing without current data."""
-        return (
-            self._database == "files"
-            and self._may_be_stale(response)
-            and response.status == HTTPStatus.SERVICE_UNAVAILABLE
-        )
+    def _invoke(self, action: str, request: Request, keys: dict[str, Any]) -> int:
+        argument = {"request": str(request), "server": "/".join(self._server), **keys}
+        return self._recorder.invoke(self.name, self._server.machine, self._flow, action, argument)
 
     def _record_failure(self, number: int, response: Response) -> Interrupted:
         error = f"{response.status} {response.data}"

@@ -27,6 +27,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--faults", nargs="+", choices=[*FAULTS, "none"], default=FAULTS)
     parser.add_argument("--seconds", type=float, default=20, help="before the first fault")
     parser.add_argument("--clients", type=int, default=2, help="of each flow")
+    parser.add_argument("--no-watchers", action="store_true", help="run only the flows")
     parser.add_argument("--consistency", help="DEFAULT_CONSISTENCY; the run fails with 'local'")
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     options = parser.parse_args(arguments)
@@ -38,6 +39,7 @@ def main(arguments: list[str]) -> int:
         seconds=options.seconds,
         clients=options.clients,
         consistency=options.consistency,
+        has_watchers=not options.no_watchers,
     )
     directory = Path(tempfile.mkdtemp(prefix="workloads-"))
     sys.stdout.write(f"seed {plan.seed}, in {directory}\n")

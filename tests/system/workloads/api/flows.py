@@ -10,11 +10,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from http.cookies import SimpleCookie
 from typing import Any, NamedTuple
 
-from tests.system.workloads.api.client import BACKGROUND_READERS, Client, Interrupted, Request
+from tests.system.workloads.api.client import (
+    CLICKS,
+    PROTOCOLS,
+    READERS,
+    Client,
+    Interrupted,
+    Request,
+)
 
-BROWSER_HEADERS = {"Sec-Fetch-Dest": "document", "Sec-Fetch-Site": "same-origin"}
 FIELDS = {"documents": ("title", "text"), "orders": ("address", "status")}
 
 
@@ -82,12 +89,23 @@ def tokens(client: Client) -> None:
     client.read(Request("GET", "/token", token=token), {key: "username"})
 
 
+def sessions(client: Client) -> None:
+    """A visitor logs in and clicks, and clicks again after a moderator has banned them."""
+    username = client.unique()
+    key = f"session/{username}"
+    visitor, moderator = SimpleCookie(), SimpleCookie()
+    client.write(Request("POST", f"/login/{username}", cookies=visitor), {key: username})
+    client.read(Request("GET", "/profile", cookies=visitor), {key: "username"})
+    client.write(Request("POST", f"/ban/{username}", cookies=moderator), {key: None}, needs=[key])
+    client.read(Request("GET", "/profile", cookies=visitor), {key: "username"})
+
+
 def oauth(client: Client) -> None:
-    """A browser obtains a code, and an application exchanges it for a token and uses the token."""
+    """Obtain an authorization code, exchange it for a token, and use the token."""
     code = client.unique()
     code_key = f"code/{code}"
     token_key = f"token/{code}"
-    authorize = Request("POST", "/oauth/authorize", {"code": code}, headers=BROWSER_HEADERS)
+    authorize = Request("POST", "/oauth/authorize", {"code": code})
     client.write(authorize, {code_key: "issued"})
     exchange = Request("POST", "/oauth/token", {"code": code, "username": code})
     token = client.write(exchange, {code_key: None, token_key: code}, needs=[code_key])["token"]
@@ -142,10 +160,7 @@ def handovers(table: str, client: Client) -> None:
 
 class Flow(NamedTuple):
     send_requests: Callable[[Client], None]
-    database: str
-    """The database that stores the flow's keys."""
-    other_readers: tuple[str, ...] = ()
-    """The readers that receive the flow's steps, in addition to the web servers."""
+    readers: tuple[str, ...] = PROTOCOLS
 
     def run(self, client: Client) -> None:
         with suppress(Interrupted):
@@ -153,13 +168,14 @@ class Flow(NamedTuple):
 
 
 FLOWS = {
-    "patches": Flow(patches, "default"),
-    "deletions": Flow(deletions, "orders"),
-    "webhook": Flow(webhook, "orders"),
-    "tokens": Flow(tokens, "default"),
-    "oauth": Flow(oauth, "default"),
-    "cache": Flow(cache, "cache"),
-    "uploads": Flow(uploads, "files"),
-    "documents": Flow(partial(handovers, "documents"), "default", BACKGROUND_READERS),
-    "orders": Flow(partial(handovers, "orders"), "orders", BACKGROUND_READERS),
+    "patches": Flow(patches),
+    "deletions": Flow(deletions),
+    "webhook": Flow(webhook),
+    "tokens": Flow(tokens),
+    "sessions": Flow(sessions, CLICKS),
+    "oauth": Flow(oauth),
+    "cache": Flow(cache),
+    "uploads": Flow(uploads),
+    "documents": Flow(partial(handovers, "documents"), READERS),
+    "orders": Flow(partial(handovers, "orders"), READERS),
 }

@@ -1,4 +1,4 @@
-"""Checks a flow's history: only a read whose wait has failed may be stale, and no update is lost."""
+"""Checks a flow's history: a request may fail, but no read is stale and no update is lost."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from tests.support.linearizability import history as linear
 from tests.support.linearizability.checker import find_counterexample
-from tests.system.workloads.api.client import STALE
 from tests.system.workloads.history import UNEXPECTED, Operation, Outcome
 
 ROW_TABLES = ("documents", "orders")
@@ -45,10 +44,8 @@ def counterexample(operations: Sequence[Operation]) -> str | None:
 def _accesses(operation: Operation) -> Iterator[linear.Operation]:
     """Yield the reads and writes of single keys that a request has made, or may have made."""
     label = f"{operation.argument['request']} on {operation.argument['server']}"
-    if operation.error != STALE:
-        for key, value in (operation.result or {}).items():
-            get = linear.Get(key)
-            yield linear.Operation(label, get, operation.called, operation.returned, value)
+    for key, value in (operation.result or {}).items():
+        yield linear.Operation(label, linear.Get(key), operation.called, operation.returned, value)
     if operation.action == "write" and not operation.failed:
         returned = operation.returned if operation.ok else None
         for key, value in operation.argument["values"].items():
@@ -58,8 +55,8 @@ def _accesses(operation: Operation) -> Iterator[linear.Operation]:
 def lost_updates(operations: Sequence[Operation], stored: Mapping[str, str]) -> list[str]:
     """Describe each acknowledged write to a field that is missing from the database in the end.
 
-    No failed wait excuses this. A row has one client, whose last write must therefore be stored,
-    unless that client has sent a further write whose outcome is unknown.
+    A row has one client, whose last write must therefore be stored, unless that client has sent a
+    further write whose outcome is unknown.
     """
     last_writes: dict[str, Operation] = {}
     for operation in operations:

@@ -8,6 +8,7 @@ import subprocess
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -21,8 +22,8 @@ from websockets.sync.client import ClientConnection, unix_connect
 from raftdjango.web.command import server_command
 from tests.support.harness.forked import ROOT, run_module
 from tests.support.harness.web import WebServer
-from tests.support.waiting import TIMEOUT_S
-from tests.system.workloads.api.client import PROTOCOLS, Request, Response, send
+from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.system.workloads.api.client import CLICKS, PROTOCOLS, Request, Response, send
 from tests.system.workloads.api.mailboxes import (
     QUEUE_VARIABLE,
     REDIS_VARIABLE,
@@ -32,6 +33,7 @@ from tests.system.workloads.api.mailboxes import (
 )
 
 PROJECT = "tests.system.workloads.api.project"
+ONE_READER_PER_PROCESS = (*PROTOCOLS, "task", "command")
 
 
 def start_web_server(
@@ -69,41 +71,48 @@ class Processes:
         self._idle_sockets: SimpleQueue[ClientConnection] = SimpleQueue()
         self.web = {protocol: self._start_web_server(protocol) for protocol in PROTOCOLS}
         options = f"--queues={queue} --concurrency=1 --without-gossip --without-mingle"
-        self.spawn(f"celery --app={PROJECT}.tasks worker {options}".split(), "celery.log")
-        self.spawn(["django", "poll_steps"], "command.log")
+        self._spawn(f"celery --app={PROJECT}.tasks worker {options}".split(), "celery.log")
+        self._spawn(["django", "poll_steps"], "command.log")
 
     def close(self) -> None:
         self._cleanup.close()
 
-    def spawn(self, command: Sequence[str], log: str) -> Path:
-        """Start `python -m command`, and return the path of the file that receives its output."""
+    def _spawn(self, command: Sequence[str], log: str) -> None:
+        """Start `python -m command`."""
         path = self._directory / log
         with path.open("ab") as file:
             streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
             process = run_module(command, self._root, env=self._environment, **streams)
         self._cleanup.callback(process.wait)
         self._cleanup.callback(process.kill)
-        return path
 
     def configure(self, overrides: Mapping[str, Any]) -> None:
         """Give every process these keys of `RAFTDJANGO`, in place of any earlier overrides."""
         request = Request("POST", "/step", {"action": "configure", "values": overrides})
-        for reader in (*PROTOCOLS, "task", "command"):
+        for reader in ONE_READER_PER_PROCESS:
             response = self.send(reader, request)
             assert response.status == HTTPStatus.OK, f"{reader} in {self._directory}: {response}"
 
+    def await_every_database(self) -> None:
+        """Wait until each process has read all databases, and so knows that an outage is over."""
+        request = Request("POST", "/step", {"action": "read_every_database"})
+        for reader in ONE_READER_PER_PROCESS:
+            wait_until(
+                lambda reader=reader: self.send(reader, request).status == HTTPStatus.OK,
+                f"{reader} in {self._directory} to read",
+            )
+
     def send(self, reader: str, request: Request) -> Response:
         """Send a request to a web server, or hand the step in its data to any kind of reader."""
-        if reader in PROTOCOLS:
-            return send(self.web[reader], request)
+        if reader in (*PROTOCOLS, *CLICKS):
+            return send(self.web[reader.removesuffix("-click")].path, request)
         if reader == "pool":
-            return send(self.web["wsgi"], Request(request.method, "/step/in-pool", request.data))
+            return send(self.web["wsgi"].path, replace(request, path="/step/in-pool"))
         if reader == "consumer":
             reply = self._ask_consumer(request.data)
         else:
             reply = self._ask_worker(reader, request.data)
-        status, data, failed_waits = reply or (HTTPStatus.BAD_GATEWAY, "No reply arrived.", ())
-        return Response(status, data, frozenset(failed_waits))
+        return Response(*reply or (HTTPStatus.BAD_GATEWAY, "No reply arrived."))
 
     def _ask_consumer(self, step: object) -> Any:
         try:

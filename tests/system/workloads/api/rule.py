@@ -6,23 +6,20 @@ wait fails every time.
 
 from __future__ import annotations
 
-import json
-import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
+from http.cookies import SimpleCookie
 from itertools import product
 from typing import Any
 from uuid import uuid4
 
 from tests.support.waiting import wait_until
-from tests.system.workloads.api.client import READERS, Request, Response
+from tests.system.workloads.api.client import CLICKS, READERS, Request, Response
 from tests.system.workloads.api.flows import FIELDS
 from tests.system.workloads.api.site import Site
+from tests.system.workloads.api.watchers import api_call
 from tests.system.workloads.lazy_applier import lazy_applier
-
-LOOP_LAG_S_MAX = 1.0
-LOOP_WRITES = 3
 
 
 class Row:
@@ -44,7 +41,11 @@ class Row:
 
     def hand_to(self, machine: str, reader: str, action: str, **options: Any) -> Response:
         step = {"action": action, "table": self._table, "name": self.name, **options}
-        return self._site.processes[machine].send(reader, Request("POST", "/step", step))
+        method = "GET" if action == "read" else "POST"
+        request = Request(
+            method, "/step", step, cookies=SimpleCookie() if reader in CLICKS else None
+        )
+        return self._site.processes[machine].send(reader, request)
 
     def is_current_in(self, response: Response) -> bool:
         """Return whether the response to a read has all acknowledged writes."""
@@ -83,6 +84,26 @@ def violations_on_lazy_follower(site: Site, lazy: str, reader: str) -> set[str]:
     return violations
 
 
+def misses_after_api_calls(site: Site, lazy: str, reader: str, path: str) -> set[str]:
+    """Let a reader create rows through another machine's API, and then look for them.
+
+    The reader has already read the row's database, or only the other one. In that case, a request
+    has asked for an early proof, because the previous request has read both databases.
+    """
+    callee = next(name for name in site.names if name != lazy)
+    misses = set()
+    with lazy_applier(site.directory / lazy):
+        for table, first_table in product(FIELDS, FIELDS):
+            step = {"action": "read", "table": table, "name": "", "reads_both_databases": True}
+            site.processes[lazy].send(reader, Request("POST", "/step", step))
+            step = api_call(site, lazy, callee, uuid4().hex, table, first_table)
+            response = site.processes[lazy].send(reader, Request("POST", path, step))
+            assert response.status == HTTPStatus.OK, response
+            if response.data != step["name"]:
+                misses.add(f"a new row in {table}, after a read of {first_table}")
+    return misses
+
+
 def stale_readers_on_replaced_leader(site: Site, readers: Sequence[str] = READERS) -> set[str]:
     """Reset the leader's connections, write elsewhere, and read in `atomic()` on the old leader.
 
@@ -106,32 +127,3 @@ def stale_readers_on_replaced_leader(site: Site, readers: Sequence[str] = READER
             site.links.heal()
     site.settle()
     return {reader for reader, read in reads.items() if not row.is_current_in(read.result())}
-
-
-def lags_of_a_loop(site: Site, lazy: str) -> list[float]:
-    """Change a row several times while a loop on a lazy, distant machine reads it without a pause.
-
-    Return the time from each write's response to the start of the last read that missed the write.
-    A busy computer cannot increase these times, because a delayed loop begins no reads. The long
-    round trip keeps such a delay from counting as a pause.
-    """
-    row = Row(site, next(name for name in site.names if name != lazy))
-    site.assert_equal()
-    lags = []
-    with site.long_round_trip(lazy), lazy_applier(site.directory / lazy):
-        output = site.processes[lazy].spawn(["django", "watch_document", row.name], row.name)
-
-        def last_read_at(title: str | None) -> float:
-            def find() -> list[float]:
-                lines = [line for line in output.read_text().split("\n")[:-1] if line[:1] == "["]
-                return [moment for found, moment in map(json.loads, lines) if found == title]
-
-            return wait_until(find, f"the loop to see the write that replaces {title!r}")[0]
-
-        last_read_at(None)
-        for title in [*map(str, range(LOOP_WRITES - 1)), "last"]:
-            previous = row.values["title"]
-            row.change("title", title)
-            returned_at = time.monotonic()
-            lags.append(last_read_at(previous) - returned_at)
-    return lags

@@ -7,37 +7,35 @@ import sqlite3
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 
 from tests.support.waiting import wait_while
 from tests.system.workloads import history
-from tests.system.workloads.api.client import (
-    BACKGROUND_READERS,
-    PROTOCOLS,
-    STALE,
-    UNCONFIRMED,
-    Balancer,
-    Client,
-    Request,
-)
-from tests.system.workloads.api.flows import FLOWS
+from tests.system.workloads.api import watchers
+from tests.system.workloads.api.client import PROTOCOLS, Balancer, Client, Request
+from tests.system.workloads.api.flows import FLOWS, Flow
 from tests.system.workloads.api.judge import Violations, judge
 from tests.system.workloads.api.site import COMMIT_TIMEOUT_S, DIFFERENCES, Site
 from tests.system.workloads.history import UNEXPECTED, Operation, Recorder
 from tests.system.workloads.nemesis import PROCESS_FAULTS, reset_leader
 
 INJECTORS = PROCESS_FAULTS | {"reset-leader": reset_leader}
-FAULTS = tuple(name for name in INJECTORS if name != "kill-clients")
+PARTITIONS = ("long-partition-of-follower", "long-partition-of-leader")
+"""These faults last until the partitioned machine has given up waiting."""
+FAULTS = (*(name for name in INJECTORS if name != "kill-clients"), *PARTITIONS)
 FAILOVERS = ("kill-leader", "stop-leader", "pause-leader", "isolate-leader", "reset-leader")
 """The faults that affect only the leader's machine."""
-OUTAGE_COMMIT_TIMEOUT_S = 5
-"""The timeout during the other faults, which are meant to make some waits and writes fail."""
+OUTAGES = ("no-majority", "kill-all")
+"""The faults that affect all machines. Any other fault must fail no request on two of them."""
+OUTAGE_COMMIT_TIMEOUT_S = 2
+"""The timeout of the machines whose waits and writes are meant to fail."""
 CHECKED_READS = 5
-"""The number of reads that each flow must complete before and after the faults, without excuse."""
+"""The number of reads that each flow must complete before and after each fault."""
 SHOWN_MAX = 3
 POLL_S = 0.5
 
@@ -56,15 +54,17 @@ class Plan:
     """The number of clients of each flow."""
     consistency: str | None = None
     """The value of `DEFAULT_CONSISTENCY`, or None for its default."""
+    has_watchers: bool = True
 
     def line(self) -> str:
         """Return the command line that repeats this run."""
         consistency = f" --consistency {self.consistency}" if self.consistency else ""
+        watching = "" if self.has_watchers else " --no-watchers"
         return (
             f'make workloads ARGS="api --seed {self.seed} --seconds {self.seconds:g} '
             f"--clients {self.clients} --protocols {' '.join(self.protocols)} "
             f"--differences {' '.join(self.differences) or 'none'} "
-            f'--faults {" ".join(self.faults) or "none"}{consistency}"'
+            f'--faults {" ".join(self.faults) or "none"}{consistency}{watching}"'
         )
 
 
@@ -73,8 +73,8 @@ class Fault:
     """A fault that has happened, including the recovery from it."""
 
     name: str
-    leader: str
-    """The machine that led when the fault began."""
+    machine: str | None
+    """The only machine that the fault has affected, or None after an outage."""
     began: float
     ended: float
     evidence: str
@@ -94,13 +94,13 @@ class Report:
     violations: dict[str, Violations]
 
     def failures_on_survivors(self) -> list[Operation]:
-        """Return the requests that failed during a failover, on another machine than the leader."""
+        """Return the requests that failed although they did not involve the faulty machine."""
         return [
             operation
             for fault in self.faults
-            if fault.name in FAILOVERS
+            if fault.machine
             for operation in fault.failed_requests(self.operations)
-            if operation.node != fault.leader and operation.error != UNCONFIRMED
+            if fault.machine not in (operation.node, operation.argument.get("callee"))
         ]
 
     @property
@@ -114,7 +114,7 @@ class Report:
             counts = Counter(o.node for o in fault.failed_requests(self.operations))
             lines.append(f"{fault.name}: {fault.evidence}. Failed requests: {dict(counts) or 0}")
         lines += [f"    {operation}" for operation in self.failures_on_survivors()[:SHOWN_MAX]]
-        for flow in FLOWS:
+        for flow in self.violations:
             lines += self._describe(flow)
         return "\n".join([*lines, f"Run it again: {self.plan.line()}"])
 
@@ -122,9 +122,8 @@ class Report:
         part = _of_flow(self.operations, flow)
         found = self.violations[flow]
         summary = (
-            f"{flow:<10} {'WRONG' if found.all() else 'good':<6} {len(part)} requests, "
+            f"{flow:<12} {'WRONG' if found.all() else 'good':<6} {len(part)} requests, "
             f"{sum(not o.ok for o in part)} failed, "
-            f"{sum(o.error == STALE for o in part)} read after a failed wait, "
             f"{len(found.lost_updates)} lost updates"
         )
         return [summary, *(f"    {text}" for text in found.all()[:SHOWN_MAX])]
@@ -137,8 +136,13 @@ class Run:
         self.site = site
         self.plan = plan
         self.history: Path = site.directory / f"history-{plan.seed}.jsonl"
-        self._client_count = len(FLOWS) * plan.clients
-        self._balancer = Balancer(site.processes, connections_max=self._client_count // 2)
+        self._balancer = Balancer(site.processes, len(FLOWS) * plan.clients // 2)
+        self._flows = FLOWS if plan.clients else {}
+        self._watchers = [
+            kind
+            for kind, reader in watchers.READERS.items()
+            if plan.has_watchers and self._uses(reader)
+        ]
         self._machines: dict[str, str] = {}
         self._faults: list[Fault] = []
 
@@ -148,95 +152,148 @@ class Run:
         with self._running_clients():
             time.sleep(self.plan.seconds)
             self._await_checked_reads()
-            # Failovers come first, so that none of their requests has the shorter timeout.
-            for name in sorted(self.plan.faults, key=lambda name: name not in FAILOVERS):
+            for name in self.plan.faults:
                 self._inject(name, rng)
         return self._final_report()
 
+    def _uses(self, reader: str) -> bool:
+        protocol = reader.partition("-")[0]
+        return protocol in self.plan.protocols or protocol not in PROTOCOLS
+
     @contextmanager
     def _running_clients(self) -> Iterator[None]:
-        self._configure(COMMIT_TIMEOUT_S)
-        token = sign_up(self.site, f"owner-{self.plan.seed}")
+        site = self.site
+        self._configure(COMMIT_TIMEOUT_S, *site.names)
+        token = sign_up(site, f"owner-{self.plan.seed}")
+        row = watchers.create_row(site, f"watched-{self.plan.seed}")
         stop = threading.Event()
 
-        def repeat(flow: str, client: Client) -> None:
-            while not stop.is_set():
-                FLOWS[flow].run(client)
+        def repeat(flow: Flow, client: Client, pause_s: float) -> None:
+            while not stop.wait(pause_s):
+                flow.run(client)
 
         with (
-            self.site.differing(self.plan.differences) as self._machines,
-            closing(Recorder(self.history)) as recorder,
-            ThreadPoolExecutor(self._client_count) as pool,
+            site.differing(self.plan.differences) as self._machines,
+            closing(Recorder(self.history)) as self._recorder,
+            watchers.looping(site, row, self.history) if self._watchers else nullcontext(),
         ):
-            try:
-                running = [
-                    pool.submit(repeat, flow, self._client(flow, number, token, recorder))
-                    for flow in FLOWS
-                    for number in range(self.plan.clients)
-                ]
-                yield
-            finally:
-                stop.set()
+            clients = [*self._clients(token, row)]
+            with ThreadPoolExecutor(len(clients)) as pool:
+                try:
+                    running = [pool.submit(repeat, *client) for client in clients]
+                    yield
+                finally:
+                    stop.set()
             for future in running:
                 future.result()
 
-    def _configure(self, timeout_s: float) -> None:
+    def _clients(self, token: str, row: str) -> Iterator[tuple[Flow, Client, float]]:
+        """Yield each client with its flow, and the pause between the flow's repetitions."""
+        seed = self.plan.seed
+
+        def client(name: str, suffix: object, flow: Flow, balancer: Balancer) -> Client:
+            return Client(
+                f"{name}-{seed}-{suffix}",
+                flow=name,
+                readers=[*filter(self._uses, flow.readers)],
+                token=token,
+                balancer=balancer,
+                recorder=self._recorder,
+                seed=seed,
+            )
+
+        for (name, flow), number in product(self._flows.items(), range(self.plan.clients)):
+            yield flow, client(name, number, flow, self._balancer), 0
+        for machine in self.site.names if self._watchers else ():
+            flows = watchers.flows(self.site, machine, row, self._watchers)
+            balancer = Balancer({machine: self.site.processes[machine]}, len(flows))
+            for name, flow in flows.items():
+                yield flow, client(name, machine, flow, balancer), watchers.PAUSE_S
+
+    def _configure(self, timeout_s: float, *machines: str) -> None:
         self.site.settings["COMMIT_TIMEOUT_S"] = timeout_s  # An outage lasts longer than this.
         overrides = {"DEFAULT_CONSISTENCY": self.plan.consistency} if self.plan.consistency else {}
-        self.site.override_settings(COMMIT_TIMEOUT_S=timeout_s, **overrides)
-
-    def _client(self, flow: str, number: int, token: str, recorder: Recorder) -> Client:
-        return Client(
-            f"{flow}-{self.plan.seed}-{number}",
-            flow=flow,
-            database=FLOWS[flow].database,
-            readers=[*self.plan.protocols, *FLOWS[flow].other_readers],
-            token=token,
-            balancer=self._balancer,
-            recorder=recorder,
-            seed=self.plan.seed,
-        )
+        for name in machines:
+            self.site.processes[name].configure({"COMMIT_TIMEOUT_S": timeout_s, **overrides})
 
     def _inject(self, name: str, rng: random.Random) -> None:
-        if name not in FAILOVERS:
-            self._configure(OUTAGE_COMMIT_TIMEOUT_S)
-        leader = self.site.leader()
+        site = self.site
+        if name in OUTAGES:
+            self._configure(OUTAGE_COMMIT_TIMEOUT_S, *site.names)
         began = time.monotonic()
-        evidence = INJECTORS[name](self.site, rng)
-        self.site.leader()
+        evidence = self._partition(name) if name in PARTITIONS else INJECTORS[name](site, rng)
+        site.leader()
+        self._configure(COMMIT_TIMEOUT_S, *site.names)
+        site.await_every_database()
         self._await_checked_reads()
-        self._faults.append(Fault(name, leader, began, time.monotonic(), evidence))
+        # The evidence of a fault on one machine begins with that machine's name.
+        machine = None if name in OUTAGES else evidence.split()[0]
+        assert machine in (None, *site.names), evidence
+        self._faults.append(Fault(name, machine, began, time.monotonic(), evidence))
+
+    def _partition(self, fault: str) -> str:
+        """Partition a machine until each watcher has tried to read a write that it cannot have."""
+        leader = self.site.unite_leadership()
+        follower = next(name for name in self.site.names if name != leader)
+        machine = leader if fault.endswith("leader") else follower
+        others = [name for name in self.site.names if name != machine]
+        self._configure(OUTAGE_COMMIT_TIMEOUT_S, machine)
+        self.site.links.cut((machine, other) for other in others)
+        try:
+            cut_at = time.monotonic()
+            writers = {(watchers.WRITER, name) for name in others}
+            self._await(lambda done: _missing(writers, (o for o in done if o.ok)))
+            expected = {*product(self._watchers, self.site.names)}
+            self._await(lambda done: _missing(expected, done))
+        finally:
+            self.site.links.heal()
+        return f"{machine} was partitioned for {time.monotonic() - cut_at:.0f} s"
 
     def _await_checked_reads(self) -> None:
-        """Wait for reads that must not be stale, from every flow, web server and reader.
+        """Wait for answers to every flow, kind of reader and watcher.
 
-        Otherwise, a site whose waits always failed would pass the check.
+        Otherwise, a site whose reads always failed would pass the check.
         """
-        began = time.monotonic()
-        expected = {f"{name}/{p}" for name in self.site.names for p in self.plan.protocols}
-        expected.update(BACKGROUND_READERS)
 
-        def missing() -> str:
-            operations = history.read([self.history])
+        def missing(operations: list[Operation]) -> list[str]:
+            reads = [o for o in operations if o.action == "read" and o.ok]
+            counts = Counter(o.workload for o in reads)
+            readers = {o.argument["server"].partition("/")[2] for o in reads}
+            expected = {reader for flow in self._flows.values() for reader in flow.readers}
+            return [
+                *(flow for flow in self._flows if counts[flow] < CHECKED_READS),
+                *filter(self._uses, expected - readers),
+                *_missing({*product(self._watchers, self.site.names)}, reads),
+            ]
+
+        self._await(missing)
+
+    def _await(self, missing: Callable[[list[Operation]], list[str]]) -> None:
+        """Wait until nothing is missing from the operations that begin from now on and end."""
+        began = time.monotonic()
+        offset = self._recorder.size()
+
+        def describe() -> str:
+            operations = self._operations(offset)
             if any(o.error.startswith(UNEXPECTED) for o in operations):
                 return ""  # The run is certain to fail.
-            reads = [o for o in operations if o.called > began and _is_checked_read(o)]
-            counts = Counter(o.workload for o in reads)
-            flows = [flow for flow in FLOWS if counts[flow] < CHECKED_READS]
-            servers = {o.argument["server"] for o in reads}
-            readers = {server.partition("/")[2] for server in servers}
-            return ", ".join([*flows, *expected - servers - readers])
+            return ", ".join(missing([o for o in operations if o.called > began and o.returned]))
 
-        wait_while(missing, "reads whose wait has succeeded", pause_s_min=POLL_S)
+        wait_while(describe, "the clients' operations", pause_s_min=POLL_S)
+
+    def _operations(self, offset: int = 0) -> list[Operation]:
+        return [*history.read([self.history], offset), *watchers.reads_of_loops(self.history)]
 
     def _final_report(self) -> Report:
-        self.site.settings["COMMIT_TIMEOUT_S"] = COMMIT_TIMEOUT_S
         self.site.leader()
         self.site.assert_equal()
         self.site.assert_quiet_logs()
-        operations = history.read([self.history])
+        operations = self._operations()
         stored = stored_fields(self.site)
-        violations = {flow: judge(_of_flow(operations, flow), stored) for flow in FLOWS}
+        violations = {flow: judge(_of_flow(operations, flow), stored) for flow in self._flows}
+        writes = _of_flow(operations, watchers.WRITER)
+        for kind in self._watchers:
+            violations[kind] = judge([*writes, *_of_flow(operations, kind)], stored)
         return Report(self.plan, self._machines, operations, self._faults, violations)
 
 
@@ -265,5 +322,7 @@ def _of_flow(operations: Sequence[Operation], flow: str) -> list[Operation]:
     return [operation for operation in operations if operation.workload == flow]
 
 
-def _is_checked_read(operation: Operation) -> bool:
-    return operation.action == "read" and operation.ok and operation.error != STALE
+def _missing(expected: set[tuple[str, str]], operations: Iterable[Operation]) -> list[str]:
+    """Describe the expected pairs of a flow and a machine that have none of the operations."""
+    found = {(operation.workload, operation.node) for operation in operations}
+    return [f"{flow} on {machine}" for flow, machine in sorted(expected - found)]

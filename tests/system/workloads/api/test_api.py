@@ -4,28 +4,19 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 
 import pytest
 
-from raftdjango.client.thread_activity import WAIT_SAMPLES
-from tests.support.waiting import wait_until, wait_while
-from tests.system.workloads.api import rule
-from tests.system.workloads.api.client import (
-    BACKGROUND_READERS,
-    PROTOCOLS,
-    READERS,
-    Request,
-    Response,
-    send,
-)
-from tests.system.workloads.api.flows import FIELDS, FLOWS
-from tests.system.workloads.api.runner import FAILOVERS, FAULTS, Plan, Run, sign_up
+from tests.support.waiting import wait_while
+from tests.system.workloads.api import rule, watchers
+from tests.system.workloads.api.client import PROTOCOLS, READERS, Request
+from tests.system.workloads.api.flows import FLOWS
+from tests.system.workloads.api.runner import FAILOVERS, FAULTS, PARTITIONS, Plan, Run, sign_up
 from tests.system.workloads.api.site import DIFFERENCES, Site
-from tests.system.workloads.earlier_release import WITHOUT_WAITS, unpack_with_current_tests
+from tests.system.workloads.earlier_release import unpack_with_current_tests
 
 pytestmark = [pytest.mark.cluster, pytest.mark.needs("redis-server", "git")]
 
@@ -40,9 +31,19 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield site
 
 
-def test_all_readers_see_earlier_writes_and_none_fails_in_a_failover(site: Site) -> None:
-    report = Run(site, Plan(next(_numbers), faults=["kill-leader"], clients=1)).complete()
+def test_all_flows_see_earlier_writes_and_none_fails_in_a_failover(site: Site) -> None:
+    plan = Plan(next(_numbers), faults=["kill-leader"], clients=1, has_watchers=False)
+    report = Run(site, plan).complete()
     assert not report.wrong, str(report)
+
+
+def test_no_answer_is_stale_and_only_the_lost_machine_fails_requests(site: Site) -> None:
+    plan = Plan(next(_numbers), faults=["kill-leader", PARTITIONS[0]], clients=0)
+    report = Run(site, plan).complete()
+    assert not report.wrong, str(report)
+    partition = report.faults[-1]
+    failed = {o.workload for o in partition.failed_requests(report.operations)}
+    assert failed >= {*watchers.READERS}, str(report)
 
 
 def test_every_flow_fails_the_check_with_local_reads(site: Site) -> None:
@@ -50,7 +51,7 @@ def test_every_flow_fails_the_check_with_local_reads(site: Site) -> None:
     missing = {*FLOWS, "a lost update"}
 
     def run_again() -> str:
-        plan = Plan(next(_numbers), seconds=3, clients=1, consistency="local")
+        plan = Plan(next(_numbers), seconds=3, clients=1, consistency="local", has_watchers=False)
         report = Run(site, plan).complete()
         for flow, found in report.violations.items():
             assert not found.unexpected, str(report)
@@ -73,9 +74,9 @@ def test_one_machine_differs_during_failovers(site: Site, difference: str, proto
 
 
 @pytest.mark.slow
-def test_all_machines_differ_during_outages(site: Site) -> None:
-    outages = [fault for fault in FAULTS if fault not in FAILOVERS]
-    report = Run(site, Plan(next(_numbers), faults=outages)).complete()
+def test_all_machines_differ_during_the_other_faults(site: Site) -> None:
+    others = [fault for fault in FAULTS if fault not in FAILOVERS]
+    report = Run(site, Plan(next(_numbers), faults=others)).complete()
     assert not report.wrong, str(report)
 
 
@@ -91,16 +92,25 @@ def test_reader_on_a_lagging_machine_has_current_data(site: Site, reader: str) -
     assert rule.violations_on_lazy_follower(site, follower(site), reader) == set()
 
 
+@pytest.mark.parametrize(
+    ("reader", "path"),
+    [
+        *product([*PROTOCOLS, "task", "consumer"], ["/step"]),
+        *product(PROTOCOLS, [watchers.ASYNC_PATH]),
+    ],
+)
+def test_reader_finds_the_row_that_its_api_call_has_created(
+    site: Site, reader: str, path: str
+) -> None:
+    assert rule.misses_after_api_calls(site, follower(site), reader, path) == set()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("reader", ["task", "consumer"])
 def test_task_or_message_has_current_data_without_a_pause(site: Site, reader: str) -> None:
     """On a distant machine, the gaps between the steps are shorter than a wait."""
     lazy = follower(site)
-    row = rule.Row(site, lazy)
     with site.long_round_trip(lazy):
-        # The process measures a pause by its recent waits, so all of them must be slow.
-        for _ in range(WAIT_SAMPLES + 8):
-            row.hand_to(lazy, reader, "read")
         assert rule.violations_on_lazy_follower(site, lazy, reader) == set()
 
 
@@ -109,82 +119,13 @@ def test_replaced_leader_serves_no_stale_read_under_its_write_lock(site: Site) -
     assert rule.stale_readers_on_replaced_leader(site) == set()
 
 
-def test_loop_that_never_pauses_lags_by_a_second_at_most(site: Site) -> None:
-    assert max(rule.lags_of_a_loop(site, follower(site))) <= rule.LOOP_LAG_S_MAX
-
-
-@pytest.fixture(scope="module")
-def earlier_sources(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpack_with_current_tests(WITHOUT_WAITS, tmp_path_factory.mktemp("release"))
-
-
-def test_only_requests_have_current_data_in_the_earlier_release(
-    site: Site, earlier_sources: Path
-) -> None:
-    lazy = follower(site)
-    with site.running_sources(earlier_sources, lazy):
-        found = {reader: rule.violations_on_lazy_follower(site, lazy, reader) for reader in READERS}
-    violations = {
-        f"{kind} in {table}" for kind in ("a stale read", "a lost update") for table in FIELDS
-    }
-    assert found == {r: violations if r in BACKGROUND_READERS else set() for r in READERS}
-
-
 @pytest.mark.slow
-def test_replaced_leader_serves_stale_reads_in_the_earlier_release(
-    site: Site, earlier_sources: Path
-) -> None:
-    """A read must begin while the old leader still grants its lock, so the case is repeated."""
-    missing = set(READERS)
-
-    def run_again() -> str:
-        with site.running_sources(earlier_sources, site.unite_leadership()):
-            missing.difference_update(rule.stale_readers_on_replaced_leader(site))
-        return ", ".join(sorted(missing))
-
-    wait_while(run_again, "stale reads")
-
-
-@pytest.mark.slow
-def test_random_handovers_fail_the_check_in_the_earlier_release(
-    site: Site, earlier_sources: Path
-) -> None:
-    missing = {name for name, flow in FLOWS.items() if flow.other_readers}
-
-    def run_again() -> str:
-        report = Run(site, Plan(next(_numbers), seconds=10)).complete()
-        missing.difference_update(
-            f for f, found in report.violations.items() if found.counterexample
-        )
-        return ", ".join(sorted(missing))
-
-    with site.running_sources(earlier_sources, *site.names):
-        wait_while(run_again, "violations", timeout_s=600)
-
-
-class Document:
-    """A new document, and the requests that one machine's servers receive for it."""
-
-    def __init__(self, site: Site, machine: str) -> None:
-        self.name = f"document-{next(_numbers)}"
-        self.servers = [*site.processes[machine].web.values()]
-        self._token = sign_up(site, self.name)
-        data = {"name": self.name, "title": "old", "text": "old"}
-        assert send(self.servers[0], Request("POST", "/documents", data, self._token)).status == 201
-        site.assert_equal()
-
-    def request(self, method: str, data: object = None) -> Request:
-        return Request(method, f"/documents/{self.name}", data, self._token)
-
-    def get(self) -> list[Response]:
-        return [send(web, self.request("GET")) for web in self.servers]
-
-    def await_current_reads(self) -> None:
-        wait_until(
-            lambda: not any(response.failed_waits for response in self.get()),
-            "the servers to wait for current data again",
-            pause_s_min=0.2,
-        )
+def test_every_watcher_fails_the_check_in_an_earlier_release(site: Site, tmp_path: Path) -> None:
+    """Release 0.9 reads the local data after a failed wait."""
+    with site.running_sources(unpack_with_current_tests("0.9", tmp_path), *site.names):
+        report = Run(site, Plan(next(_numbers), faults=PARTITIONS[:1], clients=0)).complete()
+    stale = {name for name, found in report.violations.items() if found.counterexample}
+    assert stale >= {*watchers.READERS}, str(report)
 
 
 @contextmanager
@@ -195,52 +136,33 @@ def killed(site: Site, names: list[str]) -> Iterator[None]:
     finally:
         site.start(*names)
         site.settle()
+        site.override_settings()
+        site.await_every_database()
 
 
-@pytest.mark.parametrize("outage", ["no majority", "no local raftnode"])
-def test_outage_leaves_the_site_readable_and_nothing_stale_is_saved(
-    site: Site, outage: str, tmp_path: Path
-) -> None:
-    site.override_settings()
-    machine, other = site.followers()
-    document = Document(site, machine)
-    site.override_settings(COMMIT_TIMEOUT_S=1)
-    down = [machine] if outage == "no local raftnode" else [other, site.leader()]
-    with ThreadPoolExecutor() as pool:
-        try:
-            with killed(site, down):
-                for response in document.get() + document.get():
-                    assert (response.status, response.failed_waits) == (200, {"default"})
-                    assert response.data["title"] == "old"
-                request = Request("POST", f"/test/paused/{document.name}?signals={tmp_path}")
-                paused = [pool.submit(send, web, request) for web in document.servers]
-                wait_until(lambda: len([*tmp_path.glob("read-*")]) == 2, "the stale reads")
-            # The cluster works again, and another client changes what those requests have read.
-            site.override_settings()
-            patch = document.request("PATCH", {"title": "new"})
-            assert site.processes[other].send("wsgi", patch).status == 200
-        finally:
-            (tmp_path / "may-write").touch()
-    for future in paused:
-        response = future.result()
-        assert (response.status, response.data["code"]) == (503, "unavailable")
-    document.await_current_reads()
-    for response in document.get():
-        assert (response.data["title"], response.data["text"]) == ("new", "old")
-    for web in document.servers:
-        assert send(web, document.request("PATCH", {"text": "sent again"})).status == 200
-
-
-def test_outage_leaves_uploads_readable_but_calls_none_missing(site: Site) -> None:
+@pytest.mark.parametrize(
+    "outage", ["no majority", pytest.param("no local raftnode", marks=pytest.mark.slow)]
+)
+def test_outage_fails_reads_until_it_ends(site: Site, outage: str) -> None:
     machine = follower(site)
-    name = f"upload-{next(_numbers)}"
-    token = sign_up(site, name)
-    web = site.processes[machine].web["wsgi"]
-    existing, missing = (Request("GET", f"/files/{n}", token=token) for n in (name, f"no-{name}"))
-    assert send(web, Request("PUT", existing.path, {"value": "text"}, token)).status == 200
-    with killed(site, [other for other in site.names if other != machine]):
-        response = send(web, existing)
-        assert (response.status, response.data) == (200, {"value": "text"})
-        assert send(web, missing).status == 503
-    wait_until(lambda: not send(web, existing).failed_waits, "current reads", pause_s_min=0.2)
-    assert send(web, missing).status == 404
+    processes = site.processes[machine]
+    row = rule.Row(site, machine)
+    token = sign_up(site, row.name)
+    stored = [f"/files/{row.name}", f"/cache/{row.name}"]
+    for path in stored:
+        assert processes.send("wsgi", Request("PUT", path, {"value": "text"}, token)).status == 200
+
+    def statuses() -> set[int]:
+        calls = [
+            processes.send(p, Request("GET", path, token=token))
+            for p in PROTOCOLS
+            for path in stored
+        ]
+        steps = [row.hand_to(machine, reader, "read") for reader in READERS]
+        return {response.status for response in [*calls, *steps]}
+
+    processes.configure({"COMMIT_TIMEOUT_S": 0.5})
+    others = [name for name in site.names if name != machine]
+    with killed(site, [machine] if outage == "no local raftnode" else others):
+        assert statuses() == {503}
+    assert statuses() == {200}

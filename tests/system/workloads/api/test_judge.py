@@ -1,10 +1,9 @@
-"""The judge finds stale reads and lost updates, and excuses only what the manual allows."""
+"""The judge finds stale reads and lost updates, and accepts errors."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from tests.system.workloads.api.client import STALE
 from tests.system.workloads.api.judge import judge
 from tests.system.workloads.history import Operation, Outcome
 
@@ -22,15 +21,16 @@ def write(at: int, value: str, outcome: Outcome = Outcome.OK, saw: Any = None) -
     return request(at, "write", outcome, saw, "", values={KEY: value})
 
 
-def read(at: int, value: str | None, error: str = "") -> Operation:
-    return request(at, "read", Outcome.OK, {KEY: value}, error, keys=[KEY])
+def read(at: int, value: str | None) -> Operation:
+    return request(at, "read", Outcome.OK, {KEY: value}, "", keys=[KEY])
 
 
-def test_stale_read_is_excused_only_by_a_failed_wait() -> None:
+def test_stale_read_is_a_violation_and_an_error_is_not() -> None:
     writes = [write(1, "old"), write(2, "new")]
     assert not judge([*writes, read(3, "new")], {KEY: "new"}).all()
     assert judge([*writes, read(3, "old")], {KEY: "new"}).counterexample
-    assert not judge([*writes, read(3, "old", STALE)], {KEY: "new"}).all()
+    failed = request(3, "read", Outcome.FAIL, None, "503", keys=[KEY])
+    assert not judge([*writes, failed], {KEY: "new"}).all()
 
 
 def test_write_that_misses_its_row_is_a_stale_read() -> None:

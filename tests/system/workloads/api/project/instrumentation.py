@@ -1,64 +1,76 @@
 """The only parts of the project that a real project would not have."""
 
-import os
+import json
+import threading
+import time
+import traceback
 from pathlib import Path
 
-from asgiref.sync import iscoroutinefunction
 from django.conf import settings
 from django.db import connections
-from django.http import JsonResponse
 from django.test import override_settings
-from django.utils.decorators import sync_and_async_middleware
 
-from raftdjango.client import request_reads
-from tests.support.waiting import wait_until
-from tests.system.workloads.api.client import FAILED_WAITS_HEADER
+from raftdjango.exceptions import ClusterUnavailable
 from tests.system.workloads.api.project.models import Document
+from tests.system.workloads.history import UNEXPECTED
 
-try:
-    from raftdjango.client import stale_reads
-except ImportError:  # The tests also run release 0.8, in which only requests wait.
-    stale_reads = None
+SAMPLE_INTERVAL_S = 0.2
 
 _CONFIGURED = settings.RAFTDJANGO
+_loops = []
 
 
-def failed_waits():
-    """Return the aliases of the databases that the current work has read after a failed wait."""
-    if reads := request_reads.current():
-        return sorted(reads.stale_aliases)
-    paths = stale_reads.paths() if stale_reads else ()
-    return [alias for alias in connections if str(settings.DATABASES[alias]["NAME"]) in paths]
-
-
-@sync_and_async_middleware
-def report_failed_waits(get_response):
-    """Name the databases for which the request's wait has failed in a header of the response."""
-
-    def add_header(response):
-        response.setdefault(FAILED_WAITS_HEADER, " ".join(failed_waits()))
-        return response
-
-    async def async_middleware(request):
-        return add_header(await get_response(request))
-
-    def middleware(request):
-        return add_header(get_response(request))
-
-    return async_middleware if iscoroutinefunction(get_response) else middleware
-
-
-def override_raftdjango(overrides):
+def configure(overrides):
     """Override keys of `RAFTDJANGO` in this process, which is quicker than restarting it."""
     override_settings(RAFTDJANGO=_CONFIGURED | overrides).enable()
 
 
-def save_after_pause(request, name):
-    """Read a document, wait until the test has repaired the cluster, and save the document."""
-    signals = Path(request.GET["signals"])
-    document = Document.objects.get(name=name)
-    (signals / f"read-{os.getpid()}").touch()
-    wait_until((signals / "may-write").exists, "the test's permission to write")
-    document.text = "saved after the pause"
-    document.save()
-    return JsonResponse({})
+def read_every_database(_):
+    for connection in connections.all():
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT count(*) FROM sqlite_master")
+
+
+def start_loop(options):
+    stop = threading.Event()
+    thread = threading.Thread(target=_loop, args=[stop], kwargs=options, daemon=True)
+    thread.start()
+    _loops.append((stop, thread))
+
+
+def stop_loop(_):
+    stop, thread = _loops.pop()
+    stop.set()
+    thread.join()
+
+
+def _loop(stop, name, output):
+    """Read a document's title without ever pausing, and log some of the reads.
+
+    The log has the last read of each title, because that read is stale if any of them is.
+    """
+    titles = Document.objects.filter(name=name).values_list("title", flat=True)
+    previous = None
+    logged_at = 0
+    with Path(output).open("a", buffering=1) as log:
+        while not stop.is_set():
+            called = time.monotonic()
+            answer = _answer(titles)
+            if previous and (answer != previous[2:] or called - logged_at > SAMPLE_INTERVAL_S):
+                log.write(f"{json.dumps(previous)}\n")
+                logged_at = called
+            previous = (called, time.monotonic(), *answer)
+    connections.close_all()
+
+
+def _answer(titles):
+    """Return the title and the error of one read."""
+    try:
+        return titles.get(), ""
+    except ClusterUnavailable:
+        return None, "ClusterUnavailable"
+    except Exception:
+        return None, UNEXPECTED + traceback.format_exc()
+
+
+ACTIONS = {f.__name__: f for f in (configure, read_every_database, start_loop, stop_loop)}

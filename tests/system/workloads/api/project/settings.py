@@ -14,12 +14,16 @@ _machine = Path(DATABASES["default"]["NAME"]).parent
 INSTALLED_APPS = [
     "django.contrib.auth",
     "django.contrib.contenttypes",
+    "django.contrib.sessions",
     "rest_framework",
     "rest_framework.authtoken",
     __package__,
 ]
-MIGRATION_MODULES = dict.fromkeys(["auth", "authtoken", "contenttypes"])
-MIDDLEWARE = [f"{__package__}.instrumentation.report_failed_waits"]
+MIGRATION_MODULES = dict.fromkeys(["auth", "authtoken", "contenttypes", "sessions"])
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+]
 ROOT_URLCONF = f"{__package__}.urls"
 DATABASES["orders"] = DATABASES["default"] | {"NAME": _machine / "orders.sqlite3"}
 DATABASE_ROUTERS = [f"{__package__}.routers.OrdersRouter"]

@@ -1,7 +1,8 @@
 """Work on one row, which any kind of reader can perform. It knows nothing about replication.
 
 A step is a dictionary with the keys `action`, `table` and `name`, and with the optional keys
-`values`, `is_atomic` and `reads_both_databases`.
+`values`, `is_atomic` and `reads_both_databases`. The action `call_api` instead has the keys
+`first_table`, `callee` and `round_trip_s`.
 """
 
 import time
@@ -10,21 +11,23 @@ from contextlib import nullcontext
 from http import HTTPStatus
 
 from django.core.exceptions import ObjectDoesNotExist
-from django.db import close_old_connections, router, transaction
+from django.db import router, transaction
 from django.forms import model_to_dict
 
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from tests.system.workloads.api.client import Request, send
 from tests.system.workloads.api.project import instrumentation
 from tests.system.workloads.api.project.models import Document, Order
 
 MODELS = {"documents": Document, "orders": Order}
-LAG_S_MAX = 1.0
-"""The time by which a loop that never pauses may lag."""
+CALL_FAILED = (HTTPStatus.GATEWAY_TIMEOUT, "The call to the other machine has failed.")
 
 
 def perform(step):
-    """Perform a step, and return the fields of a `Response` as a list that JSON can encode."""
+    """Perform a step, and return the status and the data of a `Response`."""
     try:
+        if step["action"] == "call_api":
+            return _call_api(step)
         status, data = HTTPStatus.OK, _perform(step)
     except ObjectDoesNotExist:
         status, data = HTTPStatus.NOT_FOUND, None
@@ -34,24 +37,28 @@ def perform(step):
         status, data = HTTPStatus.GATEWAY_TIMEOUT, str(error)
     except Exception:
         status, data = HTTPStatus.INTERNAL_SERVER_ERROR, traceback.format_exc()
-    failed_waits = instrumentation.failed_waits()
-    if failed_waits:
-        close_old_connections()  # Otherwise, they would excuse this thread's later steps too.
-    return [status, data, failed_waits]
+    return status, data
 
 
-def rest_after(began_at):
-    """Pause a long-lived thread, so that the product promises current data to its next step.
+def create_elsewhere(step):
+    """Create the step's row through another machine's API, and return whether that succeeded."""
+    time.sleep(step["round_trip_s"])  # The test's network only delays the raftnodes' messages.
+    creation = {"action": "create", "table": step["table"], "name": step["name"], "values": {}}
+    return send(step["callee"], Request("POST", "/step", creation)).status == HTTPStatus.OK
 
-    The pause must be longer than a wait, and the step that has just ended has included a wait.
-    Without the pause, a busy thread would be a loop that never pauses.
-    """
-    time.sleep(min(2 * (time.monotonic() - began_at) + 0.002, LAG_S_MAX))
+
+def _call_api(step):
+    """Read a table, create a row on another machine, and return the row's name if it is found."""
+    MODELS[step["first_table"]].objects.exists()
+    if not create_elsewhere(step):
+        return CALL_FAILED
+    names = MODELS[step["table"]].objects.values_list("name", flat=True)
+    return HTTPStatus.OK, names.filter(name=step["name"]).first()
 
 
 def _perform(step):
-    if step["action"] == "configure":
-        return instrumentation.override_raftdjango(step["values"])
+    if action := instrumentation.ACTIONS.get(step["action"]):
+        return action(step.get("values"))
     model = MODELS[step["table"]]
     if step.get("reads_both_databases"):
         # A wait for one database must not count for the other.
@@ -77,8 +84,18 @@ def _change(model, name, values):
     row.save()
 
 
+def _overwrite(model, name, values):
+    model.objects.filter(name=name).update(**values)
+
+
 def _delete(model, name, _):
     model.objects.get(name=name).delete()
 
 
-ACTIONS = {"create": _create, "read": _read, "change": _change, "delete": _delete}
+ACTIONS = {
+    "create": _create,
+    "read": _read,
+    "change": _change,
+    "overwrite": _overwrite,
+    "delete": _delete,
+}

@@ -1,9 +1,10 @@
 """Views as a project would write them for a single database server."""
 
+import asyncio
 import json
-import time
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 
+from django.contrib.auth import login
 from django.contrib.auth.models import User
 from django.core.cache import cache
 from django.core.files.base import ContentFile
@@ -17,7 +18,6 @@ from rest_framework.permissions import AllowAny
 from rest_framework.response import Response
 from rest_framework.views import APIView
 
-from tests.system.workloads.api.client import FAILED_WAITS_HEADER
 from tests.system.workloads.api.project import steps
 from tests.system.workloads.api.project.models import Document, Grant, Order
 
@@ -67,6 +67,24 @@ class TokenView(APIView):
         return Response(status=status.HTTP_204_NO_CONTENT)
 
 
+def log_in(request, username):
+    login(request, User.objects.create(username=username))
+    return JsonResponse({})
+
+
+def profile(request):
+    if not request.user.is_authenticated:
+        return JsonResponse({}, status=status.HTTP_401_UNAUTHORIZED)
+    return JsonResponse({"username": request.user.username})
+
+
+def ban(request, username):
+    user = get_object_or_404(User, username=username)
+    user.is_active = False
+    user.save()
+    return JsonResponse({})
+
+
 @api_view(["POST"])
 @permission_classes([AllowAny])
 def authorize(request):
@@ -91,24 +109,30 @@ async def payment_webhook(request):
 
 
 def perform_step(request):
-    return _step_response(*steps.perform(json.loads(request.body)))
+    return _step_response(*steps.perform(_step_of(request)))
 
 
 def perform_step_in_pool(request):
-    future = Future()
-    _pool.submit(_perform_and_rest, json.loads(request.body), future)
-    return _step_response(*future.result())
+    return _step_response(*_pool.submit(steps.perform, _step_of(request)).result())
 
 
-def _perform_and_rest(step, future):
-    began_at = time.monotonic()
-    future.set_result(steps.perform(step))
-    steps.rest_after(began_at)
+async def call_api_in_coroutine(request):
+    """Perform the action `call_api`, with the asynchronous ORM."""
+    step = _step_of(request)
+    model = steps.MODELS[step["table"]]
+    await steps.MODELS[step["first_table"]].objects.aexists()
+    if not await asyncio.to_thread(steps.create_elsewhere, step):
+        return _step_response(*steps.CALL_FAILED)
+    name = await model.objects.filter(name=step["name"]).values_list("name", flat=True).afirst()
+    return _step_response(status.HTTP_200_OK, name)
 
 
-def _step_response(status, data, failed_waits):
-    headers = {FAILED_WAITS_HEADER: " ".join(failed_waits)}
-    return JsonResponse(data, status=status, headers=headers, safe=False)
+def _step_of(request):
+    return json.loads(request.GET.get("data") or request.body)
+
+
+def _step_response(status, data):
+    return JsonResponse(data, status=status, safe=False)
 
 
 class CacheView(APIView):
@@ -116,9 +140,8 @@ class CacheView(APIView):
         return Response({"value": cache.get(key)})
 
     def put(self, request, key):
-        # Unlike `add()` and `delete()`, `set()` may be dropped during an outage.
-        failed_keys = cache.set_many({key: request.data["value"]}, timeout=None)
-        return Response(status=status.HTTP_504_GATEWAY_TIMEOUT if failed_keys else None)
+        cache.set(key, request.data["value"], timeout=None)
+        return Response()
 
 
 class FileView(APIView):

@@ -6,7 +6,7 @@ import time
 from django.core.management.base import BaseCommand
 
 from tests.system.workloads.api.mailboxes import own_mailboxes
-from tests.system.workloads.api.project.steps import perform, rest_after
+from tests.system.workloads.api.project.steps import perform
 
 POLL_S = 0.05
 
@@ -30,6 +30,4 @@ def _block():
 
 
 def _answer(message):
-    began_at = time.monotonic()
     own_mailboxes().reply(message, perform(message["step"]))
-    rest_after(began_at)

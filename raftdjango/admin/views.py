@@ -17,6 +17,7 @@ from django.utils.text import Truncator
 from django.utils.translation import gettext
 
 from raftdjango.admin import site_backup
+from raftdjango.admin.access import unproven_aliases
 from raftdjango.admin.actions import (
     SINGLE_DATABASE_SUBCOMMANDS,
     changes_members,
@@ -30,6 +31,7 @@ from raftdjango.messages.advice import HERE, command
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health.overview import get_overview, run_concurrently
 from raftdjango.ops.subcommands import OPERATIONS
+from raftdjango.ops.subcommands.repairs import Reject
 
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin
@@ -82,10 +84,14 @@ class ClusterPage:
         if request.method == "POST" or "verb" in request.GET:
             return self._handle_action(request)
 
+        aliases = _page_aliases(request)
         permitted_subcommands = {
-            subcommand for subcommand in BUTTONS if self.can_run(request, subcommand)
+            subcommand
+            for subcommand in BUTTONS
+            if self.can_run(request, subcommand) and _has_proof(request, subcommand, aliases)
         }
-        context = page_context(_page_aliases(request), permitted_subcommands)
+        context = page_context(aliases, permitted_subcommands)
+        context["is_unproven"] = bool(unproven_aliases(request))
         context |= _navigation_context(request) | (extra_context or {})
         context["status_command"] = command("raftctl", "status", "--json", node=HERE)
         context["tasks_url"] = self._tasks_url(request)
@@ -116,6 +122,13 @@ class ClusterPage:
         is_post = request.method == "POST"
         params = request.POST if is_post else request.GET
         form = self._parse_action(request, params)
+        if not _has_proof(request, form.subcommand, form.aliases):
+            error = gettext(
+                "Nothing was done, because this machine could not confirm that you still have "
+                "access. Try again in a moment, or on another machine."
+            )
+            self._model_admin.message_user(request, error, messages.ERROR)
+            return HttpResponseRedirect(_page_url(request))
         if is_post and _is_confirmed(form, params):
             return self._run_action(request, form)
         return self._render_confirmation(request, form)
@@ -198,6 +211,16 @@ class ClusterPage:
         error = gettext("This action is not currently available. Nothing was changed.")
         self._model_admin.message_user(request, error, messages.ERROR)
         return HttpResponseRedirect(_page_url(request))
+
+
+def _has_proof(request: HttpRequest, subcommand: str, aliases: list[str]) -> bool:
+    """Return whether the user's access is known to be current enough for an action.
+
+    A stuck entry prevents any proof. A rejection needs none for its own database, because it fails
+    unless this machine has reached the entry and no member has applied it.
+    """
+    unproven = unproven_aliases(request)
+    return not unproven or (subcommand == Reject.name and unproven == aliases)
 
 
 def _is_confirmed(form: _ActionForm, params: QueryDict) -> bool:

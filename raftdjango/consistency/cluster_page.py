@@ -1,4 +1,4 @@
-"""Identifies requests for the admin's cluster page, which must never depend on a working cluster.
+"""Identifies requests for the admin's cluster page, which must load without a working cluster.
 
 Operators need this page most when the cluster has lost its majority. Middleware loads the session
 and the user before Django resolves the view, so the request must be identified by its path.

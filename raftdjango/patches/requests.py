@@ -4,8 +4,9 @@
 * With `ATOMIC_REQUESTS`, GET, HEAD and OPTIONS requests defer acquiring the write lock. If that
   causes a conflict, a view without side effects runs again.
 * Replicated connections are closed at the end of each ASGI request.
-* Requests for the admin's cluster page use local reads and do not save the session, so the page
-  remains available during an outage.
+* A machine that may have missed a session does not delete the session's cookie.
+* Requests for the admin's cluster page wait only briefly for current data, and do not save the
+  session, so the page remains available during an outage.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from contextlib import ExitStack
 from types import MethodType
 from typing import TYPE_CHECKING, Any
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction
+from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.conf import settings
 from django.contrib.sessions.backends.base import UpdateError
 from django.contrib.sessions.exceptions import SessionInterrupted
@@ -30,6 +31,7 @@ from django.utils.cache import patch_vary_headers
 
 from raftdjango.backends.sqlite3.lookups import wrapping_queries
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
+from raftdjango.backends.sqlite3.read_waits import has_current_reads
 from raftdjango.client import side_effects
 from raftdjango.conf import followed_alias, replicated_aliases
 from raftdjango.consistency import local
@@ -85,7 +87,8 @@ def handle_session_errors(process_response: ProcessResponse) -> ProcessResponse:
     def wrapper(
         self: SessionMiddleware, request: HttpRequest, response: HttpResponse
     ) -> HttpResponse:
-        if is_for_cluster_page(request) and _has_original_session_key(request):
+        is_cluster_page = is_for_cluster_page(request) and _has_original_session_key(request)
+        if is_cluster_page or _may_have_missed_session(self, request):
             patch_vary_headers(response, ["Cookie"])
             return response
         # Read `accessed` before saving the session, because saving also sets this flag.
@@ -123,6 +126,29 @@ def handle_session_errors_in_subclasses(init: Callable[..., None]) -> Callable[.
             self.process_response = MethodType(handle_session_errors(process_response), self)
 
     return wrapper
+
+
+def _may_have_missed_session(middleware: SessionMiddleware, request: HttpRequest) -> bool:
+    """Return whether the request has not found its session, although the session may exist.
+
+    Django would delete the cookie, and so log the user out on every machine.
+    """
+    key = request.COOKIES.get(settings.SESSION_COOKIE_NAME)
+    session = getattr(request, "session", None)
+    # A logout marks the session as modified.
+    if not key or session is None or session.modified or not session.is_empty():
+        return False
+    from raftdjango.consistency.sessions import session_aliases  # This imports every engine.
+
+    aliases = session_aliases()
+    if not aliases:
+        return False
+    if not all(map(has_current_reads, aliases)):
+        return True
+    # Look again, because the view may have used `local()`.
+    stored = middleware.SessionStore(key)
+    stored.load()
+    return stored.session_key is not None
 
 
 def _is_session_unchanged(middleware: SessionMiddleware, request: HttpRequest) -> bool:
@@ -239,20 +265,35 @@ def report_email(send: Callable[..., int]) -> Callable[..., int]:
     return wrapper
 
 
-def serve_cluster_page_locally(get_response: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `get_response()` or `get_response_async()` to use local reads for the cluster page.
-
-    This overrides `DEFAULT_CONSISTENCY` for the entire request, including its middleware.
-    """
-    get_local_response = local()(get_response)
+def serve_cluster_page(get_response: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `BaseHandler.get_response()` so that the cluster page's middleware does not wait."""
 
     @functools.wraps(get_response)
     def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
-        if is_for_cluster_page(request):
-            return get_local_response(self, request)
-        return get_response(self, request)
+        if not is_for_cluster_page(request):
+            return get_response(self, request)
+        from raftdjango.admin import access  # Most processes never serve this page.
 
-    return markcoroutinefunction(wrapper) if iscoroutinefunction(get_response) else wrapper
+        with access.check(request), access.reading_locally(request):
+            return get_response(self, request)
+
+    return wrapper
+
+
+def serve_cluster_page_async(get_response: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `BaseHandler.get_response_async()` in the same way as `serve_cluster_page()`."""
+
+    @functools.wraps(get_response)
+    async def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
+        if not is_for_cluster_page(request):
+            return await get_response(self, request)
+        from raftdjango.admin import access
+
+        # The check belongs in the thread that has the request's connections.
+        with await sync_to_async(access.check)(request), access.reading_locally(request):
+            return await get_response(self, request)
+
+    return wrapper
 
 
 @receiver(request_finished)

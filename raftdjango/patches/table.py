@@ -423,10 +423,8 @@ FEATURES = (
         "serve the admin's cluster page without a majority",
         uses=("contrib.messages.middleware#_messages",),
         patches={
-            "core.handlers.base:BaseHandler.get_response": requests.serve_cluster_page_locally,
-            "core.handlers.base:BaseHandler.get_response_async": (
-                requests.serve_cluster_page_locally
-            ),
+            "core.handlers.base:BaseHandler.get_response": requests.serve_cluster_page,
+            "core.handlers.base:BaseHandler.get_response_async": requests.serve_cluster_page_async,
         },
         condition=_installed("django.contrib.admin"),
     ),

@@ -18,7 +18,7 @@ from django.utils.module_loading import import_string
 
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
-from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
+from raftdjango.conf import DEPLOYING_VARIABLE
 from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:

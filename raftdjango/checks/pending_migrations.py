@@ -9,15 +9,12 @@ from typing import TYPE_CHECKING, Any
 from django.core.checks import register
 
 from raftdjango.checks.messages import warning
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import DEPLOYING_VARIABLE, replicated_aliases
 from raftdjango.manual import help_command
 from raftdjango.messages.advice import instruction
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage
-
-DEPLOYING_VARIABLE = "RAFTDJANGO_DEPLOYING"
-"""Set by a deploy for build commands and checks, because it handles migrations itself."""
 
 
 @register("raftdjango", deploy=True)

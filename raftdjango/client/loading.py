@@ -6,13 +6,14 @@ good, and would keep the operator from running the commands that end the outage.
 
 from __future__ import annotations
 
+import os
 import sys
 from traceback import walk_stack
 
 from django.apps import apps
 
 from raftdjango.client.callers import current_caller
-from raftdjango.conf import OPERATOR_COMMANDS
+from raftdjango.conf import DEPLOYING_VARIABLE, OPERATOR_COMMANDS
 
 LOCAL_COMMANDS = ("check", "collectstatic", "makemigrations")
 """Django's commands that prepare a release, which may happen before its raftnode runs."""
@@ -22,7 +23,7 @@ _COMMANDS_WITHOUT_DATA = (*LOCAL_COMMANDS, "help", "test", "testserver")
 def is_local_process() -> bool:
     """Return whether this process reads the local data, because it must not need a raftnode."""
     command = sys.argv[1] if len(sys.argv) > 1 else ""
-    if command in OPERATOR_COMMANDS:
+    if command in OPERATOR_COMMANDS or os.environ.get(DEPLOYING_VARIABLE):
         return True
     return not apps.ready and (command in _COMMANDS_WITHOUT_DATA or "_pytest" in sys.modules)
 

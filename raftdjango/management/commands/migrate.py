@@ -19,8 +19,13 @@ from django.core.management.commands import migrate
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
-from raftdjango.conf import extra_aliases, followed_alias, is_shard, replicated_aliases
+from raftdjango.conf import (
+    DEPLOYING_VARIABLE,
+    extra_aliases,
+    followed_alias,
+    is_shard,
+    replicated_aliases,
+)
 from raftdjango.exceptions import ReplicationError
 from raftdjango.management.database_migration import DatabaseMigration, only_reports
 from raftdjango.management.missing_tables import explain_missing_cache_table

@@ -178,9 +178,11 @@ def _invocation(site: Site, release_id: str, action: str) -> tuple[list[str], di
     build = releases.find_build(site, release_id)
     assert build is not None
     directory = site.releases / release_id
+    # The locations are checked before the first raftnode starts, or while it is being repaired.
+    variables = {"RAFTDJANGO_DEPLOYING": "1"} if action == "occupants" else {}
     options = {
         "user": site.name,
         "cwd": directory / build["release"]["project_directory"],
-        "environment": build["release"]["environment"],
+        "environment": build["release"]["environment"] | variables,
     }
     return [str(directory / ".venv/bin/python"), "manage.py", "raftcutover", action], options

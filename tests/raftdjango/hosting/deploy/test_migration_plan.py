@@ -3,7 +3,7 @@ import sys
 
 import pytest
 
-from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
+from raftdjango.conf import DEPLOYING_VARIABLE
 from raftdjango.hosting.deploy import strategy
 from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.migration_plan import MigrationPlan, record_kept

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from django.core.management import CommandError, call_command
 
-from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
+from raftdjango.conf import DEPLOYING_VARIABLE
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.remote import build_commands
 from raftdjango.hosting.deploy.remote.system import StepFailed

@@ -4,7 +4,9 @@ An orchestrator may stop a second node before the first has returned, as Kuberne
 StatefulSet changes during a rollout. The second node then *lingers*: it keeps voting and serving
 until the first is back. It cannot know its grace period, so a variable sets the limit.
 
-A stopping container records the time of its signal. Of two that stop at once, the later one waits.
+A stopping container records the time of its signal, and stays until that record is committed. The
+times increase in the order of the commits, so of two containers that stop at once, the later one
+always sees the earlier one's record, and waits.
 """
 
 from __future__ import annotations
@@ -46,12 +48,18 @@ class Voter(NamedTuple):
     """The time at which the voter's container began to stop, if it has."""
 
 
+def is_in_majority(node: str, voters: Sequence[Voter]) -> bool:
+    """Return whether a node is one of a majority of running voters."""
+    running = [voter.node for voter in voters if voter.state != MemberState.DOWN]
+    return node in running and len(running) > len(voters) // 2
+
+
 def is_needed(node: str, voters: Sequence[Voter]) -> bool:
     """Return whether a stopping node can prevent an outage by waiting for another voter."""
     running = [voter for voter in voters if voter.state != MemberState.DOWN]
     others = [voter for voter in running if voter.node != node]
     majority = len(voters) // 2 + 1
-    if others == running or len(running) < majority:
+    if not is_in_majority(node, voters):
         return False
     if all(voter.signaled_at < math.inf for voter in others):
         return False  # The whole site is being stopped.
@@ -64,7 +72,7 @@ def causes_outage(node: str, voters: Sequence[Voter]) -> bool:
     """Return whether stopping a node ends a majority, whether or not waiting would help."""
     running = {voter.node: voter for voter in voters if voter.state != MemberState.DOWN}
     majority = len(voters) // 2 + 1
-    if node not in running or len(running) < majority:
+    if not is_in_majority(node, voters):
         return False
     own = running.pop(node)
     return _count_remaining(own, list(running.values())) < majority
@@ -110,6 +118,7 @@ class Linger:
         self._limit_s = int(text)
         self._deadline = 0.0
         self._is_needed = False
+        self._is_announcing = True
 
     @property
     def is_active(self) -> bool:
@@ -123,32 +132,46 @@ class Linger:
         self._deadline = time.monotonic() + self._limit_s
         self._is_needed = True  # Until the first status has arrived.
         # The announcement is a write, which may have to wait for a lock or a leader.
-        for target in (_announce, self._watch):
+        for target in (self._announce, self._watch):
             threading.Thread(target=target, name="linger", daemon=True).start()
 
     def end(self) -> None:
         self._deadline = 0.0
 
+    def _announce(self) -> None:
+        signaled_at = wall_time()
+        # A site that has never been started has neither the table nor any visitors.
+        while time.monotonic() < self._deadline and _has_been_started():
+            # A migration can hold the write lock for longer than a write waits.
+            with suppress(Error), local():
+                records.write_latest_time(STOPPING, get_settings().node_id, signaled_at)
+                break
+            time.sleep(POLL_INTERVAL_S)
+        self._is_announcing = False
+
     def _watch(self) -> None:
-        was_needed = False
+        has_logged = False
         try:
             while time.monotonic() < self._deadline:
-                self._is_needed = is_this_node_needed()
-                if self._is_needed and not was_needed:
+                is_announcing = self._is_announcing
+                self._is_needed = is_this_node_needed(
+                    is_in_majority if is_announcing else is_needed
+                )
+                if self._is_needed and not is_announcing and not has_logged:
+                    has_logged = True
                     log(
                         "The majority needs this node, so it keeps running until the other nodes "
                         f"are back, for up to {self._limit_s} s."
                     )
-                was_needed |= self._is_needed
                 time.sleep(POLL_INTERVAL_S)
         finally:
             self._is_needed = False
 
 
-def _announce() -> None:
-    # Without the record, the other nodes notice the stop only once this raftnode has exited.
-    with suppress(Error), local():
-        records.write(STOPPING + get_settings().node_id, wall_time())
+def _has_been_started() -> bool:
+    with suppress(sqlite3.Error, UnicodeDecodeError):  # The stop may be for a corrupt database.
+        return bool(records.read(records.RELEASE))
+    return False
 
 
 def is_this_node_needed(rule: Callable[[str, Sequence[Voter]], bool] = is_needed) -> bool:

@@ -89,6 +89,16 @@ def write(name: str, value: object = None) -> None:
     _execute(_WRITE, [name, json.dumps(value)])
 
 
+def write_latest_time(prefix: str, name: str, time: float) -> None:
+    """Record a time, but make it later than those of the other records that have the prefix."""
+    sql = (
+        f"INSERT OR REPLACE INTO {CONTAINER_TABLE} (name, value) "
+        f"SELECT %s, max(CAST(%s AS REAL), coalesce(max(CAST(value AS REAL)), 0) + 0.001) "
+        f"FROM {CONTAINER_TABLE} WHERE name GLOB %s"
+    )
+    _execute(sql, [prefix + name, repr(time), f"{prefix}*"])
+
+
 def write_to_file(database: sqlite3.Connection, name: str, value: object) -> None:
     """Create or replace a record in a file that is about to become the main database."""
     database.execute(CREATE_CONTAINER_TABLE)

@@ -1,12 +1,19 @@
 """The rule by which a stopping container waits. tests/system/containers runs real containers."""
 
 import itertools
+import json
 import math
+import threading
 
 import pytest
+from django.db import connection
 
-from raftdjango.hosting.container.linger import Linger, Voter, is_needed, list_voters
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.hosting.container import linger as linger_module
+from raftdjango.hosting.container import records
+from raftdjango.hosting.container.linger import STOPPING, Linger, Voter, is_needed, list_voters
 from raftdjango.ops.errors import UsageError
+from tests.support.waiting import wait_until
 
 STATES = ("up", "behind", "down")
 NEVER = math.inf
@@ -90,6 +97,57 @@ def test_the_record_of_an_earlier_container_is_ignored():
     ]
     voters = list_voters({"members": rows}, {"stopping": 990, "replaced": 990}, now=1000)
     assert voters == [Voter("stopping", "up", 990), Voter("replaced", "up")]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_the_times_follow_the_order_of_the_commits():
+    records.create_table()
+    with connection.cursor() as cursor:
+        try:
+            for node, signaled_at in [("a", 1.8e9 + 2), ("b", 1.8e9 + 1), ("c", 1.8e9 + 3)]:
+                records.write_latest_time(STOPPING, node, signaled_at)
+            cursor.execute("SELECT value FROM raft_container ORDER BY name")
+            times = [json.loads(value) for (value,) in cursor.fetchall()]
+        finally:
+            cursor.execute("DROP TABLE raft_container")
+    assert times[0] == 1.8e9 + 2 < times[1] < times[2] == 1.8e9 + 3
+
+
+@pytest.mark.parametrize(("other_state", "waits"), [("up", True), ("down", False)])
+def test_a_voter_stays_until_the_others_can_know_of_its_stop(
+    monkeypatch, settings, other_state, waits
+):
+    nodes = {f"n{n}": f"http://127.0.0.1:{n}" for n in (1, 2, 3)}
+    settings.RAFTDJANGO = {"NODE_ID": "n1", "NODES": nodes}
+    voters = [Voter("n1", "up"), Voter("n2", other_state), Voter("n3", other_state)]
+    lock_is_free = threading.Event()
+    decisions = []
+
+    def write(*arguments):
+        if not lock_is_free.is_set():
+            raise ClusterUnavailable("A migration has the write lock.")
+
+    def decide(rule):
+        decisions.append(rule("n1", voters))
+        return decisions[-1]
+
+    monkeypatch.setenv("RAFTDJANGO_LINGER_S", "3600")
+    monkeypatch.setattr(linger_module, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(linger_module, "is_this_node_needed", decide)
+    monkeypatch.setattr(records, "read", lambda prefix: {"image": None})
+    monkeypatch.setattr(records, "write_latest_time", write)
+    linger = Linger()
+    try:
+        linger.begin()
+        wait_until(lambda: len(decisions) > 5, "several decisions")
+        assert linger.is_active == waits
+        lock_is_free.set()
+        wait_until(lambda: not linger.is_active, "the stop")
+    finally:
+        linger.end()
+        for thread in threading.enumerate():
+            if thread.name == "linger":
+                thread.join()
 
 
 def test_the_default_is_not_to_linger(monkeypatch, settings):

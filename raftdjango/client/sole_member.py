@@ -37,13 +37,14 @@ def is_sole_member(alias: str, query: Callable[[str], list[Any]], snapshot_at: f
     oldest = time.monotonic() - RESULT_LIFETIME_S
     if _alone_at.get(alias, -math.inf) > oldest:
         return True
-    if snapshot_at <= oldest or not _lists_only_this_machine(query) or not _is_complete(alias):
+    if snapshot_at <= oldest or not lists_only_this_machine(query) or not _is_complete(alias):
         return False
     _alone_at[alias] = snapshot_at
     return True
 
 
-def _lists_only_this_machine(query: Callable[[str], list[Any]]) -> bool:
+def lists_only_this_machine(query: Callable[[str], list[Any]]) -> bool:
+    """Return whether the database that `query` reads has no member but this machine."""
     try:
         names = [member_name(node_id) for (node_id,) in query(_SELECT_MEMBERS)]
     except sqlite3.Error:  # The raftnode has not created the system tables yet.

@@ -49,6 +49,8 @@ SET_ASIDE_MARKER = "_setting-aside"
 SET_ASIDE_DIR = "_set-aside-{}"
 # Locked by the container that runs the raftnode. See hosting/container/container.py.
 CONTAINER_LOCK = "_container-lock"
+# Locked by a container that serves visitors while another container runs the raftnode.
+GUEST_LOCK = "_guest-lock"
 # Replaces /tmp in a container whose root file system is read-only.
 CONTAINER_TEMPORARY_DIR = "_tmp"
 # Lets a container write to the archive. The placeholder identifies the locations.

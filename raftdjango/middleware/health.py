@@ -1,37 +1,45 @@
 """Middleware that tells a load balancer whether to send requests to this machine.
 
-The first matching row gives the status:
+A check fails only if another machine might serve the visitor. The first matching row gives the
+status of `/raft/health`:
 
-    this machine's raftnode        other machines                  status
-    is ready for all databases                                     ok
-    cannot serve reads                                             not_ready
-    can serve reads                one is ready                    not_ready
-    can serve reads                none is known to be ready       read_only
-    does not respond               one can serve reads             not_ready
-    does not respond               none is known to serve reads    read_only if the files are usable
+    this machine                                other machines                  status
+    is ready for all databases                                                  ok
+    is the only member                                                          read_only
+    is a member in an outage, or without a raftnode                             not_ready
+    cannot serve local reads                                                    not_ready
+    can serve local reads                       one is ready                    not_ready
+    can serve local reads                       none is known to be ready       read_only
+    has no raftnode                             one can serve local reads       not_ready
+    has no raftnode                             none is known to serve them     read_only
 
-A machine that can serve reads leaves the load balancer only in favor of a peer that it has just
-probed. The status reports between members are not used for this, because they can be seconds old:
-during an election, every machine could defer to another one that is no longer ready.
+A member cannot tell an outage from being cut off, so the others might be serving. An election is
+not an outage: requests wait for its end, and all machines take part in it at once. Without its
+raftnode, a machine never passes unless its files are usable.
 
-A machine whose raftnode does not respond cannot know how stale its data is, so it is a last resort.
+A machine that can serve local reads leaves the load balancer only in favor of a peer that it has
+just probed. The status reports between members are not used for this, because they can be seconds
+old: during an election, every machine could defer to another one that is no longer ready.
 
-The strict URL, `/raft/health/writable`, reports `not_ready` instead of `read_only`, so it never
-probes a peer. A machine cannot tell a partition from dead peers, but a proxy that asks every
-machine can.
+`/raft/health/writable` reports `not_ready` instead of `read_only`, so it never probes a peer.
+`/raft/health?fallback` needs no proof of current data, so it omits the third row. It lets a proxy
+reach some machine in an outage. Its path is that of the default check, so a proxy can keep using it
+during an upgrade from release 0.9, or a rollback.
 
-Code that a cutover has retired reports `retired`, and sends visitors the maintenance page. A
-machine that a deploy has skipped reports `outdated` while a peer is ready. It still responds
-to visitors, because they reach it only if no other machine takes them.
+Code that a cutover has retired reports `retired`, and sends visitors the maintenance page. In a
+container, it reports `maintenance` until another container serves (see `container/maintenance.py`).
+A machine that a deploy has skipped reports `outdated` while a peer is ready. It still responds to
+visitors, because they reach it only if no other machine takes them.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import sqlite3
 import time
 from contextlib import closing, suppress
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -42,10 +50,11 @@ from django.urls import get_resolver
 from django.utils.log import log_response
 
 from raftdjango.backends.sqlite3.replication import component_overrides
-from raftdjango.client import kept_connections, retirement
+from raftdjango.client import kept_connections, outages, retirement
 from raftdjango.client.local_database import local_state
 from raftdjango.client.peer_probes import PeerProbes
 from raftdjango.client.socket import SocketClient
+from raftdjango.client.sole_member import lists_only_this_machine
 from raftdjango.conf import (
     DRAIN_DIR_VARIABLE,
     UP_TO_DATE_FILE_VARIABLE,
@@ -60,9 +69,9 @@ from raftdjango.data_dir.boot_marker import must_reapply_log
 from raftdjango.data_dir.corruption_report import is_corruption_reported
 from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.data_dir.known_addresses import clone_reason
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.fileio import unsynced
 from raftdjango.fileio.forks import PerProcess
-from raftdjango.machine.polling import polling
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.maintenance_page import MAINTENANCE_HEADERS, MAINTENANCE_PAGE
 from raftdjango.middleware.shared_result import SharedResult
@@ -84,9 +93,6 @@ METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 STATUS_TIMEOUT_S = 2.0
 """Time after which the raftnode is not asked for the status of any further database."""
 CATCH_UP_TIMEOUT_S = 1.0
-START_TIMEOUT_S = 1.0
-"""How long a check waits until the site's only raftnode can serve reads."""
-START_POLL_INTERVAL_S = 0.05
 RETIREMENT_CACHE_S = 1.0
 """How long pages are served without checking again. The backend checks every write."""
 
@@ -101,7 +107,12 @@ class MachineStatus(StrEnum):
     RETIRED = "retired"
     OUTDATED = "outdated"
     MAINTENANCE = "maintenance"
-    """Only the proxy reports this status."""
+
+
+class _Check(Enum):
+    DEFAULT = auto()
+    WRITABLE = auto()
+    FALLBACK = auto()
 
 
 class HealthCheckMiddleware(Middleware):
@@ -113,7 +124,7 @@ class HealthCheckMiddleware(Middleware):
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         super().__init__(get_response)
         self._peers = PeerProbes()
-        self._statuses = PerProcess(lambda: SharedResult(_settled_statuses))
+        self._statuses = PerProcess(lambda: SharedResult(lambda: _local_statuses(_aliases())))
         self._has_logged_urlconf_error = False
         self._release = retirement.current_release()
         self._next_retirement_check_at = 0.0
@@ -138,8 +149,12 @@ class HealthCheckMiddleware(Middleware):
         return is_retired
 
     def _respond(self, request: HttpRequest) -> HttpResponseBase:
-        status = self._machine_status(needs_writes=request.path_info == WRITABLE_PATH)
-        is_in_service = status in {MachineStatus.OK, MachineStatus.READ_ONLY}
+        check = _requested_check(request)
+        status = self._machine_status(check)
+        is_in_service = status is MachineStatus.OK or (
+            check is not _Check.WRITABLE
+            and status in {MachineStatus.READ_ONLY, MachineStatus.MAINTENANCE}
+        )
         response = JsonResponse(
             {"status": status},
             status=200 if is_in_service else 503,
@@ -151,15 +166,15 @@ class HealthCheckMiddleware(Middleware):
         _log_quietly(request, response, status)
         return response
 
-    def _machine_status(self, *, needs_writes: bool) -> MachineStatus:
+    def _machine_status(self, check: _Check) -> MachineStatus:
         if not self._urlconf_loads():
             return MachineStatus.NOT_READY
-        status = self._database_status(needs_writes=needs_writes)
+        status = self._database_status(check)
         if status is MachineStatus.OK:
             self._mark_up_to_date()
         # Check this last, because a raftnode that has just caught up may have applied a cutover.
         if self._is_retired():
-            return MachineStatus.RETIRED
+            return _retired_status()
         # A deploy waits for `draining` to learn that the machine can be put back into service.
         if status is not MachineStatus.NOT_READY and _is_draining():
             return MachineStatus.DRAINING
@@ -195,31 +210,43 @@ class HealthCheckMiddleware(Middleware):
             return False
         return True
 
-    def _database_status(self, *, needs_writes: bool) -> MachineStatus:
+    def _database_status(self, check: _Check) -> MachineStatus:
         statuses = self._statuses.get().get()
         if _can_write(statuses):
-            return MachineStatus.OK
-        if needs_writes:
-            return MachineStatus.NOT_READY
-        if statuses is None:
-            return self._status_without_raftnode(_aliases())
-        if not _can_read(statuses):
-            return MachineStatus.NOT_READY
-        if self._peers.any_peer_passes("ready", get_settings()):
-            return MachineStatus.NOT_READY
-        return MachineStatus.READ_ONLY
+            has_proof = check is _Check.FALLBACK or all(map(_gets_proof, _aliases()))
+            return MachineStatus.OK if has_proof else MachineStatus.NOT_READY
+        if check is not _Check.WRITABLE and self._is_best_choice(check, statuses):
+            return MachineStatus.READ_ONLY
+        return MachineStatus.NOT_READY
 
-    def _status_without_raftnode(self, aliases: list[str]) -> MachineStatus:
-        if not all(map(_is_file_usable, aliases)):
-            return MachineStatus.NOT_READY
-        if self._peers.any_peer_passes("reads", get_settings()):
-            return MachineStatus.NOT_READY
-        return MachineStatus.READ_ONLY
+    def _is_best_choice(self, check: _Check, statuses: list[Status] | None) -> bool:
+        """Return whether a machine that is not ready should get visitors nevertheless."""
+        aliases = _aliases()
+        if len(get_settings().nodes) == 1 and all(map(_is_sole_member, aliases)):
+            return all(map(_is_file_usable, aliases))
+        if check is _Check.DEFAULT and _is_in_outage(statuses):
+            return False
+        if statuses is None:
+            is_usable = all(map(_is_file_usable, aliases))
+            return is_usable and not self._peers.any_peer_passes("reads", get_settings())
+        return _can_read(statuses) and not self._peers.any_peer_passes("ready", get_settings())
 
 
 def _is_health_check(request: HttpRequest) -> bool:
     """Return whether `HealthCheckMiddleware` responds to a request itself."""
     return request.path_info in {HEALTH_PATH, WRITABLE_PATH} and request.method in METHODS
+
+
+def _requested_check(request: HttpRequest) -> _Check:
+    if request.path_info == WRITABLE_PATH:
+        return _Check.WRITABLE
+    return _Check.FALLBACK if "fallback" in request.GET else _Check.DEFAULT
+
+
+def _retired_status() -> MachineStatus:
+    # A container drains as soon as another one might serve.
+    is_last_resort = raw_settings().get("DEPLOY", {}).get("CONTAINER") and not _is_draining()
+    return MachineStatus.MAINTENANCE if is_last_resort else MachineStatus.RETIRED
 
 
 def _maintenance_page(request: HttpRequest) -> HttpResponseBase:
@@ -257,18 +284,34 @@ def _can_read(statuses: list[Status]) -> bool:
     return all(status.get("may_serve_reads") for status in statuses)
 
 
-def _settled_statuses() -> list[Status] | None:
-    """Return `_local_statuses()`, but give the site's only raftnode time to start.
+def _is_in_outage(statuses: list[Status] | None) -> bool:
+    """Return whether this is a member whose reads would fail, rather than wait for an election."""
+    if is_replica(get_settings().data_dir):
+        return False
+    return statuses is None or any(status.get("read_only") for status in statuses)
 
-    It is restarted when one container takes a volume over from another. Requests wait for it, but
-    one failed check could make the proxy reject all visitors until its next check.
+
+def _gets_proof(alias: str) -> bool:
+    """Return whether reads work again, if one has failed in this process.
+
+    A raftnode that hears its leader is ready, even if its own messages no longer arrive there.
     """
-    timeout_s = START_TIMEOUT_S if len(get_settings().nodes) == 1 else 0
-    for _ in polling(timeout_s, START_POLL_INTERVAL_S):
-        statuses = _local_statuses(_aliases())
-        if statuses is None or _can_read(statuses):
-            break
-    return statuses
+    if not outages.is_known(alias) or is_replica(get_settings().data_dir):
+        return True
+    try:
+        with closing(SocketClient(alias, pooled=True)) as client:
+            client.refresh(timeout_s=CATCH_UP_TIMEOUT_S, may_skip_migration=True, retry=False)
+    except DatabaseError:
+        outages.record_failure(alias)
+        return False
+    outages.record_success(alias)
+    return True
+
+
+def _is_sole_member(alias: str) -> bool:
+    with suppress(sqlite3.Error, OSError), kept_connections.reading(alias) as database:
+        return lists_only_this_machine(lambda sql: database.execute(sql).fetchall())
+    return False
 
 
 def _local_statuses(aliases: list[str]) -> list[Status] | None:

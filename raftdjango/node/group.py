@@ -238,6 +238,7 @@ class Group:
     def readiness(self) -> Status:
         """Return the part of the status that a health check needs, which is far cheaper."""
         status = self._readiness.status() | self._bootstrap.status()
+        status["read_only"] = self.state.is_read_only
         # A new transaction would have to wait for the restart, so prefer another machine.
         if self.state.process.drain.is_active(self.state.now()):
             status["ready"] = False

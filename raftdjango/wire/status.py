@@ -132,8 +132,6 @@ class ArchiveStatus(TypedDict):
     """The number of heartbeat entries that are waiting."""
     scanned: bool
     """Whether the node has looked for another site's data."""
-    has_serving_peer: bool
-    """Whether another member's container is serving visitors."""
     oldest_time: float | None
     complete_since: float | None
     clock_ahead_s: int
@@ -246,6 +244,8 @@ class Status(TypedDict, total=False):
     may_serve_reads: bool
     being_added: bool
     read_only: bool
+    has_serving_peer: bool
+    """Whether another member's container is serving visitors."""
     disk_low: str
     damage: str
     differs: str

@@ -9,7 +9,7 @@ import threading
 from argparse import SUPPRESS
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.hosting.container import verdict
@@ -97,7 +97,7 @@ def _exiting_after_error() -> Iterator[None]:
         raise
 
 
-def _wait_while_stopped(directory: str, cluster: str) -> bool:
-    from raftdjango.hosting.container.control import Control
+def _wait_while_stopped(directory: str, stop: list[Any]) -> bool:
+    from raftdjango.hosting.container.control import Control, Stop
 
-    return Control(Path(directory)).wait(cluster)
+    return Control(Path(directory)).wait(Stop(*stop))

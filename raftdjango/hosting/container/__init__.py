@@ -13,6 +13,8 @@ supervisor.py   starts, restarts and stops processes
 beat.py         starts Celery's scheduler if the worker has not forked it
 wakeups.py      lets the main thread sleep until a signal, a thread or a command needs it
 linger.py       delays the stop while the majority needs this node
+maintenance.py  decides whether a container that serves no visitors passes its health check, which
+                `maintenance_server.py` then answers
 control.py      lets commands stop and start all services, while the container stays up
 jobs.py         decides when the declared jobs are due
 coordinator.py  lets the web server and the workers run while the data and the code fit

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import signal
-import socket
 import sqlite3
 import subprocess
 import sys
@@ -33,9 +32,9 @@ from raftdjango.conf import (
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.on_demand_files import FileLock
 from raftdjango.fileio import unsynced
-from raftdjango.hosting.container import records
+from raftdjango.hosting.container import maintenance, records
 from raftdjango.hosting.container.beat import BeatDelegation
-from raftdjango.hosting.container.control import IDLE_VARIABLE, Control, is_idle
+from raftdjango.hosting.container.control import IDLE_VARIABLE, Control, Stop, is_idle
 from raftdjango.hosting.container.coordinator import Coordinator
 from raftdjango.hosting.container.files import FileWatcher
 from raftdjango.hosting.container.gate import Gate
@@ -58,6 +57,7 @@ from raftdjango.ops.health.container import Phase, State, run_directory
 from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Callable
 
 TICK_S = 0.1
@@ -65,8 +65,8 @@ IDLE_TICK_S = 5.0
 """The longest sleep of the main thread. It limits the delay of a job if the clock is changed."""
 COORDINATOR_INTERVAL_S = 0.25
 FILES_INTERVAL_S = 5
+RIVALS_INTERVAL_S = 1
 RAFTNODE_STOP_TIMEOUT_S = 30
-BACKLOG = 2048
 BUCKET_CHECK = "the bucket check"
 MANAGE = [sys.executable, "manage.py"]
 
@@ -86,7 +86,7 @@ def run(*, is_resuming: bool = False) -> None:
     control = Control()
     if not is_resuming:
         control.open(is_stopped=is_idle())
-    Container(control).run(starts_idle=is_idle() and not is_resuming)
+    Container(control).run(is_resuming=is_resuming)
 
 
 class Container:
@@ -112,6 +112,11 @@ class Container:
         self._supervisor = Supervisor()
         self._beat = BeatDelegation(self._supervisor)
         self._linger = Linger()
+        self._rivals = maintenance.Rivals(self._machine)
+        self._is_only_node = len(get_settings().nodes) == 1
+        self._is_replaced = False
+        self._held_until = 0.0
+        """Until this time, requests wait in the socket for the web server to return."""
         self._timers: dict[str, Timer] = {}
         self._gate = Gate(self._machine)
         self._coordinator = Coordinator(self._gate, lambda: self._running, control.wake)
@@ -126,13 +131,14 @@ class Container:
         """Whether a command has asked for the services to stop while the container stays up."""
         self._drained_at = math.inf
 
-    def run(self, *, starts_idle: bool) -> None:
+    def run(self, *, is_resuming: bool) -> None:
         for number in STOP_SIGNALS:
             signal.signal(number, self._count_signal)
         self._beat.listen()
         os.environ["PYTHONUNBUFFERED"] = "1"
         cluster = ""
-        if starts_idle:
+        self._coordinator.is_in_charge = is_resuming and self._is_only_node
+        if is_idle() and not is_resuming:
             log(f"Nothing is running, because {IDLE_VARIABLE} is set. Remove it to start the site.")
             self._is_stop_requested = True
         else:
@@ -141,7 +147,9 @@ class Container:
             cluster = self._find_bucket_owner() if self._is_stop_requested else ""
         if self._is_stop_requested:
             self._publish_state()
-            self._control.replace_process(cluster, is_exiting=bool(self._signal_count))
+            port = self._port if self._is_only_node else 0
+            stop = Stop(cluster, port, str(get_settings().data_dir))
+            self._control.replace_process(stop, is_exiting=bool(self._signal_count))
 
     def _serve(self) -> None:
         if self._lock_volume():
@@ -194,10 +202,15 @@ class Container:
     def _start_threads(self) -> None:
         _repeat("coordinator", self._coordinator.step, COORDINATOR_INTERVAL_S)
         _repeat("files", FileWatcher.for_this_container().step, FILES_INTERVAL_S)
+        if not self._is_only_node:
+            _repeat("rivals", self._watch_rivals, RIVALS_INTERVAL_S)
         # As processes, these two would each need the memory of the whole project.
         _repeat("alerts", partial(monitor.run_forever, log, sends_email=bool(settings.ADMINS)), 5)
         if get_settings().backups or get_settings().archive:
             _repeat("backups", self._schedule_backups, 5)
+
+    def _watch_rivals(self) -> None:
+        self._rivals.watch_peers(is_serving=self._coordinator.phase is Phase.SERVING)
 
     def _schedule_backups(self) -> None:
         # The backup of an outdated volume would become the latest one.
@@ -220,8 +233,12 @@ class Container:
         self._running = max(self._running, level)
         if level > self._coordinator.level:
             return
-        self._update_listener(level)
-        self._supervisor.update(self._own_services() | self._site_services(level))
+        is_in_maintenance = self._update_maintenance(level)
+        self._update_listener(level, is_in_maintenance=is_in_maintenance)
+        services = self._own_services() | self._site_services(level)
+        if is_in_maintenance and self._listener:
+            services[maintenance.SERVICE] = maintenance.service(self._listener)
+        self._supervisor.update(services)
         self._update_timers(may_start=level is Level.ALL)
         web = self._supervisor.processes.get("web")
         if web and web.is_stopping and self._coordinator.phase is Phase.PAUSED:
@@ -230,28 +247,55 @@ class Container:
         self._publish_state()
 
     def _find_running(self) -> Level:
-        names = self._supervisor.processes.keys() - {"raftnode", BUCKET_CHECK}
+        names = self._supervisor.processes.keys() - {"raftnode", BUCKET_CHECK, maintenance.SERVICE}
         if names - {"web"} or any(timer.process for timer in self._timers.values()):
             return Level.ALL
         return Level.WEB if names else Level.NOTHING
 
-    def _update_listener(self, level: Level) -> None:
-        """Listen while the web server runs, and let requests wait while it pauses or restarts.
+    def _update_maintenance(self, level: Level) -> bool:
+        """Return whether to send the maintenance page now, instead of letting requests wait."""
+        coordinator = self._coordinator
+        is_guest = self._volume_lock is None
+        is_serving = coordinator.phase is Phase.SERVING
+        self._rivals.announce(is_serving_as_guest=is_guest and is_serving)
+        has_rival = not is_serving and self._rivals.might_serve(is_guest=is_guest)
+        # The web server of a retired image sends the page itself, and passes until it drains.
+        is_replaced = has_rival and coordinator.is_retired
+        if is_replaced != self._is_replaced:
+            (unsynced.touch if is_replaced else unsynced.remove)(self._drain_directory / "replaced")
+            self._is_replaced = is_replaced
+        if level or "web" in self._supervisor.processes:
+            self._held_until = time.monotonic() + self._deploy.hold_s
+            return False
+        return not has_rival and self._is_maintenance_due()
 
-        Some platforms' health checks only connect, so a container that refuses must not listen.
+    def _is_maintenance_due(self) -> bool:
+        if self._is_stopping:
+            return not self._signal_count and self._is_only_node
+        is_brief = self._coordinator.phase is not Phase.REFUSED
+        is_holding = is_brief and time.monotonic() < self._held_until
+        return self._coordinator.is_in_charge and not is_holding
+
+    def _update_listener(self, level: Level, *, is_in_maintenance: bool) -> None:
+        """Listen while a server runs, and let requests wait while the site pauses or restarts.
+
+        Some platforms' health checks only connect, so a container that must fail does not listen.
         """
-        if level and self._listener is None and not self._deploy.web:
-            try:
-                self._listener = _listen(self._port)
-                self._port_error = ""
-            except OSError as error:
-                if not self._port_error:
-                    self._port_error = f"Port {self._port} cannot be used ({error}). Change PORT."
-                    log(self._port_error)
         is_ending = self._is_stopping or self._coordinator.phase is Phase.REFUSED
-        if self._listener and is_ending and not level:
+        if is_in_maintenance or (level and not self._deploy.web):
+            self._open_listener()
+        elif self._listener and (self._deploy.web or (is_ending and not level)):
             self._listener.close()
             self._listener = None
+
+    def _open_listener(self) -> None:
+        try:
+            self._listener = self._listener or maintenance.listen(self._port)
+            self._port_error = ""
+        except OSError as error:
+            if not self._port_error:
+                self._port_error = f"Port {self._port} cannot be used ({error}). Change PORT."
+                log(self._port_error)
 
     def _own_services(self) -> dict[str, Service]:
         """Return the services that run whether or not the release may serve."""
@@ -273,7 +317,8 @@ class Container:
         verdict = self._coordinator.verdict
         release = {RELEASE_VARIABLE: verdict.release}
         services = {}
-        if level and (self._listener or self._deploy.web):
+        is_port_free = maintenance.SERVICE not in self._supervisor.processes
+        if level and is_port_free and (self._listener or self._deploy.web):
             variables = {DRAIN_DIR_VARIABLE: str(self._drain_directory), "PORT": str(self._port)}
             services["web"] = Service(
                 verdict.web,
@@ -334,8 +379,10 @@ class Container:
             self._update_drain()
             self._tick()
             time.sleep(TICK_S)
-        for process in (*self._supervisor.processes.values(), *self._job_processes()):
-            process.stop(math.inf if process is self._supervisor.processes.get("raftnode") else 0)
+        for name, process in self._supervisor.processes.items():
+            process.stop(math.inf if name in {"raftnode", maintenance.SERVICE} else 0)
+        for process in self._job_processes():
+            process.stop(0)
         while self._supervisor.processes or self._job_processes():
             self._supervisor.update({})
             self._update_timers(may_start=False)
@@ -402,9 +449,3 @@ def _read_port(default: int) -> int:
     if not text.isdecimal() or not 0 < int(text) < 65536:
         raise UsageError(f"PORT must be a number from 1 to 65535, but it is {text!r}.")
     return int(text)
-
-
-def _listen(port: int) -> socket.socket:
-    has_ipv6 = socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if has_ipv6 else socket.AF_INET
-    return socket.create_server(("", port), family=family, backlog=BACKLOG, dualstack_ipv6=has_ipv6)

@@ -15,13 +15,14 @@ import os
 import signal
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
+from raftdjango.data_dir import layout
 from raftdjango.data_dir.on_demand_files import FileLock, is_locked
 from raftdjango.fileio import unsynced
-from raftdjango.hosting.container import wakeups
+from raftdjango.hosting.container import maintenance, wakeups
 from raftdjango.hosting.container.process_one import STOP_SIGNALS
 from raftdjango.hosting.container.supervisor import Service, Supervisor, log
 from raftdjango.hosting.container.verdict import MARKER_OPTION, RUN, STOPPED_OPTION
@@ -30,6 +31,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.container import Phase, State, run_directory
 
 if TYPE_CHECKING:
+    import socket
     from collections.abc import Iterator
 
 IDLE_VARIABLE = "RAFTDJANGO_IDLE"
@@ -48,6 +50,41 @@ BUSY = (
 def is_idle() -> bool:
     """Return whether the container was told to begin with its services stopped."""
     return os.environ.get(IDLE_VARIABLE, "") not in {"", "0"}
+
+
+class Stop(NamedTuple):
+    """What the supervisor needs while its services are stopped, and the project is not loaded."""
+
+    cluster: str
+    """The cluster whose marker is refreshed, so that nobody takes the site for lost, or ""."""
+    port: int
+    """The port for the maintenance page, or 0 if other nodes might serve."""
+    data_dir: str
+
+
+class _StoppedServices:
+    def __init__(self, stop: Stop) -> None:
+        self._stop = stop
+        self._listener: socket.socket | None = None
+
+    def wanted(self) -> dict[str, Service]:
+        stop = self._stop
+        services = {}
+        if stop.cluster:
+            marker = Service([*RUN, MARKER_OPTION, stop.cluster], stop_timeout_s=5)
+            services["the bucket's marker"] = marker
+        if stop.port and not is_locked(Path(stop.data_dir, layout.CONTAINER_LOCK)):
+            with suppress(OSError):  # The error is reported when the services start.
+                self._listener = self._listener or maintenance.listen(stop.port)
+                services[maintenance.SERVICE] = maintenance.service(self._listener)
+        else:
+            self.close()
+        return services
+
+    def close(self) -> None:
+        if self._listener:
+            self._listener.close()
+            self._listener = None
 
 
 class Control:
@@ -140,20 +177,17 @@ class Control:
         """Begin to receive wake-ups. Look for a stop request afterward."""
         return wakeups.Wakeups(self._pipe)
 
-    def replace_process(self, cluster: str, *, is_exiting: bool) -> NoReturn:
+    def replace_process(self, stop: Stop, *, is_exiting: bool) -> NoReturn:
         """Continue with `wait()` in a new process. All services must have exited."""
         signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         if is_exiting:
             signal.raise_signal(signal.SIGTERM)  # A blocked signal waits for the new process.
         sys.stdout.flush()
-        arguments = json.dumps({"directory": str(self._directory), "cluster": cluster})
+        arguments = json.dumps({"directory": str(self._directory), "stop": stop})
         os.execv(RUN[0], [*RUN, STOPPED_OPTION, arguments])  # noqa: S606
 
-    def wait(self, cluster: str) -> bool:
-        """Return True when the services should start, or False when the container should exit.
-
-        Meanwhile, the marker of `cluster` is refreshed, so that nobody takes the site for lost.
-        """
+    def wait(self, stop: Stop) -> bool:
+        """Return True when the services should start, or False when the container should exit."""
         signals: list[int] = []
         for number in STOP_SIGNALS:
             signal.signal(number, lambda received, _: signals.append(received))
@@ -165,15 +199,16 @@ class Control:
             return self.is_stop_requested
 
         supervisor = Supervisor()
-        marker = Service([*RUN, MARKER_OPTION, cluster], stop_timeout_s=5)
+        services = _StoppedServices(stop)
         # A command locks `hold` before it tests `stopped`, and this loop releases `stopped` before
         # its last test of `hold`. At least one of the two therefore notices the other.
         while must_wait():
             lock = _acquire(self._stopped)
             while must_wait():
-                supervisor.update({"the bucket's marker": marker} if cluster else {})
+                supervisor.update(services.wanted())
                 time.sleep(POLL_INTERVAL_S)
             lock.release()
+        services.close()
         while supervisor.processes:
             supervisor.update({})
             time.sleep(POLL_INTERVAL_S)

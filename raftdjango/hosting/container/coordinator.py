@@ -61,6 +61,11 @@ class Coordinator:
         self.decision = Decision()
         self.child: subprocess.Popen[bytes] | None = None
         self.is_stopping = False
+        self.is_in_charge = False
+        """Whether the site depends on this container, even while it serves no visitors.
+
+        That is false for a container that is new, or whose site may be running on other volumes.
+        """
         self._gate = gate
         self._running = running
         self._wake = wake
@@ -70,6 +75,11 @@ class Coordinator:
         """The state of the databases for which the last refusal holds."""
         self._ask_at = 0.0
         self._retry_delay_s = RETRY_DELAY_S
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether the web server may be running, although a cutover has retired its code."""
+        return self.level is Level.WEB and retirement.is_retired(self.verdict.release)
 
     def step(self) -> None:
         """React to the state of the databases. This may block for as long as a migration takes."""
@@ -115,6 +125,8 @@ class Coordinator:
         elif decision.reason:
             # A retired image keeps showing the maintenance page.
             level = Level.WEB if decision.is_misfit else Level.NOTHING
+            if not decision.is_misfit:
+                self.is_in_charge = decision.awaits_operator
             self._refuse(decision.reason, level, kind=decision.kind)
         elif previous.reason and not previous.is_misfit:
             self._start_again()
@@ -138,6 +150,7 @@ class Coordinator:
                 log("Pausing for a restore or a migration.")
             self.phase, self.reason = Phase.PAUSED, ""
             self.level = min(self.level, Level(request["level"]))
+            self.is_in_charge |= request["level"] == Level.NOTHING
             self._wake()  # The answer is a write, which may have to wait.
             follower.answer(request, self._running())
             return True
@@ -146,6 +159,7 @@ class Coordinator:
             return False
         result = follower.find_outcome() if self.phase is Phase.PAUSED else Outcome.INCOMPLETE
         if result is Outcome.INCOMPLETE:
+            self.is_in_charge = True
             self._refuse(PARTLY_RESTORED, Level.NOTHING, Phase.PAUSED)
             return True
         if result is Outcome.RESTORED:
@@ -163,7 +177,7 @@ class Coordinator:
         if retirement.is_retired(release):
             self._start_again()
             self._ask_at = time.monotonic() + CUTOVER_WAIT_S
-            # The web server now sends the maintenance page, and fails its health check.
+            # The web server now sends the maintenance page.
             self._refuse(RETIRED, Level.WEB)
         elif not records.read(records.RELEASE + release):
             log("The data has been replaced with data that this image has never used.")
@@ -190,8 +204,10 @@ class Coordinator:
             self._inquiry = Inquiry(self._inquiry.file)
             self._retry_delay_s = RETRY_DELAY_S
             self.level, self.phase, self.reason = Level.ALL, Phase.SERVING, ""
+            self.is_in_charge = True
         if not self.decision.is_misfit:
             return
+        self.is_in_charge |= verdict.has_no_fitting_image and len(get_settings().nodes) == 1
         self._refused_for = None if verdict.is_temporary else state
         if verdict.is_temporary:
             self._ask_at = time.monotonic() + self._retry_delay_s

@@ -157,6 +157,8 @@ class Decision:
     """Why the container serves no visitors, and what the operator can do."""
     kind: ProblemKind = ProblemKind.WAITING_CONTAINER
     """The problem that stands for `reason`, which determines when an email is sent."""
+    awaits_operator: bool = False
+    """Whether the site itself is down, and not running on another volume as far as is known."""
     is_misfit: bool = False
     unclaimed: str = ""
     """Why a site that may serve is not being archived."""
@@ -250,7 +252,8 @@ def _explain_empty(facts: Facts, bucket: Bucket) -> Decision:
         "If this is the same site and its volumes are lost, restore it now by running this command "
         f"in the container: {bucket.restore_command}\n{OWN_LOCATION_ADVICE}"
     )
-    return Decision(reason=" ".join(filter(None, sentences)), kind=kind)
+    reason = " ".join(filter(None, sentences))
+    return Decision(reason=reason, kind=kind, awaits_operator=bucket.is_silent)
 
 
 def _explain_superseded(facts: Facts, bucket: Bucket | None) -> Decision:
@@ -286,7 +289,7 @@ def _explain_reverted(findings: list[Finding]) -> Decision:
         f"{dismiss}. To get them back in all databases, run this command in the container: "
         f"{restore}"
     )
-    return Decision(reason=text, kind=ProblemKind.OUTDATED_VOLUME)
+    return Decision(reason=text, kind=ProblemKind.OUTDATED_VOLUME, awaits_operator=True)
 
 
 def _explain_unclaimed(facts: Facts, bucket: Bucket) -> str:

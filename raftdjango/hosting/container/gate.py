@@ -95,8 +95,8 @@ class Gate:
 
     def _ask_raftnode(self) -> bool:
         """Return whether a peer is serving, and note what else the answer shows."""
-        status = self._machine.archive_status()
-        if status is None:
+        status = self._machine.status()
+        if not status.get("archive"):  # The raftnode has not opened the main database yet.
             return False
         self._waiting_since = min(self._waiting_since, self._machine.monotonic())
         return status.get("has_serving_peer", False)

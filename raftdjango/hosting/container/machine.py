@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from raftdjango.archive.missing_writes import Finding
     from raftdjango.fileio.locations import Location
     from raftdjango.ops.site_locations import Occupant
-    from raftdjango.wire.status import ArchiveStatus
+    from raftdjango.wire.status import Status
 
 STATUS_TIMEOUT_S = 3.0
 RESTORE = ["restore", "latest", "--local", "--hold-tasks", "--yes", "--if-empty"]
@@ -105,11 +105,11 @@ class Machine:
         """Return the archived writes that the raftnode reports as missing."""
         return [finding for file in self._finding_files for finding in read_findings(file)]
 
-    def archive_status(self) -> ArchiveStatus | None:
-        """Return None until the raftnode has opened the main database."""
+    def status(self) -> Status:
+        """Return the status of the main database, which is empty without a raftnode."""
         with suppress(Unreachable):
-            return get_status(main_alias(), timeout_s=STATUS_TIMEOUT_S).get("archive")
-        return None
+            return get_status(main_alias(), timeout_s=STATUS_TIMEOUT_S)
+        return {}
 
     def restored_at(self) -> float:
         return float(records.read(records.RESTORED).get("", [0])[0])

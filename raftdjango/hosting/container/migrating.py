@@ -12,6 +12,7 @@ import hashlib
 import json
 import os
 import secrets
+import sqlite3
 import traceback
 from contextlib import suppress
 from pathlib import Path
@@ -83,7 +84,7 @@ def bring_up_to_date(release: str, inquiry: Inquiry) -> None:
     try:
         aliases = _catch_up()
     except ReplicationError:
-        # A site without a majority is still readable. The fence holds if this machine is behind.
+        # Some pages may need no proof of current data. The fence holds if this machine is behind.
         if _has_run_before(release):
             return
         raise
@@ -136,6 +137,15 @@ def _has_run_before(release: str) -> bool:
     return not any(
         pending.Pending(files, to_set(state["applied"])).migrations for state in states.values()
     )
+
+
+def is_every_release_retired() -> bool:
+    """Return whether releases have used this data, and none of them may use it any more."""
+    with suppress(sqlite3.Error):
+        site_records = release_fit.read_site_records()
+        releases = records.read(RELEASE)
+        return bool(releases) and all(release_fit.is_retired_in(site_records, r) for r in releases)
+    return False
 
 
 def _conclude(job: CutoverJob) -> CutoverResult:

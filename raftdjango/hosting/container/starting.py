@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING
 from django.core.management import CommandError, call_command
 from django.db import Error
 
-from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
-from raftdjango.conf import get_settings
+from raftdjango.conf import DEPLOYING_VARIABLE, get_settings
 from raftdjango.fileio import durable, unsynced
 from raftdjango.hosting.container import bucket, migrating, records
 from raftdjango.hosting.container.machine import Machine
@@ -54,6 +53,8 @@ def answer(inquiry: Inquiry) -> None:
     except Error as error:
         verdict.refusal = f"The site is waiting for its cluster. {error}"
         verdict.is_temporary = True
+    if verdict.refusal:
+        verdict.has_no_fitting_image = migrating.is_every_release_retired()
     unsynced.write(Path(inquiry.file), json.dumps(vars(verdict)).encode())
 
 

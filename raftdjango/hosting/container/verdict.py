@@ -34,6 +34,8 @@ class Verdict:
     is_temporary: bool = False
     """Whether the refusal may end although the migrations in the databases stay the same."""
     failure: str = ""
+    has_no_fitting_image: bool = False
+    """Whether the data has retired every image that has used it, so that a rollback cannot help."""
     web: list[str] = field(default_factory=list)
     request_timeout_s: int = 0
     workers: dict[str, tuple[list[str], str]] = field(default_factory=dict)

@@ -34,8 +34,8 @@ spec:
             requests: {cpu: 250m, memory: 1Gi}
             limits: {memory: 1Gi}     # A CPU limit would also delay the node's heartbeats.
           volumeMounts: [{name: data, mountPath: /data}]
-          readinessProbe:
-            httpGet: {path: /raft/health, port: ${port}}
+          readinessProbe:             # This check keeps some pod in the service in an outage.
+            httpGet: {path: "/raft/health?fallback", port: ${port}}
             periodSeconds: 2
             timeoutSeconds: 5
   volumeClaimTemplates:

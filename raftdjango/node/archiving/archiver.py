@@ -51,7 +51,6 @@ from raftdjango.node.problems import (
     with_reason,
 )
 from raftdjango.node.tasks import Stopped, offload, post_to_loop, run_periodically
-from raftdjango.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -109,7 +108,6 @@ PROBLEM_THRESHOLD_S = 60.0
 """How long archiving must lag or fail before it is reported as a cluster health problem."""
 COMPARISON_TIMEOUT_S = 30.0
 """How long a starting container waits for a node that cannot tell whether it is only lagging."""
-PEER_REPORT_AGE_S_MAX = 3.0
 
 _SEGMENTS_JOB = "segments"
 _MAINTENANCE_JOB = "maintenance"
@@ -339,7 +337,6 @@ class Archiver(Component):
         lag_s = self._estimate_lag_s(now)
         failure = min(self._failure_by_job.copy().values(), default=_Failure(now, ""))
         problem = self._describe_problem(now, lag_s, failure, has_base=has_base)
-        reports = self._state.peers.recent(MemberReport, PEER_REPORT_AGE_S_MAX)
         timeline_name, index, writer_name = _writer_status(writer)
         return {
             "place": str(self._state.settings.archive),
@@ -349,7 +346,6 @@ class Archiver(Component):
             "lag_s": round(lag_s, 1),
             "deferred_entries": self._count_deferred_entries(),
             "scanned": bool(self._other_timelines and self._other_timelines.is_scanned),
-            "has_serving_peer": any(report.is_serving for report in reports.values()),
             "oldest_time": spans[0].first_ms / 1000 if spans else None,
             "complete_since": spans[-1].first_ms / 1000 if spans and has_base else None,
             "clock_ahead_s": round(self._feed.clock.ahead_ms() / 1000),

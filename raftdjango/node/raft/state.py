@@ -89,6 +89,12 @@ class GroupState(MemberContext):
                 machines_per_group.append(machines)
         return bool(machines_per_group and set.intersection(*machines_per_group))
 
+    @property
+    def has_serving_peer(self) -> bool:
+        """Whether another member's container is serving visitors."""
+        reports = self.peers.recent(MemberReport, REPORT_AGE_S_MAX)
+        return any(report.is_serving for report in reports.values())
+
     def _serving_machines(self) -> set[str] | None:
         if not self.cluster_id:
             # A database that is still being added must not take any machine out of service.

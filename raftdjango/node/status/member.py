@@ -63,6 +63,7 @@ class RaftStatus(Component):
             "peer_faults": state.transport.faults(),
             "members_told_ms": age_ms,
             "read_only": state.is_read_only,
+            "has_serving_peer": state.has_serving_peer,
             # These keys duplicate some problems for backward compatibility. New kinds of problem
             # appear only under `health`.
             "disk_low": problems[ProblemKind.DISK_LOW] or problems[ProblemKind.DISK_FULL],

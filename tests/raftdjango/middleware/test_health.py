@@ -13,12 +13,13 @@ from unittest import mock
 import pytest
 from django.test import AsyncClient, Client, RequestFactory
 
-from raftdjango.client import peer_probes, pool
+from raftdjango.client import kept_connections, outages, peer_probes, pool
 from raftdjango.client import socket as socket_client
 from raftdjango.client.socket import SocketClient
 from raftdjango.data_dir import boot_marker
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, write_marker
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.middleware import HealthCheckMiddleware, health, shared_result
 from tests import ROOT
 from tests.support.node.nodes import GROUP
@@ -33,8 +34,10 @@ NOT_READY = (503, "not_ready")
 DRAINING = (503, "draining")
 READY = {"ready": True, "may_serve_reads": True}
 LEADERLESS = {"ready": False, "may_serve_reads": True}
+IN_OUTAGE = LEADERLESS | {"read_only": True}
 DIVERGED = {"ready": False, "may_serve_reads": False}
 WRITABLE = "/raft/health/writable"
+FALLBACK = "/raft/health?fallback"
 
 urlpatterns = []
 
@@ -50,6 +53,8 @@ def project(settings, monkeypatch):
     monkeypatch.setattr(health, "STATUS_TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr(socket_client, "RESPONSE_GRACE_S", TIMEOUT_S)
     monkeypatch.setattr(peer_probes, "WAIT_S", TIMEOUT_S)
+    monkeypatch.setattr(health, "CATCH_UP_TIMEOUT_S", TIMEOUT_S)
+    monkeypatch.setattr(outages, "_failed_at", {})
     monkeypatch.setattr(peer_probes, "PROBE_TIMEOUT_S", TIMEOUT_S)
 
 
@@ -69,7 +74,7 @@ def nodes(settings, monkeypatch):
         }
         monkeypatch.setattr(health, "component_overrides", {})
         monkeypatch.setattr(health, "replicated_aliases", lambda: [GROUP])
-        for module in (health, socket_client):
+        for module in (health, kept_connections, socket_client):
             monkeypatch.setattr(module, "database_path", lambda alias: local.database)
         yield local, peer
         pool.close_all()
@@ -97,6 +102,13 @@ def test_a_draining_raftnode_sends_visitors_to_another_machine(nodes):
         assert check() == NOT_READY
 
 
+def test_the_raftnode_reports_an_outage_to_the_health_check(nodes):
+    _, peer = nodes
+    peer.kill()
+    with mock.patch("raftdjango.node.raft.state.GroupState.is_read_only", new=True):
+        assert (check(), check(path=FALLBACK)) == (NOT_READY, READ_ONLY)
+
+
 def test_response_has_a_content_length(test_mode):
     response = Client().get("/raft/health")
     assert int(response["Content-Length"]) == len(response.content)
@@ -113,7 +125,7 @@ def test_responds_before_redirects_and_host_validation(test_mode, settings):
     assert asyncio.run(AsyncClient().get("/other")).status_code == 400
 
 
-@pytest.mark.parametrize("path", ["/raft/health", WRITABLE])
+@pytest.mark.parametrize("path", ["/raft/health", WRITABLE, FALLBACK])
 @pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
 def test_every_method_that_load_balancers_use_is_answered(test_mode, method, path):
     assert Client().generic(method, path).status_code == 200
@@ -131,29 +143,66 @@ def test_strict_check_requires_writes_and_probes_no_peer(settings, monkeypatch, 
     probe.assert_not_called()
 
 
-def test_the_only_machine_stays_in_service_while_its_raftnode_restarts(
-    nodes, settings, monkeypatch
-):
+def test_the_only_member_stays_in_service_while_its_raftnode_restarts(nodes, settings):
     local, _ = nodes
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"NODES": {"n1": local.settings.url}}
-    monkeypatch.setattr(health, "START_TIMEOUT_S", TIMEOUT_S)
     with ThreadPoolExecutor(1) as threads:
         for _ in range(10):
             local.kill()
+            assert check() == READ_ONLY
             start = threads.submit(local.start)
             while (result := check()) != OK:
                 assert result == READ_ONLY
             start.result()
+    local.kill()
+    report_corruption(local.settings.group_dir(GROUP))
+    assert check() == NOT_READY
 
 
-@pytest.mark.parametrize(("node_count", "timeout_s"), [(1, 0.1), (3, 900)])
-def test_a_raftnode_that_cannot_serve_reads_fails(settings, monkeypatch, node_count, timeout_s):
-    nodes = {f"n{n + 1}": f"http://127.0.0.1:{7001 + n}" for n in range(node_count)}
+@pytest.mark.parametrize(
+    ("status", "is_peer_ready", "on_member", "as_fallback"),
+    [
+        (READY, True, OK, OK),
+        (LEADERLESS, False, READ_ONLY, READ_ONLY),
+        (LEADERLESS, True, NOT_READY, NOT_READY),
+        (IN_OUTAGE, False, NOT_READY, READ_ONLY),
+        (IN_OUTAGE, True, NOT_READY, NOT_READY),
+        (DIVERGED, False, NOT_READY, NOT_READY),
+    ],
+)
+def test_a_member_passes_in_an_election_but_not_in_an_outage(
+    settings, monkeypatch, status, is_peer_ready, on_member, as_fallback
+):
+    nodes = {f"n{n}": f"http://127.0.0.1:{7000 + n}" for n in (1, 2, 3)}
     settings.RAFTDJANGO = {"NODE_ID": "n1", "NODES": nodes}
-    monkeypatch.setattr(health, "START_TIMEOUT_S", timeout_s)
-    with mock.patch.object(health, "_local_statuses", return_value=[DIVERGED]) as local_statuses:
-        assert check() == NOT_READY
-    assert node_count == 1 or local_statuses.call_count == 1
+    monkeypatch.setattr(health, "_local_statuses", lambda aliases: [READY, status])
+    monkeypatch.setattr(peer_probes.PeerProbes, "any_peer_passes", lambda *_: is_peer_ready)
+    assert (check(), check(path=FALLBACK)) == (on_member, as_fallback)
+    monkeypatch.setattr(health, "is_replica", lambda data_dir: True)
+    assert check() == as_fallback
+
+
+def test_a_ready_member_fails_for_as_long_as_it_gets_no_proof(nodes):
+    with mock.patch.object(SocketClient, "refresh", side_effect=ClusterUnavailable) as refresh:
+        assert check() == OK
+        refresh.assert_not_called()
+        outages.record_failure(GROUP)
+        assert check() == check(path=WRITABLE) == NOT_READY
+        assert check(path=FALLBACK) == OK
+    assert check() == OK
+    assert not outages.is_known(GROUP)
+
+
+def test_a_retired_container_passes_until_it_drains(test_mode, settings, tmp_path, monkeypatch):
+    monkeypatch.setenv("RAFTDJANGO_RELEASE", "old")
+    monkeypatch.setenv("RAFTDJANGO_DRAIN_DIR", str(tmp_path))
+    monkeypatch.setattr(health.retirement, "is_retired", lambda release: True)
+    assert check() == (503, "retired")
+    settings.RAFTDJANGO = {"DEPLOY": {"CONTAINER": True}}
+    assert check() == check(path=FALLBACK) == (200, "maintenance")
+    assert check(path=WRITABLE) == (503, "maintenance")
+    (tmp_path / "replaced").touch()
+    assert check() == check(path=FALLBACK) == (503, "retired")
 
 
 def test_draining_is_reported_only_by_a_working_machine(test_mode, settings, tmp_path, monkeypatch):
@@ -182,9 +231,9 @@ def test_machine_without_a_raftnode_is_the_last_resort(nodes, monkeypatch):
     monkeypatch.setattr("urllib3.connection.HTTPConnection.connect", mock.Mock(side_effect=OSError))
     assert check() == OK
     local.kill()
-    assert check() == NOT_READY
+    assert check() == check(path=FALLBACK) == NOT_READY
     peer.kill()
-    assert check() == READ_ONLY
+    assert (check(), check(path=FALLBACK)) == (NOT_READY, READ_ONLY)
     local.start()
     assert check() == OK
 
@@ -201,7 +250,7 @@ def test_unusable_files_are_never_served(nodes, fault):
         report_corruption(group_dir)
     else:
         write_marker(group_dir, DivergenceMarker(differs="A table has diverged."))
-    assert check() == NOT_READY
+    assert check(path=FALLBACK) == NOT_READY
 
 
 def test_unclean_reboot_requires_the_raftnode_to_run(nodes, monkeypatch):
@@ -209,10 +258,10 @@ def test_unclean_reboot_requires_the_raftnode_to_run(nodes, monkeypatch):
     peer.kill()
     local.kill()
     monkeypatch.setattr(boot_marker, "boot_id", lambda: b"the next boot")
-    assert check() == NOT_READY
+    assert check(path=FALLBACK) == NOT_READY
     local.start()
     local.kill()
-    assert check() == READ_ONLY
+    assert check(path=FALLBACK) == READ_ONLY
 
 
 def test_raftnode_that_starts_on_demand_need_not_run(nodes, settings):

@@ -114,8 +114,9 @@ class Container(Machine):
     def read_findings(self):
         return [Finding(name, 1, 1, 1, 0, 0, "") for name in self.volume.findings]
 
-    def archive_status(self):
-        return {"has_serving_peer": self.has_serving_peer()} if self.has_raftnode else None
+    def status(self):
+        status = {"archive": {"scanned": True}, "has_serving_peer": self.has_serving_peer()}
+        return status if self.has_raftnode else {}
 
     def restored_at(self):
         return self.volume.data.restore[0]

@@ -104,10 +104,11 @@ class Site:
 
 
 class Node:
-    def __init__(self, site, name):
+    def __init__(self, site, name, container=None):
+        container = container or name
         self.name = name
         self.volume = site.root / name
-        self.log = site.root / f"{name}.log"
+        self.log = site.root / f"{container}.log"
         self.process = None
         self.site = site
         self._extra_variables = {}
@@ -118,14 +119,14 @@ class Node:
             "PATH": os.environ["PATH"],
             "PORT": str(port),
             "RAFTDJANGO_NODE_ID": name,
-            "RAFTDJANGO_RUN_DIR": str(site.root / f"{name}-run"),
+            "RAFTDJANGO_RUN_DIR": str(site.root / f"{container}-run"),
             "VOLUME": str(self.volume),
         }
 
-    def spawn(self, *words, **options):
+    def spawn(self, *words, variables=None, **options):
         command = [sys.executable, "-m", "raftdjango", *words]
         options = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE} | options
-        environment = self._variables | self._extra_variables
+        environment = self._variables | self._extra_variables | (variables or {})
         return subprocess.Popen(
             command,
             cwd=self.site.project,
@@ -157,23 +158,34 @@ class Node:
     def wait_for_log(self, text, count=1):
         wait_until(lambda: self.log.read_text().count(text) >= count, repr(text))
 
-    def is_healthy(self):
+    def get(self, path=""):
+        return requests.get(f"{self._url}{path}", timeout=TIMEOUT_S)
+
+    def health(self, check=""):
+        """Return the status code and the status, or None if nothing answers."""
         with suppress(requests.RequestException):
-            return requests.get(f"{self._url}raft/health", timeout=5).json()["status"] == "ok"
-        return False
+            response = requests.get(f"{self._url}raft/health{check}", timeout=5)
+            return response.status_code, response.json()["status"]
+        return None
+
+    def is_healthy(self):
+        return self.health() == (200, "ok")
+
+    def wait_for_health(self, expected, check=""):
+        def describe_difference():
+            actual = self.health(check)
+            return "" if actual == expected else f"It is {actual}: {self.log.read_text()[-3000:]}"
+
+        wait_while(describe_difference, f"{self.name} to report {expected}", pause_s_min=0.2)
 
     def wait_until_healthy(self):
-        wait_while(
-            lambda: "" if self.is_healthy() else f"Its log has: {self.log.read_text()[-3000:]}",
-            f"{self.name} to serve",
-            pause_s_min=0.2,
-        )
+        self.wait_for_health((200, "ok"))
 
     def write(self, note):
         requests.post(self._url, note, timeout=TIMEOUT_S).raise_for_status()
 
     def read(self):
-        return requests.get(self._url, timeout=TIMEOUT_S).json()
+        return self.get().json()
 
     def close(self):
         """Send signals until the process exits, because the second one ends any delay."""

@@ -83,7 +83,8 @@ def test_stop_keeps_the_bucket_and_start_resumes(node):
     assert "site will be unavailable" in node.run("raftdjango stop", status=1)
     markers = node.site.markers()
     assert "run 'raftdjango start'" in node.run("raftdjango stop --yes")
-    assert not node.is_healthy()
+    # A platform that restarts unhealthy containers would end the stop, or interrupt a repair.
+    node.wait_for_health((200, "maintenance"))
     wait_until(lambda: node.site.markers() - markers, "a new marker")
     assert "The services are stopped." in node.run("raftdjango vacuum")
     assert "'raftdjango start'" in node.run("raftdjango status", status=2)
@@ -144,6 +145,7 @@ def test_a_node_is_repaired_while_the_others_serve(three):
     wait_for_status(first, "^Healthy")
     third.run("raftdjango stop")
     wait_for_status(second, "n3 is down")
+    assert third.health() is None
     assert "The majority needs this node" in second.run("raftdjango stop", status=1)
     second.process.send_signal(signal.SIGTERM)
     second.wait_for_log("The majority needs this node")

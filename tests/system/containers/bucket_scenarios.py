@@ -56,7 +56,7 @@ def test_three_lost_nodes_restore_themselves(site):
     nodes = [site.start_node("first", node) for node in NODES]
     for container in nodes:
         container.wait_for_log("will be restored automatically")
-        assert container.health() is None
+        assert container.health() in {None, "maintenance"}
     site.verify(nodes[1].wait(600))
     assert nodes[2].wait().get("file?key=upload").text == "upload"
     status = " ".join(nodes[2].run("raftdjango status", status=1).split())
@@ -88,7 +88,7 @@ def test_restore_gives_up_if_the_old_container_returns(site):
     site.write_to(old.wait())
     cli("unpause", new.name)
     new.wait_for_log("has just refreshed its marker")
-    assert new.health() is None
+    wait_until(lambda: new.health() is None, "the new container to give way", pause_s_min=1)
     site.write_to(old)
     site.verify(old)
     assert old.run("raftdjango status").startswith("Healthy")
@@ -124,6 +124,7 @@ def test_reverted_volume_waits_for_the_operator(site):
     pattern = r"command in the container: (raftdjango restore .*)"
     command = reverted.wait_for_log(pattern)[1]
     assert "Starting web" not in reverted.log()
+    wait_until(lambda: reverted.health() == "maintenance", "the maintenance page")
     assert "is missing" in reverted.run("raftdjango status", status=1)
     assert "The site has been restored." in reverted.run(f"{command} --yes --hold-tasks")
     site.verify(reverted.wait())

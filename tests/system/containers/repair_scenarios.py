@@ -20,7 +20,7 @@ def test_stop_vacuum_and_start(site):
     container = site.start("first").wait()
     site.write_to(container)
     container.run("raftdjango stop --yes")
-    assert container.health() is None
+    wait_until(lambda: container.health() == "maintenance", "the maintenance page")
     assert not re.search("raftnode|celery|wsgi", str(container.processes()))
     assert "The services are stopped." in container.run("raftdjango vacuum")
     container.run("raftdjango start")

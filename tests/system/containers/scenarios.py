@@ -203,7 +203,7 @@ def test_breaking_migration_and_rollback(site, images):
         time.sleep(5)
     new.wait()
     assert "Failed operation" not in old.log()
-    assert old.health() == "retired"
+    wait_until(lambda: old.health() == "retired", "the old container to give way")
     assert old.post("write", key="retired") == 503
     site.write_to(new)
     old.stop()
@@ -415,9 +415,10 @@ def test_recovery_in_an_idle_container(site):
     for node in NODES[1:]:
         site.lose_volume(node)
     nodes[0].stop()
-    # The survivor still serves pages, although it starts without a majority.
+    # The survivor still answers visitors, although it starts without a majority.
     survivor = site.start_node("first", "n1")
-    wait_until(lambda: survivor.health() == "read_only", "pages", pause_s_min=1)
+    wait_until(lambda: survivor.health("?fallback") == "read_only", "pages", pause_s_min=1)
+    wait_until(lambda: survivor.health() == "not_ready", "the outage", pause_s_min=1)
     assert "running again" in survivor.run("raftdjango recover --dry-run --yes")
     survivor.stop()
     idle = site.start_node("first", "n1", RAFTDJANGO_IDLE="1")

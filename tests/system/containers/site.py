@@ -233,9 +233,9 @@ class Container:
         # The first daily backup reports the unversioned bucket, if a scenario runs at that time.
         return [subject for subject in subjects if "The bucket of the backups" not in subject]
 
-    def health(self) -> str | None:
+    def health(self, check: str = "") -> str | None:
         with suppress(requests.RequestException):
-            return requests.get(f"{self.url}/raft/health", timeout=10).json()["status"]
+            return requests.get(f"{self.url}/raft/health{check}", timeout=10).json()["status"]
         return None
 
     def wait(self, timeout_s: float = 300) -> Container:

@@ -15,10 +15,11 @@ for number in range({ROW_COUNT}):
     Group.objects.create(name=str(number))
 """
 COUNT_ROWS = "from django.contrib.auth.models import Group; print(Group.objects.count())"
+COUNT_LOCALLY = f"from raftdjango.consistency import local\nwith local(): {COUNT_ROWS}"
 CHECK_HEALTH = """
 from django.test import RequestFactory
 from raftdjango.middleware import HealthCheckMiddleware
-print(HealthCheckMiddleware(print)(RequestFactory().get("/raft/health")).text)
+print(HealthCheckMiddleware(print)(RequestFactory().get("/raft/health?fallback")).text)
 """
 
 
@@ -69,7 +70,7 @@ def test_machine_is_unhealthy_until_it_has_reapplied_its_log(cluster, tmp_path):
     assert cluster.stop("n1") == 0
     cluster.cut()
     assert health(cluster) == "read_only"
-    assert int(run(cluster, COUNT_ROWS)) == ROW_COUNT
+    assert int(run(cluster, COUNT_LOCALLY)) == ROW_COUNT
 
 
 def test_first_read_reapplies_the_log_in_a_project_without_nodes(tmp_path):

@@ -74,6 +74,7 @@ application = get_wsgi_application()
 import os
 from django.http import JsonResponse
 from django.urls import path
+from raftdjango.consistency import local
 from shop.models import Order
 
 def orders(request):
@@ -85,7 +86,7 @@ def orders(request):
 def visitor(request):
     return JsonResponse({"address": request.META["REMOTE_ADDR"], "scheme": request.scheme})
 
-urlpatterns = [path("", orders), path("visitor", visitor)]
+urlpatterns = [path("", orders), path("public", local()(orders)), path("visitor", visitor)]
 """,
     "shop/__init__.py": "",
     "shop/models.py": """\

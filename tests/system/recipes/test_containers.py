@@ -115,8 +115,8 @@ def advised_command(error: str) -> str:
     )
 
 
-def orders(network: Network, machine: Machine) -> list[str] | None:
-    status, body = network.request(f"http://{machine.address}:8000/", VIA_HTTPS)
+def orders(network: Network, machine: Machine, path: str = "") -> list[str] | None:
+    status, body = network.request(f"http://{machine.address}:8000/{path}", VIA_HTTPS)
     return body["orders"] if status == 200 else None
 
 
@@ -205,7 +205,8 @@ def test_compose_recipe_works(network: Network) -> None:
     web = first.up("web")
     reads = f"http://{first.machine.address}:7001/raft/v1/health/reads"
     raftnode.wait_for(lambda: network.request(reads)[0] == 200, "the raftnode")
-    web.wait_for(lambda: orders(network, first.machine) == ["kept"], "the site")
+    web.wait_for(lambda: orders(network, first.machine, "public") == ["kept"], "the site")
+    assert orders(network, first.machine) is None
     assert not first.is_healthy()
 
     # Lose all volumes, and start all containers of one machine without migrating.
@@ -353,7 +354,8 @@ def test_kubernetes_recipe_works(network: Network) -> None:
     wait_until(lambda: not first.passes("startupProbe"), "the loss of the leader")
     wait_until(lambda: first.passes("readinessProbe"), "the last pod to stay in the service")
     assert first.passes("livenessProbe")
-    assert orders(network, first.machine) == expected
+    assert orders(network, first.machine, "public") == expected
+    assert orders(network, first.machine) is None
     assert (
         network.request(f"http://{first.machine.address}:8000/", VIA_HTTPS, name="late")[0] == 503
     )

@@ -144,13 +144,13 @@ def has_writable_machine(haproxy: Service) -> bool:
     return counts[-1] != "0"
 
 
-def await_site(network: Network, nodes: set[str], orders: list[str]) -> None:
+def await_site(network: Network, nodes: set[str], orders: list[str], path: str = "") -> None:
     """Wait until six consecutive responses show these orders and come only from these nodes."""
 
     def is_so() -> bool:
         served = set()
         for _ in range(6):
-            status, body = network.request(SITE)
+            status, body = network.request(SITE + path)
             if status != 200 or body["orders"] != orders:
                 return False
             served.add(body["node"])
@@ -191,7 +191,8 @@ def check_partitioned_machine_is_avoided(network: Network, orders: list[str]) ->
     third = network.machines[2]
     new_orders = [f"partitioned {number}" for number in range(6)]
     with network.partition(third):
-        wait_until(lambda: health(network, third) == READ_ONLY, "n3 to notice the partition")
+        wait_until(lambda: health(network, third) == NOT_READY, "n3 to notice the partition")
+        wait_until(lambda: health(network, third, "health?fallback") == READ_ONLY, "the fallback")
         assert health(network, third, "health/writable") == NOT_READY
         wait_until(lambda: leaders(network) <= {"n1", "n2"}, "leaders in the majority")
         await_site(network, {"n1", "n2"}, orders)
@@ -269,9 +270,10 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
     await_site(network, {"n1", "n2"}, orders)
     shell(page, first, f"while {status}; do :; done")
     assert "Traceback" not in webs[1].stop() + raftnodes[1].stop()
-    webs[0].wait_for(lambda: health(network, first) == READ_ONLY, "the loss of the leader")
+    webs[0].wait_for(lambda: health(network, first) == NOT_READY, "the outage")
     haproxy.wait_for(lambda: not has_writable_machine(haproxy), "HAProxy to notice the outage")
-    await_site(network, {"n1"}, orders)
+    await_site(network, {"n1"}, orders, "public")
+    assert network.request(SITE)[0] == 503
 
 
 @pytest.mark.slow

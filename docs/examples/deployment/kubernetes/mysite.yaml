@@ -88,8 +88,8 @@ spec:
           env: *env
           volumeMounts: *mounts
           securityContext: *security
-          readinessProbe:
-            httpGet: {path: /raft/health, port: 8000}
+          readinessProbe:             # This check keeps some pod in the service in an outage.
+            httpGet: {path: "/raft/health?fallback", port: 8000}
             periodSeconds: 2
             timeoutSeconds: 5
           lifecycle:                  # keeps serving until the ingress has removed the pod

@@ -25,7 +25,8 @@ RESPONSE_TIMEOUT_S = 30
 SOCKET_HEALTH_TIMEOUT_S = 5
 """The socket accepts connections even if the web server has crashed, so silence is common there."""
 BODY_BYTES_MAX = 65536
-WEB_HEALTH_PATH = "/raft/health"
+WEB_HEALTH_PATH = "/raft/health?fallback"
+"""This check needs no majority, so an operator can deploy to a site that has none."""
 NODE_READY_PATH = "/raft/v1/health/ready"
 NO_RESPONSE = "no response"
 PROXY_PATH = "/raft/proxy"

@@ -43,6 +43,8 @@ def test_only_an_empty_cluster_with_the_domain_restores_and_only_after_the_silen
         should_restore = is_abandoned and data == ["ARCHIVE"] and not has_site
         assert (decision.action is Action.RESTORE) == should_restore
         assert decision.may_serve == has_site
+        assert is_silent or not decision.awaits_operator, "a platform would stop the running site"
+        assert decision.awaits_operator or not should_restore, "a platform would end the restore"
         if decision.action is Action.CLAIM:
             assert is_own or not (has_site and domains), "the archive may have better data"
             assert has_site or not data, "an empty site would start beside restorable data"

@@ -67,7 +67,7 @@ def test_a_request_that_is_held_too_long_never_reaches_the_application(start):
     response = machine.request("/pay", "order")
 
     assert (response.status, response.headers["Retry-After"]) == (503, "30")
-    assert b"Down for maintenance" in response.body
+    assert b"Temporarily unavailable" in response.body
     machine.maintenance.unlink()
     machine.holding.unlink()
     machine.echo("/later")

@@ -53,8 +53,9 @@ def test_no_request_fails_once_a_partition_is_detected(site: Site, record_proper
             site.route_to(site.others(leader))
             record_property("seconds to detect", round(time.monotonic() - started_at))
 
-        # The machine cannot tell a partition from dead peers, so it offers to serve reads.
-        wait_until(lambda: site.request(leader, "/raft/health").ok, f"{leader} to serve reads")
+        # The machine cannot tell a partition from dead peers, so it offers to be the last resort.
+        wait_until(lambda: not site.request(leader, "/raft/health").ok, f"{leader} to fail")
+        wait_until(lambda: site.request(leader, "/raft/health?fallback").ok, "the fallback")
         site.clients.wait_for_writes(150)
         site.clients.assert_no_failures()
     site.wait_until_healthy()

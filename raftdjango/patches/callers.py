@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import functools
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.client.callers import current_caller
+from raftdjango.client.worker_waits import outlasting_outages
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -15,6 +16,9 @@ if TYPE_CHECKING:
     from django.core.handlers.base import BaseHandler
     from django.core.management.base import BaseCommand
     from django.http import HttpRequest
+
+WORKER_COMMANDS = ("db_worker", "run_huey", "runworker")
+"""The workers of django-tasks-db, huey and Channels, which import the project's tasks or poll."""
 
 
 def track_request(get_response: Callable[..., Any]) -> Callable[..., Any]:
@@ -46,13 +50,18 @@ def track_async_request(get_response: Callable[..., Awaitable[Any]]) -> Callable
 
 
 def track_command(execute: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `BaseCommand.execute()` to record the command as the current caller."""
+    """Wrap `BaseCommand.execute()` to record the command as the current caller.
+
+    A failed read would end a worker, so a worker's command also waits through an outage.
+    """
 
     @functools.wraps(execute)
     def wrapper(self: BaseCommand, /, *args: Any, **options: Any) -> Any:
-        token = current_caller.set(f"command {type(self).__module__.rpartition('.')[2]}")
+        name = type(self).__module__.rpartition(".")[2]
+        token = current_caller.set(f"command {name}")
         try:
-            return execute(self, *args, **options)
+            with outlasting_outages() if name in WORKER_COMMANDS else nullcontext():
+                return execute(self, *args, **options)
         finally:
             current_caller.reset(token)
 

@@ -1,14 +1,16 @@
 """Marks each task and each message of a consumer as one unit of work (see `client/work.py`).
 
-This applies to Celery with any broker, to huey, and to Channels with any channel layer. Each task
-and message is also numbered like a request, so that `history` keeps their writes apart.
+This applies to Celery with any broker, to huey, to `django.tasks` with any backend, and to Channels
+with any channel layer. Each task and message is also numbered like a request, so that `history`
+keeps their writes apart.
 """
 
 from __future__ import annotations
 
 import functools
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -17,14 +19,20 @@ from django.conf import settings
 
 from raftdjango.client import work
 from raftdjango.client.ids import numbering_request
+from raftdjango.client.worker_waits import outlasting_outages
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
 
 HUEY_APP = "huey.contrib.djhuey"
+TASKS_BACKPORT_APP = "django_tasks"
 
-_running_tasks: dict[int, ExitStack] = {}
-"""The context of each running task, keyed by the `id()` of an object for that execution."""
+_celery_tasks: dict[int, ExitStack] = {}
+"""The context of each running Celery task, keyed by the `id()` of its request."""
+_django_task: ContextVar[tuple[str, ExitStack] | None] = ContextVar(
+    "raftdjango_django_task", default=None
+)
+"""The id and the context of the running task of `django.tasks`, if it is a unit of its own."""
 
 
 def mark_tasks_and_messages() -> None:
@@ -34,12 +42,84 @@ def mark_tasks_and_messages() -> None:
         signals.task_prerun.connect(_on_task_prerun)
         signals.task_postrun.connect(_on_task_postrun)
     if apps.is_installed(HUEY_APP):
-        import_module(HUEY_APP).pre_execute(__name__)(_before_huey_task)
-        import_module(HUEY_APP).post_execute(__name__)(_after_huey_task)
+        _mark_huey_tasks(import_module(HUEY_APP).HUEY)
+    _mark_django_tasks("django.tasks")
+    if apps.is_installed(TASKS_BACKPORT_APP):
+        _mark_django_tasks(TASKS_BACKPORT_APP)
     if _may_use_channels():
-        with suppress(ImportError, AttributeError):
-            consumer = import_module("channels.consumer").AsyncConsumer
-            consumer.dispatch = _as_message(consumer.dispatch)
+        with suppress(ImportError, AttributeError, KeyError):
+            consumers = import_module("channels.consumer")
+            for consumer in (consumers.AsyncConsumer, consumers.SyncConsumer):
+                consumer.dispatch = _as_message(vars(consumer)["dispatch"])
+
+
+@contextmanager
+def _unit() -> Iterator[None]:
+    with work.recognized(), numbering_request():
+        yield
+
+
+# -- Celery ---------------------------------------------------------------------------------------
+
+
+def _on_task_prerun(task: Any, **kwargs: Any) -> None:
+    if not task.request.is_eager:  # An eager task is part of the code that has called it.
+        stack = _celery_tasks[id(task.request)] = ExitStack()
+        stack.enter_context(_unit())
+        stack.enter_context(outlasting_outages())
+
+
+def _on_task_postrun(task: Any, **kwargs: Any) -> None:
+    if stack := _celery_tasks.pop(id(task.request), None):
+        stack.close()
+
+
+# -- huey -----------------------------------------------------------------------------------------
+
+
+def _mark_huey_tasks(huey: Any) -> None:
+    """Wrap `execute()`, because no hook reports the end of a cancelled or interrupted task."""
+    execute = huey.execute
+
+    @functools.wraps(execute)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if huey.immediate:  # The task is part of the code that has called it.
+            return execute(*args, **kwargs)
+        with _unit(), outlasting_outages():
+            return execute(*args, **kwargs)
+
+    huey.execute = wrapper
+
+
+# -- django.tasks ---------------------------------------------------------------------------------
+
+
+def _mark_django_tasks(package: str) -> None:
+    with suppress(ImportError, AttributeError):  # Django 5.2 has no tasks framework.
+        signals = import_module(f"{package}.signals")
+        signals.task_started.connect(_on_task_started)
+        signals.task_finished.connect(_on_task_finished)
+
+
+def _on_task_started(task_result: Any, **kwargs: Any) -> None:
+    # The task may run inside a task of Celery or huey, or immediately inside a request.
+    outer = work.current()
+    if outer is None or outer.has_ended:
+        stack = ExitStack()
+        stack.enter_context(_unit())
+        _django_task.set((task_result.id, stack))
+
+
+def _on_task_finished(task_result: Any, **kwargs: Any) -> None:
+    running = _django_task.get()
+    if running is not None and running[0] == task_result.id:
+        _django_task.set(None)
+        # An asynchronous worker sends each signal in another context, which rejects the tokens.
+        with suppress(ValueError):
+            running[1].close()
+
+
+# -- Channels -------------------------------------------------------------------------------------
 
 
 def _may_use_channels() -> bool:
@@ -50,41 +130,12 @@ def _may_use_channels() -> bool:
     )
 
 
-def _on_task_prerun(task: Any, **kwargs: Any) -> None:
-    if not task.request.is_eager:  # An eager task is part of the code that has called it.
-        _begin_task(task.request)
-
-
-def _on_task_postrun(task: Any, **kwargs: Any) -> None:
-    _end_task(task.request)
-
-
-def _before_huey_task(task: Any) -> None:
-    if not import_module(HUEY_APP).HUEY.immediate:
-        _begin_task(task)
-
-
-def _after_huey_task(task: Any, *args: Any) -> None:
-    _end_task(task)
-
-
-def _begin_task(execution: object) -> None:
-    stack = _running_tasks[id(execution)] = ExitStack()
-    stack.enter_context(work.recognized())
-    stack.enter_context(numbering_request())
-
-
-def _end_task(execution: object) -> None:
-    if stack := _running_tasks.pop(id(execution), None):
-        stack.close()
-
-
 def _as_message(dispatch: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-    """Wrap `AsyncConsumer.dispatch()`. A `SyncConsumer` handles each message in a single call."""
+    """Wrap a consumer's `dispatch()`."""
 
-    @functools.wraps(dispatch)
+    @functools.wraps(dispatch, updated=())
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
-        with work.recognized(), numbering_request():
+        with _unit():
             return await dispatch(*args, **kwargs)
 
     return wrapper

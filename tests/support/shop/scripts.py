@@ -123,6 +123,10 @@ def delay(task: str, arguments: list[Any], options: dict[str, Any]) -> str:
     return str(getattr(tasks, task).apply_async(arguments, **options).id)
 
 
+def send_task(name: str, arguments: list[Any], queue: str) -> None:
+    current_app.send_task(name, arguments, queue=queue)
+
+
 def queued() -> list[list[str]]:
     return [[row.get_state_display(), row.error] for row in QueuedTask.objects.order_by("pk")]
 

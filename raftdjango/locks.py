@@ -6,6 +6,9 @@ The process whose slot has the lowest token holds the lock. A background thread 
 lease while the process holds or waits for the lock. A waiting process polls its local database and
 deletes any slots ahead of its own whose leases have expired.
 
+These queries don't wait for current data. A commit fails if its reads were stale, and a process
+that has joined the queue has applied every slot ahead of its own.
+
 As with any lease, a process can lose the lock without noticing. See `HeldLock.confirm()`.
 """
 

@@ -11,8 +11,8 @@ import json
 import logging
 import sys
 import time
-from contextlib import suppress
-from contextvars import copy_context
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +26,7 @@ from django_celery_results.models import ChordCounter, TaskResult
 from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.celery.broker.sending import current_batch
 from raftdjango.celery.broker.worker import WorkerProcessState, defer_until_task_ends
-from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.celery.own_reads import unchecked_outside_transaction
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -48,6 +48,8 @@ CACHED_CHORDS_MAX = 256
 """Maximum number of chords whose progress is cached in each process."""
 QUERY_IDS_MAX = 512
 
+_may_retry_outage = ContextVar("raftdjango_may_retry_outage", default=True)
+
 
 class ResultBackend(DatabaseBackend):  # type: ignore[misc]
     """A fault-tolerant database result backend, for use as `CELERY_RESULT_BACKEND`."""
@@ -60,16 +62,36 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
         """Treat transient replication errors as retryable. Storing a result twice is harmless."""
         if isinstance(exc, TransactionTooLarge | NotReplicable):
             return False
+        if isinstance(exc, ClusterUnavailable) and not _may_retry_outage.get():
+            return False
         if isinstance(exc, ReplicationError):
             # Inside a transaction a retry can't succeed, because the whole transaction has failed.
             return not _is_in_transaction()
         return bool(super().exception_safe_to_retry(exc))
 
+    def store_result(self, *args: Any, **kwargs: Any) -> Any:
+        """Store a result. The write replaces any earlier state, so it needs no current read."""
+        with unchecked_outside_transaction(router.db_for_write(TaskResult)):
+            return super().store_result(*args, **kwargs)
+
+    def get_task_meta(self, *args: Any, **kwargs: Any) -> Any:
+        """Return a task's current state. In an outage, only a worker keeps trying."""
+        with _reading():
+            return super().get_task_meta(*args, **kwargs)
+
+    def get_group_meta(self, *args: Any, **kwargs: Any) -> Any:
+        """Return a saved group. In an outage, only a worker keeps trying."""
+        with _reading():
+            return super().get_group_meta(*args, **kwargs)
+
     def wait_for(self, *args: Any, **kwargs: Any) -> Any:
-        """Poll for a result, hiding all queries from tracers except those of the callback."""
+        """Poll for a result, hiding all queries from tracers except those of the callback.
+
+        Polling the local data is enough, because it can only show the result late.
+        """
         if callback := kwargs.get("on_interval"):
             kwargs["on_interval"] = partial(copy_context().run, callback)
-        with untraced(), unchecked():
+        with untraced(), unchecked_outside_transaction(router.db_for_read(TaskResult)):
             return super().wait_for(*args, **kwargs)
 
     def chord_error_from_stack(self, *args: Any, **kwargs: Any) -> Any:
@@ -214,6 +236,16 @@ def retry_until_available(operation: Callable[[], object]) -> None:
             time.sleep(RETRY_DELAY_S)
         else:
             return
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
+    """Keep Celery from retrying a read, which would make a request hang throughout an outage."""
+    token = _may_retry_outage.set(WorkerProcessState.is_worker)
+    try:
+        yield
+    finally:
+        _may_retry_outage.reset(token)
 
 
 def _is_in_transaction() -> bool:

@@ -181,7 +181,6 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._sender.close()
         super().close()
 
-    @unchecked()
     def _release_lock(self) -> None:
         lock = self._lock
         self._lock = None

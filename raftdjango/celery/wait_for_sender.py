@@ -48,9 +48,9 @@ def wait_for_applied_indexes(task: Any = None, **kwargs: Any) -> None:
     # Use a new receiver, so that this task waits even if the previous task has timed out.
     for position in Receiver().wait(positions, get_settings().commit_timeout_s):
         logger.warning(
-            "The task %s may read stale data because this machine timed out waiting for the "
-            "writes made by the task's sender (log index %d of the database %r). To find the "
-            "cause, %s.",
+            "This machine timed out waiting for the writes made by the sender of the task %s (log "
+            "index %d of the database %r). On a replica or with a weaker consistency level, the "
+            "task may read stale data. To find the cause, %s.",
             task.name,
             position.log_index,
             position.alias,

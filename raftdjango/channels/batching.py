@@ -27,7 +27,8 @@ IDLE_TIMEOUT_S = 60.0
 class BatchThread(Generic[T]):
     """Passes requests to a handler in order. Those that arrive while it runs form the next batch.
 
-    The thread is started on demand, and isn't tied to an event loop.
+    The thread is started on demand, and isn't tied to an event loop. It doesn't wait for current
+    data, because the layer catches up explicitly where the order of messages requires that.
     """
 
     def __init__(self, name: str, handler: Callable[[list[T]], None]) -> None:

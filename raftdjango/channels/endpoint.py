@@ -196,8 +196,9 @@ class Endpoint:
             unreached = self._receiver.wait(decode_positions(positions), timeout_s)
             if unreached and not self._is_behind:
                 logger.warning(
-                    "Consumers may read stale data because this machine timed out waiting for a "
-                    "sender's writes to the database %r. To find the cause, %s.",
+                    "This machine timed out waiting for a sender's writes to the database %r. On a "
+                    "replica or with a weaker consistency level, consumers may read stale data. To "
+                    "find the cause, %s.",
                     unreached[0].alias,
                     instruction("status"),
                 )

@@ -12,7 +12,9 @@ that is marked as started is blamed if its worker dies, so the mark is withdrawn
 selected the task within `POLL_INTERVAL_S`.
 
 These transactions run in a dedicated thread, so the lease is renewed even while the worker's other
-threads are busy. The thread retries indefinitely, so Celery never sees a broker failure.
+threads are busy. The thread retries indefinitely, so Celery never sees a broker failure. It reads
+without waiting for current data, because only a commit lets a task start, and a commit fails if its
+reads were stale.
 
 The thread is woken when the queues or the leases change. While it holds no messages, it otherwise
 sleeps until a scheduled task or a lease is due. While it holds messages, it also polls, because

@@ -14,7 +14,7 @@ from kombu.utils.json import dumps
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.models import Notice, QueuedTask
-from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.celery.own_reads import unchecked_outside_transaction
 from raftdjango.events import broadcasts
 
 RETENTION_S = 300
@@ -38,7 +38,7 @@ def post(using: str, rows: list[Notice]) -> None:
 
 def purge_and_get_expiry(using: str, retention_s: float) -> int:
     """Purge expired rows if necessary, and return the cluster time at which a new row expires."""
-    with unchecked():
+    with unchecked_outside_transaction(using):  # A stale read only postpones the purge.
         return broadcasts.purge(using, (Notice, QueuedTask)) + int(1000 * retention_s)
 
 

@@ -12,7 +12,7 @@ from raftdjango.sql.schema import has_table
 
 
 class RedisClient:
-    """Provides the Redis commands that health checks use. They only read the local database."""
+    """Provides the Redis commands that health checks use."""
 
     def __init__(self, using: str) -> None:
         self._using = using

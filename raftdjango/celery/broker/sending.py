@@ -25,7 +25,6 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.broker import broker_alias, queues
 from raftdjango.celery.broker.worker import WorkerProcessState
 from raftdjango.celery.event_loops import outside_event_loop
-from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.transaction import atomic_retry
 
@@ -56,8 +55,7 @@ def write_with_retry(using: str, write: Callable[[], None]) -> None:
         return
     while True:
         try:
-            with unchecked():
-                write()
+            write()
         except (ClusterUnavailable, CommitUncertain) as error:
             logger.warning(
                 "This worker cannot send a message and is waiting for the cluster: %s", error

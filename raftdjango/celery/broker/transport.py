@@ -55,7 +55,7 @@ from raftdjango.celery.broker.worker import (
 )
 from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.celery.models import Notice
-from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.celery.own_reads import unchecked_outside_transaction
 from raftdjango.conf import replicated_aliases
 from raftdjango.events.wakeups import on_table_change
 
@@ -298,7 +298,8 @@ class Channel(virtual.Channel):
     def _get(self, queue: str, timeout: float | None = None) -> Any:
         """Remove and return the next message. The `rpc://` backend uses this to read results."""
         if queues.has_work(self.using, [queue]):
-            with unchecked(), transaction.atomic(self.using):
+            # The commit fails if another consumer has taken the message.
+            with unchecked_outside_transaction(self.using), transaction.atomic(self.using):
                 replication_of(connections[self.using]).transaction.acquire_write_lock()
                 payload = queues.pop(self.using, queue)
             if payload is not None:

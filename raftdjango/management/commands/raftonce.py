@@ -129,7 +129,7 @@ def _has_missed_deploy() -> bool:
     return retirement.is_outdated(release)
 
 
-@unchecked()
+@unchecked()  # In an outage, the claim reports that the job was not started.
 def _check_database() -> None:
     try:
         alias = lock_database_alias()

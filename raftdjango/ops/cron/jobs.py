@@ -141,6 +141,7 @@ class Job:
         """Warn if the previous run has no exit status.
 
         The caller holds the job's lock, so the previous run has either crashed or lost the lock.
+        Acquiring the lock has made that run's record current on this machine.
         """
         earlier_runs = self._runs().filter(pk__lt=run.pk).exclude(exit_status=NOT_RUN_EXIT_STATUS)
         previous_run = earlier_runs.order_by("pk").last()
@@ -163,7 +164,6 @@ class Job:
         except Error:
             pass  # Without a majority, there is no way to find out whether the lock was lost.
 
-    @unchecked()
     def _record_exit_status(self, run: JobRun, status: int) -> None:
         try:
             self._runs().filter(pk=run.pk, started_ms=run.started_ms).update(exit_status=status)

@@ -252,8 +252,12 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
         Tag.objects.create(slug="a")
         self.enterContext(patch("raftdjango.events.sources.RENEWAL_INTERVAL_MS", -1))
         self.enterContext(patch("raftdjango.events.watching.RENEWAL_RETRY_DELAY_S", 0))
-        with patch.object(InProcessClient, "propose", side_effect=ClusterUnavailable):
+        with (
+            patch.object(InProcessClient, "propose", side_effect=ClusterUnavailable),
+            patch.object(InProcessClient, "refresh", side_effect=AssertionError),
+        ):
             assert summarize(tags) == [("insert", "a")]
+            assert summarize(watch(Tag, timeout=0)) == []
         assert watch(Tag).index == last_write("default") + 1
 
     def test_a_subscription_is_renewed_in_a_database_without_writes(self) -> None:

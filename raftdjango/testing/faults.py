@@ -62,7 +62,7 @@ def inject(
     Nested injections are triggered in the order in which they were entered.
 
     The `failed_wait` fault instead fails the next `times` waits for current data, such as the wait
-    before a request's first read. Outside requests, every read in the block waits.
+    before a request's first read. The read raises `ClusterUnavailable`, so a request gets a 503.
 
     For the `uncertain` fault, `applied` determines whether the write is actually applied, and
     therefore what `CommitUncertain.resolve()` returns.
@@ -97,8 +97,8 @@ def lag() -> Iterator[None]:
     """Serve each request in the block on a machine that has only the data from before the block.
 
     As in production, that machine catches up with a database when the request waits for current
-    data or writes. The code outside requests runs on one more such machine, and waits before each
-    read unless it uses `local()`. All databases catch up at the end of the block.
+    data or writes, so only a read under a level such as `local()` is stale. The code outside
+    requests runs on one more such machine. All databases catch up at the end of the block.
 
     This requires a `TransactionTestCase`. Raise `FaultNotMet` on leaving the block if Django has
     not handled any request.
@@ -153,8 +153,8 @@ def _check_triggered(injection: Injection, using: str) -> None:
     expected = "at least once" if injection.times is None else f"{injection.times} time(s)"
     if injection.fault is Fault.FAILED_WAIT:
         reason = (
-            "Too few reads waited for current data. A read does not wait in a click within the "
-            "site, under a consistency level, or if its request has already waited or written."
+            "Too few reads waited for current data. A read does not wait under local(), or if its "
+            "request or transaction has already waited."
         )
     else:
         reason = "The test did not commit enough transactions."

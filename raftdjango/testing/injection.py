@@ -43,7 +43,7 @@ class Fault(Enum):
     CONSTRAINT_CONFLICT = "ConstraintConflict: Another transaction saved the same unique value."
     UNAVAILABLE = "ClusterUnavailable: A majority of the cluster did not respond."
     UNCERTAIN = "CommitUncertain: The write may or may not have been committed."
-    FAILED_WAIT = "A read could not wait for current data, because the cluster did not respond."
+    FAILED_WAIT = "ClusterUnavailable: A read could not confirm that the data is current."
 
 
 class InjectedOutcome(Outcome):

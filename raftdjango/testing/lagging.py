@@ -9,12 +9,14 @@ or writes as usual, and `InProcessClient` then lets the file catch up.
 from __future__ import annotations
 
 import threading
+import time
 from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from django.core.handlers.base import BaseHandler
 
+from raftdjango.backends.sqlite3.consistent_reads import _sync_point_by_path
 from raftdjango.fileio.forks import PerProcess
 from raftdjango.transaction import positions
 
@@ -37,6 +39,7 @@ class LaggingMachines:
         self._clusters = set(clusters)
         self._lock = PerProcess(threading.Lock)
         self._running_count = 0
+        self._began_at = time.monotonic()
         self._initial: States = {}
         self._outside: States = {}
         """While requests are running, the state of the machine of the code outside requests."""
@@ -91,7 +94,7 @@ class LaggingMachines:
             # Overlapping requests share a machine, whose data must not become older under them.
             if self._running_count == 1:
                 self._outside = {cluster: cluster.rewinder.save() for cluster in self._clusters}
-                _rewind(self._initial)
+                self._switch_machine(self._initial)
 
     def _end_request(self, response: Any) -> None:
         with self._lock.get():
@@ -103,7 +106,7 @@ class LaggingMachines:
                 for cluster in self._clusters:
                     cluster.rewinder.catch_up()
             elif not self._running_count:
-                _rewind(self._outside)
+                self._switch_machine(self._outside)
                 self._forget_outside()
 
     def _forget_outside(self) -> None:
@@ -111,9 +114,11 @@ class LaggingMachines:
             _, state = self._outside.popitem()
             state.copy.close()
 
-
-def _rewind(states: States) -> None:
-    for cluster, state in states.items():
-        # The holder of the write lock must keep seeing the latest data.
-        if cluster.leader.locks.manager.holder is None:
-            cluster.rewinder.rewind(state)
+    def _switch_machine(self, states: States) -> None:
+        for cluster, state in states.items():
+            # The holder of the write lock must keep seeing the latest data.
+            if cluster.leader.locks.manager.holder is None:
+                cluster.rewinder.rewind(state)
+            # `bounded()` must not know about the waits and commits of the other machines.
+            sync_point = (self._began_at, self._initial[cluster].applied_index)
+            _sync_point_by_path[str(cluster.path)] = sync_point

@@ -1,11 +1,10 @@
-"""With `lag()` and `failed_wait`, a project's tests see the stale reads that production allows."""
+"""With `lag()` and `failed_wait`, a project's tests see stale and failed reads."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import pytest
@@ -19,7 +18,7 @@ from django.urls import path
 from rest_framework import routers, serializers, viewsets
 from rest_framework.test import APIClient
 
-from raftdjango.consistency import at_least, last_write, linearizable, local
+from raftdjango.consistency import at_least, bounded, last_write, linearizable, local
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.testing.faults import FaultNotMet, conflict, failed_wait, inject, lag
 from tests.support.backend.models import Account
@@ -36,7 +35,7 @@ both_kinds_of_test = pytest.mark.parametrize(
         pytest.param("TransactionTestCase", marks=committing),
     ],
 )
-BROWSER = {"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Dest": "document"}
+CLICK = {"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Dest": "document"}
 
 
 class AccountSerializer(serializers.ModelSerializer):
@@ -59,6 +58,11 @@ def names_view(request: Any, using: str) -> JsonResponse:
     if request.method == "POST":
         Account.objects.using(using).create(name=request.POST["name"], balance=0)
     return JsonResponse({"names": names(using), "index": last_write(using)})
+
+
+def bounded_view(request: Any, seconds: str) -> JsonResponse:
+    with bounded(float(seconds)):
+        return JsonResponse(names(), safe=False)
 
 
 def streaming_view(request: Any) -> StreamingHttpResponse:
@@ -86,6 +90,8 @@ router.register("accounts", AccountViewSet)
 urlpatterns = [
     *router.urls,
     path("names/<using>", names_view),
+    path("local/<using>", local()(names_view)),
+    path("bounded/<seconds>", bounded_view),
     path("stream", streaming_view),
     path("locking", locking_view),
     path("pausing", pausing_view),
@@ -114,6 +120,10 @@ def get_names(using: str = "default", **headers: str) -> list[str]:
     return Client(headers=headers).get(f"/names/{using}").json()["names"]
 
 
+def local_names() -> list[str]:
+    return Client().get("/local/default").json()["names"]
+
+
 def patch_twice() -> tuple[str, int]:
     """Change two fields with two requests that carry no cookie, and return the stored values."""
     url = f"/accounts/{Account.objects.create(name='ada', balance=0).pk}"
@@ -125,11 +135,11 @@ def patch_twice() -> tuple[str, int]:
 
 @committing
 class TestLag:
-    def test_api_request_sees_all_earlier_writes(self) -> None:
+    def test_request_sees_all_earlier_writes(self) -> None:
         with lag():
             for using in ("default", "other"):
                 post_name("ada", using)
-                assert get_names(using) == ["ada"]
+                assert get_names(using) == get_names(using, **CLICK) == ["ada"]
         Account.objects.all().delete()
         assert patch_twice() == ("grace", 5)
 
@@ -137,16 +147,23 @@ class TestLag:
     def test_local_reads_lose_an_update(self) -> None:
         assert patch_twice() == ("ada", 5)
 
-    def test_browser_sees_its_own_writes_but_misses_those_of_others(self) -> None:
-        browser = Client(headers=BROWSER)
+    def test_local_view_sees_its_visitors_writes_but_misses_others(self) -> None:
+        browser = Client()
         Account.objects.create(name="before", balance=0)
         with lag():
             post_name("other's")
-            assert browser.get("/names/default").json()["names"] == ["before"]
+            assert browser.get("/local/default").json()["names"] == ["before"]
             browser.post("/names/default", {"name": "own"})
             for _ in range(2):
-                assert "own" in browser.get("/names/default").json()["names"]
-            assert get_names(**BROWSER) == ["before"]
+                assert "own" in browser.get("/local/default").json()["names"]
+            assert local_names() == ["before"]
+
+    def test_bounded_read_is_stale_within_its_bound(self) -> None:
+        with lag():
+            post_name("ada")
+            assert Client().get("/bounded/3600").json() == []
+            assert Client().get("/bounded/1e-9").json() == ["ada"]
+            assert Client().get("/bounded/3600").json() == []
 
     def test_code_outside_requests_sees_earlier_writes(self) -> None:
         with lag():
@@ -169,7 +186,7 @@ class TestLag:
         with lag():
             post_name("ada")
             Account.objects.create(name="grace", balance=0)
-            assert get_names(**BROWSER) == []
+            assert local_names() == []
             assert names() == ["ada", "grace"]
 
     @pytest.mark.usefixtures("local_reads")
@@ -183,7 +200,7 @@ class TestLag:
     def test_asynchronous_requests_lag_too(self) -> None:
         async def visit() -> list[list[str]]:
             await AsyncClient().post("/names/default", {"name": "ada"})
-            page = await AsyncClient().get("/names/default", headers=BROWSER)
+            page = await AsyncClient().get("/local/default")
             calls = await asyncio.gather(*(AsyncClient().get("/names/default") for _ in range(2)))
             return [response.json()["names"] for response in (page, *calls)]
 
@@ -194,7 +211,7 @@ class TestLag:
         with lag():
             post_name("ada")
             assert Client().get("/stream").getvalue() == b"ada"
-            assert get_names(**BROWSER) == []
+            assert local_names() == []
 
     def test_overlapping_request_does_not_take_data_away(self) -> None:
         seen = []
@@ -208,7 +225,7 @@ class TestLag:
             thread = threading.Thread(target=visit)
             thread.start()
             paused.wait()
-            get_names(**BROWSER)
+            local_names()
             paused.wait()
             thread.join()
         assert seen == [["ada"], ["ada"]]
@@ -218,7 +235,7 @@ class TestLag:
             post_name("ada")
             with transaction.atomic():
                 Account.objects.create(name="grace", balance=0)
-                assert get_names(**BROWSER) == ["ada", "grace"]
+                assert local_names() == ["ada", "grace"]
         assert names() == ["ada", "grace"]
 
     def test_no_write_is_missing_after_an_exception(self) -> None:
@@ -229,7 +246,7 @@ class TestLag:
 
         with pytest.raises(ZeroDivisionError):
             fail()
-        assert names() == get_names(**BROWSER) == ["ada"]
+        assert names() == local_names() == ["ada"]
 
     def test_flush_before_the_end_of_the_lag_removes_the_hidden_rows(self) -> None:
         """pytest may tear down the database's fixture before `inject_lag`."""
@@ -242,7 +259,7 @@ class TestLag:
         post_name("before")
         inject_lag()
         post_name("after")
-        assert get_names(**BROWSER) == ["before"]
+        assert local_names() == ["before"]
 
     def test_block_without_requests_is_an_error(self) -> None:
         with pytest.raises(FaultNotMet, match="test client"), lag():
@@ -261,68 +278,60 @@ class TestFailedWait:
     def url(self, kind: str) -> str:
         return f"/accounts/{Account.objects.create(name='ada', balance=0).pk}"
 
-    @pytest.fixture
-    def failing_save(self, kind: str) -> AbstractContextManager[None]:
-        """Keep a failing `save()` from breaking a `TestCase`'s transaction, as the manual advises."""
-        return transaction.atomic() if kind == "TestCase" else nullcontext()
-
-    def test_request_reads_but_cannot_write(self, url: str, failing_save: Any) -> None:
+    def test_every_request_fails_unless_it_reads_locally(self, url: str) -> None:
         with inject(failed_wait, times=None) as injection:
-            assert APIClient().get(url).json()["name"] == "ada"
-            with failing_save:
-                assert APIClient().patch(url, {"balance": 5}).status_code == 503
-        assert injection.happened == 2
+            assert APIClient().get(url).status_code == 503
+            assert APIClient().get(url, headers=CLICK).status_code == 503
+            assert APIClient().patch(url, {"balance": 5}).status_code == 503
+            assert local_names() == ["ada"]
+        assert injection.happened == 3
         assert Account.objects.get().balance == 0
 
-    def test_write_raises_and_succeeds_when_it_is_sent_again(
-        self, url: str, failing_save: Any, settings: Any
-    ) -> None:
+    def test_request_without_the_middleware_fails_once(self, url: str, settings: Any) -> None:
         settings.MIDDLEWARE = []
-        with inject(failed_wait):
-            with pytest.raises(ClusterUnavailable, match="Send the request again"), failing_save:
-                APIClient().patch(url, {"balance": 5})
-            assert APIClient().patch(url, {"balance": 5}).status_code == 200
+        client = APIClient(raise_request_exception=False)
+        with inject(failed_wait, times=2):
+            with pytest.raises(ClusterUnavailable, match="injected"):
+                APIClient().get(url)
+            assert client.patch(url, {"balance": 5}).status_code == 503
+            assert client.patch(url, {"balance": 5}).status_code == 200
 
     def test_other_databases_and_commits_are_not_affected(self, url: str) -> None:
         with inject(failed_wait, using="other"):
             assert APIClient().patch(url, {"balance": 5}).status_code == 200
             Account.objects.using("other").create(name="grace", balance=0)
+            assert Client().get("/names/other").status_code == 503
             assert get_names("other") == ["grace"]
 
     def test_wait_does_not_trigger_the_fault_of_a_commit(self, url: str) -> None:
-        with inject(conflict), inject(failed_wait):
-            assert APIClient().get(url).status_code == 200
+        with inject(conflict) as commits, inject(failed_wait):
+            assert APIClient().get(url).status_code == 503
+            assert not commits.happened
             assert APIClient().patch(url, {"balance": 5}).status_code == 503
 
-    def test_code_outside_requests_reads_and_its_first_write_fails(
-        self, url: str, failing_save: Any
-    ) -> None:
-        with inject(failed_wait):
-            account = Account.objects.get()
-            with pytest.raises(ClusterUnavailable, match="Read the data again"), failing_save:
-                account.save()
+    def test_code_outside_requests_raises_and_can_continue(self, url: str) -> None:
+        with inject(failed_wait, times=2):
+            with pytest.raises(ClusterUnavailable, match="cannot confirm"):
+                names()
+            with pytest.raises(ClusterUnavailable), transaction.atomic():
+                names()
             Account.objects.get().save()
-
-    def test_a_read_in_the_block_does_not_fail_the_rest_of_the_test(self, url: str) -> None:
-        with inject(failed_wait):
-            assert names() == ["ada"]
-        assert Account.objects.update(balance=1) == 1
 
     def test_consistent_read_raises(self, url: str) -> None:
         with inject(failed_wait), pytest.raises(ClusterUnavailable), linearizable():
             names()
 
-    def test_browser_does_not_wait(self, url: str) -> None:
-        with pytest.raises(FaultNotMet, match="click"), inject(failed_wait):
-            get_names(**BROWSER)
+    def test_local_read_does_not_trigger_the_fault(self, url: str) -> None:
+        with pytest.raises(FaultNotMet, match="local"), inject(failed_wait):
+            local_names()
 
 
 @committing
-def test_only_the_request_whose_wait_has_failed_is_stale() -> None:
+def test_lagging_request_fails_instead_of_reading_stale_data() -> None:
     with lag():
         post_name("ada")
         with inject(failed_wait):
-            assert get_names() == []
+            assert Client().get("/names/default").status_code == 503
             assert get_names() == ["ada"]
 
 

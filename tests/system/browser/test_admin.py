@@ -256,6 +256,7 @@ def test_partition_is_shown_on_both_sides(sites: Sites, open_page: Open, look: L
         member(inside, alone, "down")
         await_summary(inside, "degraded", alone)
         await_summary(outside, "read-only", "down or unreachable")
+        outside.wait_for_selector("text=This page shows only the status.")
         look(outside, "partition")
     finally:
         sites.links.heal()
@@ -301,26 +302,30 @@ def test_node_with_full_disk_is_shown_as_not_ready(
     await_healthy(page)
 
 
-def test_page_and_backup_work_without_a_majority(sites: Sites, open_page: Open, look: Look) -> None:
-    page = open_page("n1")
+def test_page_shows_only_the_status_without_a_majority(
+    sites: Sites, open_page: Open, look: Look
+) -> None:
+    page, form = open_page("n1"), open_page("n1")
+    form.click("[data-key=backup]")
+    form.wait_for_selector("[name=sure]")
     sites.kill("n2", "n3")
     try:
-        page.wait_for_selector(".raft-summary >> text=Read-only: n2 and n3 are down")
+        page.wait_for_selector(".raft-health >> text=n2 and n3 are down")
         assert page.reload().status == 200
-        assert actions(page) == {"backup"}
+        assert page.is_visible("text=This page shows only the status.")
+        assert actions(page) == set()
         look(page, "no-majority")
 
         sites.kill("n1")
         await_summary(page, "down", "manage.py raftnode")
         assert page.locator(".raft-member").count() == 3
         look(page, "all-down")
-        page.click("[data-key=backup]")
-        with page.expect_download() as download:
-            page.click("[name=sure]")
-        assert download.value.path().read_bytes().startswith(b"SQLite format 3")
-        page.click("text=Back to the cluster")
-        assert "not been recorded in the admin log yet" in page.inner_text(".messagelist")
+        assert "Nothing was done" in confirm(form)
     finally:
         sites.start(*(name for name in sites.names if sites.nodes[name].poll() is not None))
     await_healthy(page)
+    page.click("[data-key=backup]")
+    with page.expect_download() as download:
+        page.click("[name=sure]")
+    assert download.value.path().read_bytes().startswith(b"SQLite format 3")
     await_logged(sites, "n1", "backup (default)")

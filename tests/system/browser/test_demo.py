@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import subprocess
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -28,6 +29,15 @@ def log_in(page: Any, demo: Demo, node_id: str = "n1") -> None:
     page.fill("[name=password]", "admin")
     page.click("main button")
     page.wait_for_selector("text=Log out admin")
+
+
+def sign_up(page: Any, url: str, name: str) -> None:
+    page.goto(url)
+    page.fill("[name=username]", name)
+    for field in ("password1", "password2"):
+        page.fill(f"[name={field}]", "correct horse battery")
+    page.click("main button")
+    page.wait_for_selector(f"text=Log out {name}")
 
 
 def until_shown(page: Any, url: str, selector: str) -> None:
@@ -128,13 +138,8 @@ def test_account_created_on_one_node_works_on_another(
     demo: Demo, new_page: NewPage, picture: Picture
 ) -> None:
     page = new_page()
-    page.goto(demo.url("n2", "sign-up/"))
-    picture(page, "sign-up")
-    page.fill("[name=username]", "visitor")
-    for field in ("password1", "password2"):
-        page.fill(f"[name={field}]", "correct horse battery")
-    page.click("main button")
-    page.wait_for_selector("text=Log out visitor")
+    sign_up(page, demo.url("n2", "sign-up/"), "visitor")
+    picture(page, "signed-up")
     until_shown(page, demo.url("n3", "bookings/"), "text=You have no bookings yet.")
 
 
@@ -214,32 +219,83 @@ def test_raftctl_status_lists_all_members_on_every_node(demo: Demo) -> None:
             assert re.search(rf"^\*?\s+{other}\s+http://127\.0\.0\.1:", text, re.MULTILINE)
 
 
-@pytest.mark.slow
-def test_a_killed_machine_is_shown_as_down_and_points_to_the_others(
-    demo: Demo, chromium: Any, picture: Picture
-) -> None:
-    # `new_page` would report the expected 503 as an error.
-    with chromium.new_context() as context:
-        context.set_default_timeout(TIMEOUT_S * 1000)
-        survivor, victim = context.new_page(), context.new_page()
-        survivor.goto(demo.url("n1"))
-        victim.goto(demo.url("n3", "kv/"))
-        subprocess.run(kill_command(demo.directory, "n3"), shell=True, check=True)
-        try:
-            for page in (survivor, victim):
-                page.wait_for_selector("text=n3 is down. Bookings still work on n1 and n2.")
-            victim.fill("[name=key]", "rejected")
-            victim.click("button:has-text('Save')")
-            victim.wait_for_selector("text=This machine is down.")
-            picture(victim, "machine-down")
-            victim.click("text=Continue on n2")
-            victim.wait_for_url(demo.url("n2", "kv/"))
-        finally:
+@contextmanager
+def killed(demo: Demo, *node_ids: str) -> Iterator[None]:
+    """Kill raftnodes as the demo suggests, and start them again after the block."""
+    for node_id in node_ids:
+        subprocess.run(kill_command(demo.directory, node_id), shell=True, check=True)
+    try:
+        yield
+    finally:
+        for node_id in node_ids:
             # Stopping the demo also stops this raftnode.
             command = f"{manage_command('raftnode')} > /dev/null 2>&1 &"
-            environment = child_environment(demo.directory, demo.layout, "n3")
+            environment = child_environment(demo.directory, demo.layout, node_id)
             subprocess.run(command, shell=True, check=True, cwd=BASE_DIR, env=environment)
-        survivor.wait_for_selector("text=Every machine is up")
+
+
+@pytest.fixture
+def context(chromium: Any) -> Iterator[Any]:
+    """A browser context for tests that expect a 503, which `new_page` would report as an error."""
+    with chromium.new_context() as context:
+        context.set_default_timeout(TIMEOUT_S * 1000)
+        yield context
+
+
+@pytest.mark.slow
+def test_a_killed_machine_is_shown_as_down_and_points_to_the_others(
+    demo: Demo, context: Any, picture: Picture
+) -> None:
+    survivor, victim = context.new_page(), context.new_page()
+    survivor.goto(demo.url("n1"))
+    victim.goto(demo.url("n3", "kv/"))
+    with killed(demo, "n3"):
+        for page in (survivor, victim):
+            page.wait_for_selector("text=n3 is down. Bookings still work on n1 and n2.")
+        victim.fill("[name=key]", "rejected")
+        victim.click("button:has-text('Save')")
+        victim.wait_for_selector("text=This machine is down")
+        picture(victim, "machine-down")
+        victim.click("text=Continue on n2")
+        victim.wait_for_url(demo.url("n2", "kv/"))
+    survivor.wait_for_selector("text=Every machine is up")
+
+
+def test_a_visit_to_a_killed_machine_does_not_end_a_session_that_it_has_missed(
+    demo: Demo, context: Any, picture: Picture
+) -> None:
+    page = context.new_page()
+    with killed(demo, "n2"):
+        sign_up(page, demo.url("n1", "sign-up/"), "latecomer")
+        assert page.goto(demo.url("n2")).status == 503
+        picture(page, "session-on-killed-machine")
+        page.goto(demo.url("n2", "admin/raftdjango/cluster/"))  # This page reads the local data.
+        page.goto(demo.url("n1"))
+        assert page.is_visible("text=Log out latecomer")
+    page.wait_for_selector("text=Every machine is up")
+
+
+@pytest.mark.slow
+def test_only_public_pages_and_the_cluster_page_load_without_a_majority(
+    demo: Demo, context: Any, new_page: NewPage, picture: Picture
+) -> None:
+    operator, visitor = context.new_page(), new_page()
+    log_in(operator, demo)
+    with killed(demo, "n2", "n3"):
+        for node_id in ("n1", "n2"):
+            visitor.goto(demo.url(node_id))
+            visitor.wait_for_selector("text=only anonymous visitors can browse")
+            visitor.click(".card >> nth=0")
+            visitor.wait_for_selector(".plan")
+            picture(visitor, f"no-majority-visitor-{node_id}")
+            for path in ("admin/", "admin/login/", "bookings/", ""):
+                assert operator.goto(demo.url(node_id, path)).status == 503
+            picture(operator, f"no-majority-member-{node_id}")
+            operator.goto(demo.url(node_id, "admin/raftdjango/cluster/"))
+            assert operator.is_visible("text=This page shows only the status.")
+            picture(operator, f"no-majority-cluster-{node_id}")
+    visitor.wait_for_selector("text=Every machine is up")
+    until_shown(operator, demo.url("n1"), "text=Log out admin")
 
 
 @pytest.mark.slow

@@ -80,10 +80,6 @@ class Shop(Cluster):
         with lazy_applier.lazy_applier(self.directory / self._lagging_name):
             yield
 
-    def raftnode_calls(self) -> int:
-        """Return how often the lagging machine has called its raftnode since it began to lag."""
-        return len(lazy_applier.calls(self.directory / self._lagging_name))
-
     def url(self, path: str, host: str = WWW, **query: str) -> str:
         address = f"http://{host}:{self._balancer.server_port}{path}"
         return f"{address}?{urlencode(query)}" if query else address

@@ -17,6 +17,7 @@ MIGRATION_MODULES = dict.fromkeys(["auth", "contenttypes", "sessions"])
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",
+    f"{__package__}.views.record_activity",
 ]
 ROOT_URLCONF = f"{__package__}.views"
 

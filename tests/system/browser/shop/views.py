@@ -4,9 +4,20 @@ from django.contrib import auth
 from django.contrib.auth.models import User
 from django.http import HttpResponse, HttpResponseRedirect, StreamingHttpResponse
 from django.urls import path
+from django.utils import timezone
 from django.views.decorators.cache import never_cache
 
 from tests.system.browser.shop.models import Item, Order, Shipment
+
+
+def record_activity(get_response):
+    def middleware(request):
+        if request.user.is_authenticated:
+            request.user.last_login = timezone.now()
+            request.user.save()
+        return get_response(request)
+
+    return middleware
 
 
 @never_cache
@@ -65,6 +76,14 @@ def log_in(request, name):
 
 
 @never_cache
+def account(request, name):
+    """Return whether a user is active. A POST request bans the user."""
+    if request.method == "POST":
+        User.objects.filter(username=name).update(is_active=False)
+    return HttpResponse("active" if User.objects.get(username=name).is_active else "banned")
+
+
+@never_cache
 def login_link(request, name):
     link = Item.objects.filter(name=name).first()
     if link is None:
@@ -85,6 +104,6 @@ urlpatterns = [
     path("api", api),
     *(
         path(f"{view.__name__}/<name>", view)
-        for view in (item, export, checkout, fulfil, shipments, log_in, login_link)
+        for view in (item, export, checkout, fulfil, shipments, log_in, account, login_link)
     ),
 ]

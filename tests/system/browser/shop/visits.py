@@ -10,7 +10,7 @@ from contextlib import closing
 from typing import Any
 from uuid import uuid4
 
-from tests.system.browser.shop.servers import PROVIDER, SUBDOMAIN, Shop
+from tests.system.browser.shop.servers import PROVIDER, SUBDOMAIN, FetchMetadata, Shop
 
 CLICK = """url => {
     const link = Object.assign(document.createElement("a"), {href: url, id: "next", text: "next"});
@@ -27,6 +27,7 @@ GREETING = """url => new Promise((resolve, reject) => {
     socket.onmessage = event => resolve(event.data);
     socket.onclose = event => reject(new Error(`The socket closed with ${event.code}.`));
 })"""
+WITHIN_THE_SITE = FetchMetadata("same-origin", "document")
 
 
 class Visitor:
@@ -98,6 +99,26 @@ def redirects_through_a_payment(shop: Shop, visitor: Visitor) -> bool:
     return visitor.is_shipped_once()
 
 
+def script_leaves_an_embedded_payment(shop: Shop, visitor: Visitor) -> bool:
+    back = visitor.order()
+    visitor.page.evaluate(EMBED, shop.url("/", PROVIDER, order=visitor.name))
+    with visitor.page.expect_navigation(url=back):
+        visitor.page.evaluate("url => { location.href = url; }", back)
+    assert shop.lagging_requests[-1] == WITHIN_THE_SITE
+    return visitor.is_shipped_once()
+
+
+def click_after_a_ban(shop: Shop, visitor: Visitor) -> bool:
+    """Middleware saves the user on every request, and must not lift the ban."""
+    path = f"/account/{visitor.name}"
+    visitor.fetch(shop.url(f"/log_in/{visitor.name}"), "POST")
+    assert visitor.click(shop.lagging_url(path)) == "active"
+    assert shop.current.fetch(path, "") == b"banned"
+    visitor.click(shop.lagging_url("/"))
+    assert shop.lagging_requests[-1] == WITHIN_THE_SITE
+    return shop.current.fetch(path) == b"banned"
+
+
 def websocket_after_a_login(shop: Shop, visitor: Visitor) -> bool:
     visitor.fetch(shop.url(f"/log_in/{visitor.name}"), "POST")
     return visitor.page.evaluate(GREETING, shop.lagging_url("/")) == visitor.name
@@ -135,6 +156,8 @@ VISITS = (
     own_write_in_a_frame_of_another_site,
     return_from_a_payment,
     redirects_through_a_payment,
+    script_leaves_an_embedded_payment,
+    click_after_a_ban,
     websocket_after_a_login,
     fetch_after_a_streamed_response,
     login_link_in_two_browsers,

@@ -126,7 +126,7 @@ def _import_write_path() -> None:
     import_module("raftdjango.backends.sqlite3.compiler")
     backends = [config.get("BACKEND") for config in entries("CACHES").values()]
     if any(extends(backend, "raftdjango.cache.", DATABASE_CACHE) for backend in backends):
-        import_module("raftdjango.cache.django_table")
+        import_module("raftdjango.cache")
     # Unlike `extends()`, a comparison does not import other storages, some of which are large.
     if any(config.get("BACKEND") == STORAGE_BACKEND for config in entries("STORAGES").values()):
         import_module("raftdjango.storage")

@@ -5,9 +5,7 @@
 * `throttling.py` has exact throttles for Django REST framework.
 * `cachalot.py` corrects the timing of django-cachalot's invalidations.
 * `failures.py` decides which failures are hidden from the caller.
-* `skipped_sets.py` deletes the values that `set()` could not replace during an outage.
-* `django_table.py` does the same for Django's own `DatabaseCache`.
-* `waits.py` decides how the cache's reads and writes wait for current data.
+* `known_outages.py` keeps calls from waiting for the same outage again.
 * `loading.py` unpickles values, and treats a value that cannot be loaded as a miss.
 * `event_loop.py` moves the queries of async callers to another thread.
 * `database.py` runs reads and transactions on the cache's database.

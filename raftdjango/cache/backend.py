@@ -1,10 +1,8 @@
 """Implements Django's cache API on a replicated database.
 
-`set()`, `set_many()` and `get_or_set()` only save work for later, so they store nothing if the
-cluster cannot accept writes, and the previous value is deleted later (see `skipped_sets.py`).
-Callers rely on the other writes for locks, limits and invalidation, so those methods raise the
-cluster's errors instead. `sessions.py` explains why `set()` treats sessions differently, and
-`failures.py` has the rules for other failures.
+As with Redis, a write either takes effect or raises. Only a recognized refill may be skipped: a
+page, a template fragment, `get_or_set()`, or a value that a `FILL_ONLY` cache has missed (see
+`failures.py`). `sessions.py` explains why `set()` treats sessions differently.
 """
 
 from __future__ import annotations
@@ -26,10 +24,11 @@ from raftdjango.cache.failures import VIEW_KEY_PREFIX, FailurePolicy, is_page_ke
 from raftdjango.cache.options import ENTRIES_MIN, ENTRY_BYTES_MAX, parse_location, parse_options
 from raftdjango.cache.redis_methods import RedisMethods
 from raftdjango.cache.sessions import SessionEngine, engine_of
-from raftdjango.exceptions import CommitUncertain, TransactionTooLarge
+from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.exceptions import CommitUncertain
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from raftdjango.cache.tables import CacheWriter
 
@@ -75,8 +74,10 @@ class ReplicatedCache(RedisMethods):
         full_keys = {key: self.make_and_validate_key(key, version) for key in keys}
         try:
             values = self._database.read_many(full_keys.values()) if full_keys else {}
-        except DatabaseError:
-            return super().get_many(full_keys, version)  # `get()` decides which errors to hide.
+        except DatabaseError as error:
+            if not (all(map(self._is_fill, full_keys)) and self._failures.hides(error)):
+                raise
+            return {}
         found = {
             key: _load_or_miss(full_key, values[full_key]) for key, full_key in full_keys.items()
         }
@@ -86,17 +87,21 @@ class ReplicatedCache(RedisMethods):
         """Return whether `get()` would find a value for the key."""
         return self._read(key, version) is not _MISSING
 
-    def _read(self, key: Any, version: int | None) -> Any:
+    def _read(self, key: Any, version: int | None, *, is_fill: bool = False) -> Any:
         full_key = self.make_and_validate_key(key, version)
         try:
             data = self._database.read(full_key)
         except DatabaseError as error:
-            if engine_of(key) is SessionEngine.CACHE or not self._failures.hides(error):
+            if not ((is_fill or self._is_fill(key)) and self._failures.hides(error)):
                 raise
             return _MISSING
         return _load_or_miss(full_key, data)
 
-    # -- Writes that are skipped during an outage ----------------------------------------------
+    def _is_fill(self, key: Any) -> bool:
+        """Return whether the caller is known to be able to compute a key's value again."""
+        return is_page_key(key) or (self._database.options.fill_only and engine_of(key) is None)
+
+    # -- Writes --------------------------------------------------------------------------------
 
     def set(  # type: ignore[override]
         self,
@@ -108,10 +113,10 @@ class ReplicatedCache(RedisMethods):
         nx: bool = False,
         xx: bool = False,
     ) -> bool | None:
-        """Store a value or, if the cluster cannot accept writes, delete the key once it can.
+        """Store a value, or raise an exception.
 
         As in django-redis, `nx` requires that the key is missing, and `xx` requires that it exists.
-        Such a conditional write returns whether it stored the value, and is never skipped.
+        Such a conditional write returns whether it stored the value.
         """
         full_key = self.make_and_validate_key(key, version)
         if nx and xx:
@@ -123,96 +128,81 @@ class ReplicatedCache(RedisMethods):
         session_engine = engine_of(key)
         if session_engine is SessionEngine.CACHE:
             self._update_session(full_key, self._serialize(full_key, value), timeout)
+        elif is_page_key(key):
+            self._set_page(key, full_key, value, timeout)
         elif session_engine is None:
-            self._set_skippable(key, full_key, value, timeout)
+            self._set_values({full_key: key}, {key: value}, timeout)
         return None
 
-    def _set_skippable(self, key: Any, full_key: str, value: Any, timeout: Any) -> None:
-        data = self._serialize_if_it_fits(key, full_key, value)
-        is_fill = is_page_key(key) or self._database.options.fill_only
-        is_stale = bool(refills.take_stale_keys({full_key: value}, is_fill=is_fill))
-        if not is_page_key(key):
-            self._store_all({full_key: None if is_stale else data}, timeout)
-            return
-        if is_stale:
+    def _set_page(self, key: str, full_key: str, value: Any, timeout: Any) -> None:
+        data = self._serialize_if_it_fits(full_key, value, is_fill=True)
+        if refills.take_stale_keys({full_key: value}, is_fill=True):
             return
         # If Django misses a page's list of headers, it stores the page without looking it up.
         if key.startswith(VIEW_KEY_PREFIX) and refills.is_outdated():
             refills.log_stale_value(full_key, is_fill=True)
         elif data is not None:
-            store = partial(self._try_store, {full_key: data}, timeout)
-            self._failures.store_page(partial(self._failures.attempt, store, is_fill=True))
+            store = partial(self._store_all, {full_key: data}, timeout, is_fill=True)
+            self._failures.store_page(store)
 
     def set_many(
         self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Store several values, and return the keys that may not have been stored."""
+        """Store several values, or raise an exception. Return the keys of any skipped refills."""
         keys = {self.make_and_validate_key(key, version): key for key in data}
-        values = {
-            full_key: self._serialize_if_it_fits(key, full_key, data[key])
-            for full_key, key in keys.items()
-        }
+        return self._set_values(keys, data, timeout) if keys else []
+
+    def _set_values(self, keys: dict[str, Any], data: dict[Any, Any], timeout: Any) -> list[Any]:
+        """Implement `set_many()`. `keys` maps the full keys to the keys of `data`."""
+        is_fill = self._database.options.fill_only
         objects = {full_key: data[key] for full_key, key in keys.items()}
-        for full_key in refills.take_stale_keys(objects, is_fill=self._database.options.fill_only):
-            values[full_key] = None
-        for full_key in self._store_all(values, timeout):
-            del keys[full_key]
-        return list(keys.values())
+        values = {
+            full_key: self._serialize_if_it_fits(full_key, value, is_fill=is_fill)
+            for full_key, value in objects.items()
+        }
+        # Even in a `FILL_ONLY` cache, a value that does not follow a miss may be an invalidation.
+        is_refill = is_fill and None not in map(refills.risk_of_refill, keys)
+        values |= dict.fromkeys(refills.take_stale_keys(objects, is_fill=is_fill))
+        store = partial(self._store_all, values, timeout, is_fill=is_fill)
+        if not is_refill:
+            self._failures.write_repeatable(store)
+        elif not self._failures.try_refill(store):
+            return list(data)
+        return [key for full_key, key in keys.items() if values[full_key] is None]
 
-    def _store_all(self, values: dict[str, bytes | None], timeout: Any) -> list[str]:
-        """Store values in batches, and return the keys that were stored.
-
-        None stands for a value that is too large or stale. Its key is deleted.
-        """
+    def _store_all(
+        self, values: Mapping[str, bytes | None], timeout: Any, *, is_fill: bool
+    ) -> None:
+        """Store values in batches. None deletes a key whose new value is too large or stale."""
         fitting = {key: data for key, data in values.items() if data is not None}
         if deleted := values.keys() - fitting.keys():
-            self._store_all(dict.fromkeys(deleted, b""), timeout=0)
-        return self._store_batches(fitting, timeout)
-
-    def _store_batches(self, values: dict[str, bytes], timeout: Any) -> list[str]:
-        began_at = tables.now()
-        stored: list[str] = []
-        remaining = dict(values)
-        for batch in _batches(values):
-            try:
-                if not self._failures.attempt(partial(self._try_store, batch, timeout)):
-                    self._record_skipped(remaining, timeout, began_at)
-                    break
-            except TransactionTooLarge as error:
-                is_deletion = not any(batch.values())
-                if is_deletion or not self._failures.skips_large_value(error):
-                    raise
-                self._store_all(dict.fromkeys(batch), timeout)
-            else:
-                stored.extend(batch)
-            for key in batch:
-                del remaining[key]
-        return stored
+            self._store_all(dict.fromkeys(deleted, b""), timeout=0, is_fill=is_fill)
+        for batch in _batches(fitting):
+            self._database.store(batch, partial(self._expiry, timeout), is_fill=is_fill)
 
     def get_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> Any:
         """Return the cached value, or else `default`, which is stored if possible."""
-        value = self.get(key, _MISSING, version)
+        value = self._read(key, version, is_fill=True)
         if value is not _MISSING:
             return value
         if callable(default):
             default = default()
         full_key = self.make_and_validate_key(key, version)
-        if data := self._serialize_if_it_fits(key, full_key, default):
-            add = partial(self._add, full_key, data, timeout, is_fill=True)
-            try:
-                self._failures.attempt(partial(self._database.try_write, add))
-            except TransactionTooLarge as error:
-                if not self._failures.skips_large_value(error):
-                    raise
-        return self.get(key, default, version)  # Another process may have added its value first.
+        data = self._serialize_if_it_fits(full_key, default, is_fill=self._is_fill(key))
+        if data is None:
+            return default
+        if not self._failures.try_refill(partial(self._add, full_key, data, timeout, is_fill=True)):
+            return default
+        with unchecked():  # The write has brought this machine up to date.
+            return self.get(key, default, version)  # Another process may have added a value first.
 
-    def _try_update(self, key: Any, update: Callable[[Any], Any], timeout: Any) -> bool:
-        """Atomically replace a value with `update(value)`, for the throttles in `throttling.py`.
+    def _update_atomically(self, key: Any, update: Callable[[Any], Any], timeout: Any) -> None:
+        """Replace a value with `update(value)`, for the throttles in `throttling.py`.
 
         The function receives None for a missing value, and returns None to change nothing. It is
-        called again after a conflict. Return False if the cluster may not have accepted the update.
+        called again after a conflict.
         """
         full_key = self.make_and_validate_key(key)
 
@@ -222,21 +212,7 @@ class ReplicatedCache(RedisMethods):
             if value is not None:
                 writer.put(full_key, self._serialize(full_key, value), self._expiry(timeout))
 
-        database = self._database
-        return self._failures.attempt(
-            partial(database.try_write, partial(database.write, replace, full_key))
-        )
-
-    def _try_store(self, values: dict[str, bytes], timeout: Any) -> bool:
-        database = self._database
-        return database.try_write(partial(database.store, values, partial(self._expiry, timeout)))
-
-    def _record_skipped(self, values: dict[str, bytes], timeout: Any, began_at: float) -> None:
-        is_deletion = self._expiry(timeout) == 0
-        new_values = dict.fromkeys(values) if is_deletion else values
-        self._database.record_skipped_sets(new_values, began_at)
-
-    # -- Writes that raise during an outage ----------------------------------------------------
+        self._failures.write_repeatable(partial(self._database.write, replace))
 
     def _update_session(self, key: str, data: bytes, timeout: Any) -> None:
         """Replace a session. Like the session engine, raise `UpdateError` if it has ended."""
@@ -256,7 +232,7 @@ class ReplicatedCache(RedisMethods):
         """Atomically store a value if the key has none. Return whether the value was stored."""
         full_key = self.make_and_validate_key(key, version)
         if self._database.options.fill_only and engine_of(key) is None:
-            data = self._serialize_if_it_fits(key, full_key, value)
+            data = self._serialize_if_it_fits(full_key, value, is_fill=True)
             return data is not None and self._try_add(full_key, data, timeout)
         data = self._serialize(full_key, value)
         if engine_of(key) is not None:  # A new session is never a refill.
@@ -275,9 +251,9 @@ class ReplicatedCache(RedisMethods):
             try:
                 outcome = self._add(key, data, timeout, is_fill=True)
             except CommitUncertain as error:
-                outcome = error  # `try_write()` would hide this error.
+                outcome = error  # `try_refill()` would hide this error.
 
-        self._failures.attempt(partial(self._database.try_write, add), is_fill=True)
+        self._failures.try_refill(add)
         if isinstance(outcome, CommitUncertain):
             raise outcome
         return outcome
@@ -291,7 +267,7 @@ class ReplicatedCache(RedisMethods):
             writer.put(key, data, self._expiry(timeout))
             return True
 
-        return self._database.write(store, key)
+        return self._database.write(store)
 
     def incr(
         self,
@@ -319,7 +295,7 @@ class ReplicatedCache(RedisMethods):
             writer.put(full_key, self._serialize(full_key, value), entry.expires)
             return value
 
-        result = self._database.write(increment, full_key)
+        result = self._database.write(increment)
         if result is _MISSING:
             raise ValueError(
                 f"The key {key!r} is not in the cache. Create it with add() first, or use "
@@ -330,8 +306,7 @@ class ReplicatedCache(RedisMethods):
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         """Atomically move a value to another version of its key, and return that version.
 
-        As in Django's other backends, the entry gets the default timeout. The inherited method
-        would lose the value if its `set()` were skipped and its `delete()` succeeded.
+        As in Django's other backends, the entry gets the default timeout.
         """
         old_version = self.version if version is None else version
         old_key = self.make_and_validate_key(key, old_version)
@@ -345,16 +320,14 @@ class ReplicatedCache(RedisMethods):
             writer.put(new_key, entry.value, self._expiry(DEFAULT_TIMEOUT))
             return True
 
-        if not self._database.write(move, old_key, new_key):
+        if not self._database.write(move):
             raise ValueError(f"The key {key!r} is not in the cache. Create it with add() first.")
         return old_version + delta
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Give an entry a new timeout. Return whether the entry exists."""
         full_key = self.make_and_validate_key(key, version)
-        return self._database.write(
-            lambda writer: writer.touch(full_key, self._expiry(timeout)), full_key
-        )
+        return self._database.write(lambda writer: writer.touch(full_key, self._expiry(timeout)))
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete an entry. Return whether the entry existed."""
@@ -430,12 +403,12 @@ class ReplicatedCache(RedisMethods):
             return None
         return tables.now() + float(timeout) if timeout > 0 else 0.0
 
-    def _serialize_if_it_fits(self, key: Any, full_key: str, value: Any) -> bytes | None:
+    def _serialize_if_it_fits(self, full_key: str, value: Any, *, is_fill: bool) -> bytes | None:
         """Serialize a value. Return None if it is too large and the caller can do without it."""
         try:
             return self._serialize(full_key, value)
         except ValueTooLarge as error:
-            if not is_page_key(key) and not self._database.options.fill_only:
+            if not is_fill:
                 raise
             logger.warning("%s", error)
             return None

@@ -8,25 +8,24 @@ could not commit them independently, because it would wait for the caller's writ
 from __future__ import annotations
 
 import sqlite3
-from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from django.db import DatabaseError, OperationalError, connections, transaction
+from django.db import OperationalError, connections, transaction
 
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.cache import blind, marks, refills, restores, tables
+from raftdjango.cache import blind, known_outages, marks, refills, restores, tables
 from raftdjango.cache.after_commit import mark_after_commit
 from raftdjango.cache.dropped_values import Reason, log_dropped_value
 from raftdjango.cache.event_loop import outside_event_loop
+from raftdjango.cache.failures import FailurePolicy
 from raftdjango.cache.sessions import session_key_prefix
-from raftdjango.cache.skipped_sets import SkippedSet, SkippedSets, digest
 from raftdjango.client import LockedOut
-from raftdjango.client.consistency_scopes import active_scope
-from raftdjango.client.own_writes import record_write, unrecorded
+from raftdjango.client.consistency_scopes import active_scope, unchecked
+from raftdjango.client.work import wait_again
 from raftdjango.entries import WriteSet
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
+from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from raftdjango.transaction import atomic_retry
 from raftdjango.transaction.positions import (
     current_positions,
@@ -36,7 +35,7 @@ from raftdjango.transaction.positions import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from raftdjango.backends.sqlite3.replication import Replication
     from raftdjango.cache.options import Options
@@ -52,9 +51,6 @@ class CacheDatabase:
     def __init__(self, alias: str, options: Options) -> None:
         self.alias = alias
         self.options = options
-        self._skipped_sets = SkippedSets(
-            alias, f"raft_cache:{options.namespace}", partial(self.write, lambda writer: None)
-        )
 
     # -- Reads ---------------------------------------------------------------------------------
 
@@ -65,6 +61,7 @@ class CacheDatabase:
     @outside_event_loop
     def read_many(self, keys: Iterable[str]) -> dict[str, bytes | None]:
         """Read several values, and wait briefly for the data that their writers had seen."""
+        known_outages.check_read(self.alias)
         connection = self._connect()
         replication = replication_of(connection)
         current = replication.transaction
@@ -77,22 +74,16 @@ class CacheDatabase:
             else:
                 current.before_direct_query()
             values = {key: self._read_value(query, key) for key in keys}
-            if self._skipped_sets.are_pending():
-                values |= dict.fromkeys(filter(partial(self._is_outdated, query), values))
-            if not other_databases(self.alias):
-                return values
-            # Marks only increase, so reading them after the values needs no common snapshot.
-            positions = {}
-            for key in values:
-                positions[key], pending = _read_marks(replication, marks.bucket_of(key))
-                if restores.is_obsolete(positions[key], pending):
-                    values[key] = None
-        refills.observe(values, positions)
+            has_marks = bool(other_databases(self.alias))
+            positions = _check_marks(replication, values) if has_marks else {}
+        if has_marks or self.options.fill_only:
+            refills.observe(values, positions)
         return values
 
     @outside_event_loop
     def query(self, sql: str, *params: Any) -> list[Any]:
         """Query the local database without waiting for writers. The namespace precedes `params`."""
+        known_outages.check_read(self.alias)
         if self._is_obsolete():
             return []
         try:
@@ -122,15 +113,6 @@ class CacheDatabase:
             return None
         return rows[0][0] if rows and not rows[0][0].endswith(tables.HIDDEN_SUFFIX) else None
 
-    def _is_outdated(self, query: marks.Query, key: str) -> bool:
-        """Return whether a key's value is waiting to be deleted because a `set()` was skipped."""
-        record = self._skipped_sets.find(key)
-        try:
-            return record is not None and tables.is_outdated(query, self.options.namespace, record)
-        except (sqlite3.OperationalError, OperationalError) as error:
-            tables.raise_unless_missing_table(error)
-            return False
-
     def _query_through_backend(self, sql: str, params: Sequence[Any]) -> list[Any]:
         with connections[self.alias].cursor() as cursor:
             cursor.execute(sql, params)
@@ -145,30 +127,21 @@ class CacheDatabase:
     # -- Writes --------------------------------------------------------------------------------
 
     @outside_event_loop
-    def write(self, operation: Callable[[tables.CacheWriter], T], *keys: str) -> T:
+    def write(self, operation: Callable[[tables.CacheWriter], T]) -> T:
         """Run `operation` in a new transaction, or in a savepoint if a transaction is open.
 
         The operation is repeated only after a conflict, which guarantees that nothing was written.
-        `CommitUncertain` is propagated. The values that skipped `set()` calls have left behind in
-        `keys` are deleted first. A new transaction also deletes a batch of other such values.
+        `CommitUncertain` is propagated.
         """
         others = used_databases(other_databases(self.alias))
         positions = current_positions(others)
         connection = connections[self.alias]
         observed: list[Position] = []
-        in_transaction = self._in_transaction()
-        has_skipped_sets = self._skipped_sets.are_pending()
-        skipped: list[SkippedSet] = []
 
         def run() -> T:
             with connection.cursor() as cursor, connection.wrap_database_errors:
                 writer = tables.CacheWriter(cursor, self.options)
                 writer.begin()
-                if has_skipped_sets:
-                    skipped[:] = filter(None, map(self._skipped_sets.find, keys))
-                    if not in_transaction:
-                        skipped.extend(self._skipped_sets.batch())
-                    writer.discard_outdated(skipped)
                 if not other_databases(self.alias):
                     return operation(writer)
                 query = partial(_query_directly, replication_of(connection))
@@ -181,16 +154,23 @@ class CacheDatabase:
                 mark_after_commit(others, writer.written_buckets, self._mark_again)
                 return result
 
-        if in_transaction:
-            with transaction.atomic(self.alias):
-                result = run()
-        else:
-            result = atomic_retry(self.alias)(run)()
-        if has_skipped_sets and not in_transaction:  # The caller may still roll back.
-            self._skipped_sets.forget(skipped)
+        with known_outages.writing(self.alias):
+            if self._in_transaction():
+                with transaction.atomic(self.alias):
+                    result = run()
+            else:
+                with unchecked():  # The commit confirms the reads (see `CacheWriter.begin()`).
+                    result = atomic_retry(self.alias)(run)()
         # For example, the new holder of a lock must see what the previous holder has written.
-        refills.catch_up(observed)
+        if refills.catch_up(observed):
+            wait_again()
         return result
+
+    def _in_transaction(self) -> bool:
+        """Return whether the caller has a transaction open. A `TestCase` does not count as one."""
+        connection = connections[self.alias]
+        connection.ensure_connection()
+        return not replication_of(connection).transaction.router.in_autocommit
 
     def _write_marks(self, writer: tables.CacheWriter, positions: list[Position]) -> None:
         query = partial(_query_directly, replication_of(connections[self.alias]))
@@ -207,7 +187,7 @@ class CacheDatabase:
             if not self._write_blindly(lambda query: [], buckets):
                 self.write(lambda writer: writer.written_buckets.update(buckets))
 
-        self.try_write(mark)
+        FailurePolicy(self.alias).try_refill(mark)
 
     def add(
         self, key: str, value: bytes, expiry: Callable[[], float | None], *, is_fill: bool
@@ -237,7 +217,7 @@ class CacheDatabase:
                 writer.reveal(key, value)
             return is_added
 
-        is_added = self.write(add_if_missing, key)
+        is_added = self.write(add_if_missing)
         if is_added:
             if is_stale:
                 refills.log_stale_value(key, is_fill=is_fill)
@@ -245,7 +225,9 @@ class CacheDatabase:
         return is_added
 
     @outside_event_loop
-    def store(self, values: Mapping[str, bytes], expiry: Callable[[], float | None]) -> None:
+    def store(
+        self, values: Mapping[str, bytes], expiry: Callable[[], float | None], *, is_fill: bool
+    ) -> None:
         """Store values regardless of the current entries, as a blind write if that is possible."""
 
         def plan(query: marks.Query) -> list[Operation] | None:
@@ -255,16 +237,20 @@ class CacheDatabase:
             return blind.entry_operations(query, self.options, stored, expires)
 
         def put_all(writer: tables.CacheWriter) -> None:
+            if writer.has_replaced_data and not is_fill and refills.has_only_current_reads():
+                raise ClusterUnavailable(
+                    "The value was not cached, because it may have been computed from data that a "
+                    "restore has just replaced. Nothing was written. Try again."
+                )
             for key, value in values.items():
                 if writer.has_replaced_data:
-                    log_dropped_value(Reason.RESTORED, is_fill=self.options.fill_only)
+                    log_dropped_value(Reason.RESTORED, is_fill=is_fill)
                     writer.discard(key)
                 else:
                     writer.put(key, value, expiry())
 
-        buckets = set(map(marks.bucket_of, values))
-        if self._skipped_sets.are_pending() or not self._write_blindly(plan, buckets):
-            self.write(put_all, *values)
+        if not self._write_blindly(plan, set(map(marks.bucket_of, values))):
+            self.write(put_all)
 
     def _write_blindly(
         self, plan: Callable[[marks.Query], list[Operation] | None], buckets: set[int]
@@ -290,7 +276,9 @@ class CacheDatabase:
         write_set = WriteSet(schema_version, tuple(operations))
         try:
             if operations:
-                raise_apply_error(replication.proposer.propose(write_set, fail_if_locked=True))
+                with known_outages.writing(self.alias):
+                    outcome = replication.proposer.propose(write_set, fail_if_locked=True)
+                raise_apply_error(outcome)
         except (LockedOut, TransactionConflict):
             return False
         mark_after_commit(others, buckets, self._mark_again)
@@ -311,64 +299,18 @@ class CacheDatabase:
         """Delete all entries except sessions and the entries of `cache.lock()`."""
         self.write(lambda writer: writer.discard_values(session_key_prefix()))
 
-    # -- Outages -------------------------------------------------------------------------------
 
-    @outside_event_loop
-    def try_write(self, write: Callable[[], object]) -> bool:
-        """Call `write`, and return False instead of raising if the cluster cannot accept writes.
-
-        A failed write aborts an enclosing transaction. The write is therefore skipped if it is
-        known to fail, and any other failure inside a transaction is raised.
-        """
-        if self._in_transaction():
-            if self._is_read_only():
-                return False
-            write()
-            return True
-        try:
-            with self._as_repeatable_write():
-                write()
-        except (ClusterUnavailable, CommitUncertain, TransactionConflict):
-            return False
-        return True
-
-    @outside_event_loop
-    def record_skipped_sets(self, values: Mapping[str, bytes | None], began_at: float) -> None:
-        """Delete the keys' previous values when writes resume. None stands for a deletion."""
-        records = []
-        for key, value in values.items():
-            old_value = None
-            with suppress(DatabaseError, sqlite3.Error):  # The file may be corrupt or lost.
-                query = partial(_query_directly, replication_of(self._connect()))
-                old_value = self._read_value(query, key)
-            records.append(SkippedSet(key, digest(old_value), digest(value), began_at))
-        self._skipped_sets.add(records)
-
-    @contextmanager
-    def _as_repeatable_write(self) -> Iterator[None]:
-        """Record the block's write for read-your-writes, but not as a commit of the request.
-
-        A request that has only filled the cache can still be retried safely.
-        """
-        replication = replication_of(connections[self.alias])
-        previous_index = replication.last_index
-        with unrecorded():
-            yield
-        if replication.last_index != previous_index:
-            record_write(self.alias, replication.last_index)
-
-    def _in_transaction(self) -> bool:
-        """Return whether the caller has a transaction open. A `TestCase` does not count as one."""
-        connection = connections[self.alias]
-        connection.ensure_connection()
-        return not replication_of(connection).transaction.router.in_autocommit
-
-    def _is_read_only(self) -> bool:
-        """Return whether the local raftnode is rejecting all writes to the database."""
-        with suppress(ClusterUnavailable):
-            status = replication_of(connections[self.alias]).client.status(timeout_s=0)
-            return bool(status.get("read_only"))
-        return False
+def _check_marks(
+    replication: Replication, values: dict[str, bytes | None]
+) -> dict[str, list[Position]]:
+    """Return the positions of each key's writers, and discard the values that are obsolete."""
+    # Marks only increase, so reading them after the values needs no common snapshot.
+    positions = {}
+    for key in values:
+        positions[key], pending = _read_marks(replication, marks.bucket_of(key))
+        if restores.is_obsolete(positions[key], pending):
+            values[key] = None
+    return positions
 
 
 def _handle_restores(

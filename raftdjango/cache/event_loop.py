@@ -23,6 +23,7 @@ from asgiref.sync import AsyncToSync
 from django.db import connections
 
 from raftdjango.backends.sqlite3.replication import test_runner_connections
+from raftdjango.client import work
 from raftdjango.client.event_loops import blocking_event_loop, in_event_loop
 from raftdjango.fileio.forks import PerProcess
 
@@ -44,15 +45,26 @@ _UNSET = object()
 
 
 def outside_event_loop(method: Method) -> Method:
-    """Decorate a method that uses the database `self.alias`, so that async code can call it."""
+    """Decorate a method that uses the database `self.alias`, so that async code can call it.
+
+    The call counts as one statement (see `client/work.py`). Otherwise, its commit or its change of
+    threads would look like a call to another service, and the caller would need new proofs.
+    """
 
     @functools.wraps(method)
     def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if not in_event_loop():
+        def call_after_changing_threads() -> Any:
+            work.after_statement()
             return method(self, *args, **kwargs)
-        call = functools.partial(method, self, *args, **kwargs)
-        with blocking_event_loop():
-            return _call_on_another_thread(self.alias, call)
+
+        work.before_statement()
+        try:
+            if not in_event_loop():
+                return method(self, *args, **kwargs)
+            with blocking_event_loop():
+                return _call_on_another_thread(self.alias, call_after_changing_threads)
+        finally:
+            work.after_statement()
 
     return cast("Method", wrapper)
 
@@ -64,7 +76,12 @@ def is_helper_thread() -> bool:
 
 def call_on_helper_thread(function: Callable[[], T]) -> T:
     """Call a function on a thread that has its own connections, and wait for the result."""
-    return _helpers.get().submit(_call_and_clean_up, function).result()
+    return start_on_helper_thread(function).result()
+
+
+def start_on_helper_thread(function: Callable[[], T]) -> Future[T]:
+    """Start a function on a thread that has its own connections."""
+    return _helpers.get().submit(_call_and_clean_up, function)
 
 
 def call_on_transaction_thread(function: Callable[[], T]) -> T | None:

@@ -1,46 +1,42 @@
 """Decides which failures the cache hides, so that it doesn't break a page that works without it.
 
-There are three kinds of writes:
-
-* A *strict* write, such as `incr()` or `delete()`, raises every error. It bypasses this module.
-* A *skippable* write, such as `set()`, may be an invalidation or the only copy of a value. It waits
-  for a raftnode that is restarting. Once such a write has failed, though, the following writes
-  don't wait, because a page may make dozens of them.
-* A *fill* only stores a value that the caller can compute again, such as a rendered page. It never
-  waits for a missing raftnode, and does not block an event loop during a known outage.
+A write may be an invalidation, a lock or the only copy of a value, so it raises every error. The
+exception is a recognized *refill*, which only stores a value that the caller can compute again,
+such as a rendered page. A refill is skipped if it fails, and never waits for a known outage or a
+missing raftnode. Django's own `DatabaseCache` follows the same rules.
 """
 
 from __future__ import annotations
 
 import logging
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from django.db import DatabaseError, connections, transaction
 
 from raftdjango.backends.sqlite3.replication import component_overrides, replication_of
+from raftdjango.cache import known_outages
 from raftdjango.cache.event_loop import outside_event_loop
-from raftdjango.client import outages
-from raftdjango.client.consistency_scopes import active_scope
-from raftdjango.client.event_loops import is_blocking_event_loop
+from raftdjango.client.own_writes import record_write, unrecorded
 from raftdjango.client.starter import starter_for
 from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.conf import get_settings, group_of
-from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    CommitUncertain,
+    TransactionConflict,
+    TransactionTooLarge,
+)
 from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from raftdjango.exceptions import TransactionTooLarge
+    from collections.abc import Callable, Iterator
 
 logger = logging.getLogger("raftdjango.cache")
 
 VIEW_KEY_PREFIX = "views.decorators.cache."
 PAGE_KEY_PREFIXES = (VIEW_KEY_PREFIX, "template.cache.")
 """The prefixes of the keys that Django's page cache and the `{% cache %}` tag use."""
-
-_failing_aliases: set[str] = set()
-"""The databases on which this process's latest skippable write failed."""
 
 
 def is_page_key(key: object) -> bool:
@@ -66,51 +62,66 @@ class FailurePolicy:
     def hides(self, error: DatabaseError) -> bool:
         """Return whether an error only means that the cache's file is unusable, and log it if so.
 
-        An error is never hidden from a transaction, which it may have aborted, or from a caller
-        that has asked for a consistent read.
+        An error is never hidden from a transaction, which it may have aborted.
         """
-        if isinstance(error, ClusterUnavailable):
-            is_unusable = active_scope(self.alias) is None  # The file has been lost.
-        else:
-            is_unusable = may_be_corruption(error) or "unable to open database" in str(error)
+        is_unusable = may_be_corruption(error) or "unable to open database" in str(error)
         if not is_unusable or self.in_transaction():
             return False
         logger.warning("The cache in the database %r was bypassed: %s", self.alias, error)
         return True
 
-    def skips_large_value(self, error: TransactionTooLarge) -> bool:
-        """Return whether to skip a value that a machine has no memory for, and log it if so."""
-        if self.in_transaction():
-            return False
-        logger.warning("A large value was not cached. %s", error)
-        return True
-
     @outside_event_loop
-    def attempt(self, write: Callable[[], bool], *, is_fill: bool = False) -> bool:
-        """Run a skippable write or a fill. Like `write`, return whether it succeeded."""
-        try:
-            if self._is_pointless(is_fill=is_fill):
+    def try_refill(self, write: Callable[[], object]) -> bool:
+        """Call `write`, and return False instead of raising if the cluster cannot accept it.
+
+        A failed write aborts an enclosing transaction. In a transaction, the write is therefore
+        skipped if it is known to fail, and any other failure is raised.
+        """
+        if self._is_raftnode_down() or known_outages.continues(self.alias):
+            return False
+        if self.in_transaction():
+            if self._is_read_only():
                 return False
-            succeeded = write()
+            write()
+            return True
+        try:
+            with self._as_repeatable_write():
+                write()
+        except (ClusterUnavailable, CommitUncertain, TransactionConflict):
+            pass
+        except TransactionTooLarge as error:
+            logger.warning("A large value was not cached. %s", error)
         except DatabaseError as error:
-            _failing_aliases.add(self.alias)
             if not self.hides(error):
                 raise
-            return False
-        if succeeded:
-            _failing_aliases.discard(self.alias)
         else:
-            _failing_aliases.add(self.alias)
-        return succeeded
+            return True
+        return False
 
-    def _is_pointless(self, *, is_fill: bool) -> bool:
-        """Return whether to skip a write at once instead of waiting for an outage to end."""
-        if not is_fill and self.alias not in _failing_aliases:
-            return False
-        is_outage = outages.is_known(self.alias)
-        return (is_outage and is_blocking_event_loop()) or self.is_raftnode_down()
+    @outside_event_loop
+    def write_repeatable(self, write: Callable[[], object]) -> None:
+        """Call `write`, which does no harm if its request is retried. Raise any error."""
+        with self._as_repeatable_write():
+            write()
 
-    def is_raftnode_down(self) -> bool:
+    @contextmanager
+    def _as_repeatable_write(self) -> Iterator[None]:
+        """Record the block's write for read-your-writes, but not as a commit of the request."""
+        replication = replication_of(connections[self.alias])
+        previous_index = replication.last_index
+        with unrecorded():
+            yield
+        if replication.last_index != previous_index:
+            record_write(self.alias, replication.last_index)
+
+    def _is_read_only(self) -> bool:
+        """Return whether the local raftnode is rejecting all writes to the database."""
+        with suppress(ClusterUnavailable):
+            status = replication_of(connections[self.alias]).client.status(timeout_s=0)
+            return bool(status.get("read_only"))
+        return False
+
+    def _is_raftnode_down(self) -> bool:
         """Return whether the raftnode neither accepts connections nor starts on demand."""
         if self.alias in component_overrides or starter_for(self.alias):
             return False
@@ -131,7 +142,7 @@ class FailurePolicy:
         def store_unless_deleted() -> None:
             try:
                 if deletion_count == self._deletion_count:
-                    store()
+                    self.try_refill(store)
             except DatabaseError as error:
                 if self.in_transaction():
                     raise

@@ -15,6 +15,7 @@ from django.utils.module_loading import import_string
 
 from raftdjango.cache import patterns, tables
 from raftdjango.cache.locks import CacheLock
+from raftdjango.client.consistency_scopes import unchecked
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -84,7 +85,8 @@ class RedisMethods(BaseCache):
         """Like `ttl()`, but in milliseconds."""
         if not self.has_key(key, version):
             return 0
-        rows = self._database.query(_SELECT_EXPIRY, self.make_key(key, version))
+        with unchecked():  # `has_key()` has waited for current data.
+            rows = self._database.query(_SELECT_EXPIRY, self.make_key(key, version))
         expires = rows[0][0] if rows else 0
         return None if expires is None else max(0, round(1000 * (expires - tables.now())))
 
@@ -134,7 +136,9 @@ class RedisMethods(BaseCache):
         if isinstance(reverse, str):
             reverse = cast("Callable[[str], str]", import_string(reverse))
         for full_key, _size in self._scan(search, self.key_prefix, version):
-            if self._database.read(full_key) is not None:  # This waits for the writer's data.
+            with unchecked():  # The scan has waited for current data, but not for the key's writer.
+                value = self._database.read(full_key)
+            if value is not None:
                 yield reverse(full_key)
 
     def delete_pattern(
@@ -165,14 +169,16 @@ class RedisMethods(BaseCache):
         pattern = patterns.KeyPattern(
             self.key_func(search, patterns.escape(prefix), version_pattern)
         )
-        start = pattern.prefix
-        while rows := self._database.query(_SELECT_KEYS, start, SCAN_ROWS):
+        rows = self._database.query(_SELECT_KEYS, pattern.prefix, SCAN_ROWS)
+        while rows:
             for full_key, size, expires in rows:
                 if not full_key.startswith(pattern.prefix):
                     return
                 if pattern.matches(full_key) and (expires is None or expires > tables.now()):
                     yield full_key, size
             start = rows[-1][0] + "\0"  # This is the lowest possible key after the last row.
+            with unchecked():  # The first query has waited for current data.
+                rows = self._database.query(_SELECT_KEYS, start, SCAN_ROWS)
 
 
 def _next_batch(entries: Iterator[tuple[str, int]]) -> list[str]:

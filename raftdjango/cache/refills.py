@@ -4,12 +4,14 @@ A reader waits briefly for the positions of the writes that it observes. Its dat
 than those writes, for one of two reasons:
 
 * The *machine* is behind, so the wait times out. This is rare, but it can last for a long time. It
-  only matters to code that reads without waiting for current data, such as a click within the site.
+  only matters to code that reads without waiting for current data, on a replica or in `local()`.
 * Only the *caller* is outdated, because its transaction or query began before the write arrived.
   This happens all the time on a healthy, busy site.
 
 A write that follows a miss is usually a refill, but it may also store a one-time code, a counter or
 a lock. The less is known about a write, the higher the `Risk` must be before its value is dropped.
+A plain `set()` is never dropped if the caller's reads are current. Its value can then only be as
+old as it could be with Redis and a single database.
 
 The records follow the caller through context variables, and last until its request or task ends.
 """
@@ -32,6 +34,7 @@ from raftdjango.cache import tables
 from raftdjango.cache.dropped_values import Reason, log_dropped_value
 from raftdjango.cache.event_loop import call_on_helper_thread, is_helper_thread
 from raftdjango.client.work import wait_again
+from raftdjango.conf import replicated_aliases
 from raftdjango.transaction.positions import Position, Receiver, open_transaction
 
 if TYPE_CHECKING:
@@ -97,7 +100,7 @@ def observe(
         return
     lookups = _recent_lookups()
     for key, value in values.items():
-        is_invalidated = not unseen.isdisjoint(positions_by_key[key])
+        is_invalidated = not unseen.isdisjoint(positions_by_key.get(key, ()))
         risk = Risk.KEY_INVALIDATED if is_invalidated else Risk.NONE
         if value is None or unseen:
             lookups[key] = _Lookup(value is None, risk, time.monotonic())
@@ -197,7 +200,6 @@ def _find(key: str) -> _Lookup | None:
         lookup = _request.lookups.get(key)
     if lookup is None or time.monotonic() - lookup.at >= LOOKUP_LIFETIME_S:
         return None
-    # Decide this only at the write, because the caller's waits may fail after the lookup.
     if all(map(has_current_reads, lookup.lagging_aliases)):
         return lookup
     return lookup._replace(risk=Risk.MACHINE_BEHIND)
@@ -236,7 +238,13 @@ def _is_stale(key: str, value: object, *, is_fill: bool) -> bool:
         # django-cachalot replaces a result that it has found if the table's timestamp is newer.
         # The timestamps themselves are invalidations, which must be stored.
         return lookup.is_miss or not isinstance(value, int | float)
-    return lookup.is_miss and lookup.risk >= Risk.KEY_INVALIDATED and not _is_request_history(value)
+    is_risky = lookup.is_miss and lookup.risk >= Risk.KEY_INVALIDATED
+    return is_risky and not has_only_current_reads() and not _is_request_history(value)
+
+
+def has_only_current_reads() -> bool:
+    """Return whether the caller waits for current data before it reads any database."""
+    return all(map(has_current_reads, replicated_aliases()))
 
 
 def _is_request_history(value: object) -> bool:

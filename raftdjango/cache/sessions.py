@@ -1,9 +1,8 @@
-"""Recognizes the keys of Django's cached session engines, for which `set()` must not be skipped.
+"""Recognizes the keys of Django's cached session engines, for which `set()` needs special care.
 
-The `cache` engine has no other copy of a session, so a skipped `set()` would lose a change. Before
-it saves, the engine checks with `get()` that the session still exists. That read can be stale, so
-the save could also undo a logout on another machine. The cache therefore repeats the check while
-it holds the write lock, and raises the cluster's errors.
+Before it saves, the `cache` engine checks with `get()` that the session still exists. A logout on
+another machine can follow that read, and the save would undo it. The cache therefore repeats the
+check while it holds the write lock.
 
 The `cached_db` engine cannot keep a replicated cache correct. It ignores all errors from `set()`,
 and it fills the cache from a read that may predate a logout. Either leaves an outdated session in

@@ -26,11 +26,10 @@ from raftdjango.cache.options import Options
 from raftdjango.system_tables.cache import CLEAR_SQL, SCHEMA
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from django.db.backends.utils import CursorWrapper
 
-    from raftdjango.cache.skipped_sets import SkippedSet
     from raftdjango.transaction.positions import Position
 
 SELECT_VALUE = (
@@ -82,12 +81,6 @@ def new_row(namespace: str, key: str, value: bytes, expires: float | None) -> En
     """Return the row for an entry that is written now."""
     size = entry_size(key, value)
     return EntryRow(namespace, key, size, int(size > SMALL_ENTRY_BYTES_MAX), now(), expires, value)
-
-
-def is_outdated(query: marks.Query, namespace: str, skipped: SkippedSet) -> bool:
-    """Return whether the cache has an entry that a skipped `set()` should have replaced."""
-    sql = "SELECT value, written FROM raft_cache WHERE namespace = %s AND name = %s"
-    return any(skipped.outdates(*row) for row in query(sql, (namespace, skipped.key)))
 
 
 def raise_unless_missing_table(error: Exception) -> None:
@@ -227,16 +220,6 @@ class CacheWriter:
         """Delete an entry if it exists. Unlike `remove()`, this cannot cause a conflict."""
         self.written_buckets.add(marks.bucket_of(key))
         self._delete_where("name = %s", key)
-
-    def discard_outdated(self, records: Iterable[SkippedSet]) -> None:
-        """Delete the entries that skipped `set()` calls should have replaced."""
-
-        def query(sql: str, params: Sequence[Any]) -> list[Any]:
-            return list(self._cursor.execute(sql, params).fetchall())
-
-        for record in records:
-            if is_outdated(query, self._namespace, record):
-                self.discard(record.key)
 
     def remove_all(self) -> None:
         """Delete all entries in the namespace."""

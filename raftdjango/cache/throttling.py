@@ -4,26 +4,15 @@ REST framework reads a client's request history, and later overwrites it. Reques
 between are forgotten, and a replicated write makes that interval much longer than it is with Redis.
 These classes check the limit again while they update the history atomically. The keys and values
 are the same as REST framework's, and a client that is already over its limit causes no write.
-
-If the cluster cannot accept writes, each process counts the further requests in its own memory. An
-API therefore stays readable in an outage, but a client cannot make unlimited attempts.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from django.core.cache.backends.locmem import LocMemCache
 from rest_framework import throttling
 
-from raftdjango.fileio.forks import fork_barrier
-
 __all__ = ["AnonRateThrottle", "ScopedRateThrottle", "SimpleRateThrottle", "UserRateThrottle"]
-
-_unsaved = LocMemCache(__name__, {"OPTIONS": {"MAX_ENTRIES": 10_000}})
-"""For each key, the times of the requests that this process could not add to the shared history."""
-_unsaved_lock = fork_barrier()
-"""A barrier, because a child would inherit the lock inside `_unsaved` too."""
 
 
 class SimpleRateThrottle(throttling.SimpleRateThrottle):
@@ -35,20 +24,17 @@ class SimpleRateThrottle(throttling.SimpleRateThrottle):
 
     def throttle_success(self) -> bool:
         """Count the request, or reject it if concurrent requests have used up the limit."""
-        try_update = getattr(self.cache, "_try_update", None)
-        if try_update is None:
+        update = getattr(self.cache, "_update_atomically", None)
+        if update is None:
             return super().throttle_success()
-        saved = self.history
         is_allowed = False
 
         def count(history: list[float] | None) -> list[float] | None:
-            nonlocal saved, is_allowed
-            saved = history or []
-            is_allowed = self._admit(saved)
+            nonlocal is_allowed
+            is_allowed = self._admit(history or [])
             return self.history if is_allowed else None
 
-        if not try_update(self.key, count, self.duration):
-            is_allowed = self._count_in_memory(saved)
+        update(self.key, count, self.duration)
         return is_allowed or self.throttle_failure()
 
     def _admit(self, times: list[float]) -> bool:
@@ -59,13 +45,6 @@ class SimpleRateThrottle(throttling.SimpleRateThrottle):
             return False
         self.history.insert(0, self.now)
         return True
-
-    def _count_in_memory(self, saved: list[float]) -> bool:
-        with _unsaved_lock:
-            unsaved = _unsaved.get(self.key, [])
-            if is_allowed := self._admit([*unsaved, *saved]):
-                _unsaved.set(self.key, [self.now, *self._recent(unsaved)], self.duration)
-        return is_allowed
 
     def _recent(self, times: list[float]) -> list[float]:
         return sorted((time for time in times if time > self.now - self.duration), reverse=True)

@@ -70,7 +70,7 @@ def _is_inexact(throttle: Any) -> bool:
     if stock is None or stock.SimpleRateThrottle not in bases:
         return False
     is_exact = exact is not None and exact.SimpleRateThrottle in bases
-    return not is_exact and hasattr(throttle.cache, "_try_update")
+    return not is_exact and hasattr(throttle.cache, "_update_atomically")
 
 
 @register(Tags.caches, deploy=True)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import unquote, urlsplit
 
 from asgiref.sync import sync_to_async
 from django.core.files.storage import storages
-from django.http import Http404, HttpResponse
+from django.http import Http404
 
 from raftdjango.conf import aliases_with_public_prefixes
-from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.middleware.base import Middleware
 from raftdjango.storage import serve
 from raftdjango.storage.backend import public_prefixes_of
@@ -20,10 +18,6 @@ from raftdjango.storage.views import freshness_directive
 if TYPE_CHECKING:
     from django.http import HttpRequest
     from django.http.response import HttpResponseBase
-
-logger = logging.getLogger("raftdjango.requests")
-
-RETRY_AFTER_S = 5
 
 
 class PublicFilesMiddleware(Middleware):
@@ -55,16 +49,6 @@ class PublicFilesMiddleware(Middleware):
                 response = serve(request, name, storage=alias)
             except Http404:
                 continue
-            except ClusterUnavailable as error:
-                # Handle the error here, because `ClusterErrorMiddleware` only handles exceptions
-                # raised by views.
-                logger.error("Could not look up the file at %r: %s", request.path, error)
-                return HttpResponse(
-                    "This file is temporarily unavailable. Please try again later.",
-                    status=503,
-                    content_type="text/plain; charset=utf-8",
-                    headers={"Retry-After": str(RETRY_AFTER_S), "Cache-Control": "no-store"},
-                )
             # Unlike a private file, this file may be stored by a shared cache.
             response["Cache-Control"] = freshness_directive(self.max_age_s)
             return response

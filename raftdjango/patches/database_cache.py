@@ -1,39 +1,40 @@
-"""Patches that keep `DatabaseCache` reads working while the cluster has no majority.
+"""Patches that make `DatabaseCache` store a value or raise, as `ReplicatedCache` does.
 
-Reading from this cache can cause writes: `get()` deletes expired entries, and `cache_page` stores
-the page after every cache miss. Django ignores errors from `set()`, but the call still blocks until
-the write fails. Errors from the other writes are propagated. Any of these failures would also abort
-an enclosing transaction. As with `ReplicatedCache`, a `set()` that fails deletes its key later.
+Django ignores database errors from `set()`, `add()` and `touch()`, so an outage would silently lose
+a one-time code. Only the writes that a caller can do without may be skipped: recognized refills
+(see `cache/failures.py`), and the deletion of expired entries by a read.
+
+The `cache` session engine likewise ignores errors from reads, with either cache.
 """
 
 from __future__ import annotations
 
 import functools
-import pickle
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
+from django.core.cache import caches
 from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.core.cache.backends.db import DatabaseCache
-from django.db import connections, router
+from django.db import DatabaseError, connections, router
+from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import replicated_aliases
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
-    from raftdjango.cache.django_table import DjangoCacheTable
+# Every project loads this module, but few need `raftdjango.cache`, so the functions import it.
 
 _is_reading = ContextVar("raftdjango_cache_is_reading", default=False)
+_refilled_key: ContextVar[str | None] = ContextVar("raftdjango_cache_refilled_key", default=None)
 
 
 def is_replicated() -> bool:
-    """Return whether `CACHES` may contain a `DatabaseCache` that uses a replicated database."""
+    """Return whether `CACHES` may contain a cache that uses a replicated database."""
     return any(map(_may_be_replicated, settings.CACHES.values()))
 
 
@@ -42,7 +43,7 @@ def _may_be_replicated(options: dict[str, Any]) -> bool:
     with suppress(Exception):  # Django reports an invalid BACKEND when the cache is first used.
         backend = import_string(options["BACKEND"])
     if not (isinstance(backend, type) and issubclass(backend, DatabaseCache)):
-        return False
+        return hasattr(backend, "_update_atomically")  # This identifies `ReplicatedCache`.
     try:
         model = DatabaseCache(options.get("LOCATION", ""), {}).cache_model_class
         # Create a new router because, during `override_settings()`, the global `router` may still
@@ -52,84 +53,122 @@ def _may_be_replicated(options: dict[str, Any]) -> bool:
         return True
 
 
-def _is_read_only(alias: str) -> bool:
-    """Return whether the local raftnode is rejecting all writes to a database."""
-    with suppress(ClusterUnavailable):
-        status = replication_of(connections[alias]).client.status(timeout_s=0)
-        return bool(status.get("read_only"))
-    return False
-
-
-def _replicated_table(cache: DatabaseCache) -> DjangoCacheTable | None:
-    """Return the cache's table, or None if it is not in a replicated database."""
-    # Every project loads this module, but few need the package that this import loads.
-    from raftdjango.cache.django_table import DjangoCacheTable
-
+def _replicated_alias(cache: DatabaseCache) -> str | None:
     alias = router.db_for_write(cache.cache_model_class)
-    if alias not in replicated_aliases():
-        return None
-    return DjangoCacheTable(alias, cache._table)  # type: ignore[attr-defined]
+    return alias if alias in replicated_aliases() else None
 
 
-def _try_write(table: DjangoCacheTable, write: Callable[[], bool]) -> bool:
-    with suppress(ClusterUnavailable, CommitUncertain, TransactionConflict):
-        if not _is_read_only(table.alias):
-            with table.writing():
-                return write()
-    return False
+# -- Writes ---------------------------------------------------------------------------------------
 
 
-def best_effort(base_set: Callable[..., bool]) -> Callable[..., bool]:
-    """Wrap `_base_set()` to return False if the cluster cannot accept writes."""
+def store_or_raise(base_set: Callable[..., bool]) -> Callable[..., bool]:
+    """Wrap `_base_set()` to raise the errors that it ignores, unless the write is a refill."""
 
     @functools.wraps(base_set)
     def wrapper(
         cache: DatabaseCache, mode: str, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT
     ) -> bool:
+        from raftdjango.cache.failures import PAGE_KEY_PREFIXES, FailurePolicy
+
         write = functools.partial(base_set, cache, mode, key, value, timeout)
-        table = _replicated_table(cache)
-        if table is None:
+        alias = _replicated_alias(cache)
+        if alias is None:
             return write()
-        is_stored = _try_write(table, write)
-        if mode == "set" and not is_stored:
-            expires = cache.get_backend_timeout(timeout)
-            table.record_skipped_set(key, pickle.dumps(value, cache.pickle_protocol), expires)
-        return is_stored
+        is_page = key.startswith(tuple(map(cache.make_key, PAGE_KEY_PREFIXES)))
+        if (mode == "set" and is_page) or (mode == "add" and key == _refilled_key.get()):
+            return FailurePolicy(alias).try_refill(functools.partial(_write, alias, write))
+        return _write(alias, write)
 
     return wrapper
+
+
+def _write(alias: str, write: Callable[[], bool]) -> bool:
+    """Call `_base_set()`, and raise any error of its statements or its commit."""
+    from raftdjango.cache import known_outages
+    from raftdjango.transaction import atomic_retry
+
+    connection = connections[alias]
+
+    def write_or_raise() -> bool:
+        errors: list[DatabaseError] = []
+
+        def record_error(execute: Callable[..., Any], *args: Any) -> Any:
+            try:
+                return execute(*args)
+            except DatabaseError as error:
+                errors.append(error)
+                raise
+
+        with connection.execute_wrapper(record_error):
+            is_stored = write()
+        if errors and not is_stored:
+            raise errors[0]
+        return is_stored
+
+    with known_outages.writing(alias):
+        if not connection.get_autocommit():
+            return write_or_raise()
+        # An outer transaction moves the commit out of the reach of Django's error handler. It takes
+        # the lock at once, because Django's count of the entries would conflict with any insertion.
+        return atomic_retry(alias, exclusive_after=0)(write_or_raise)()
+
+
+@contextmanager
+def _refilling(full_key: str) -> Iterator[None]:
+    token = _refilled_key.set(full_key)
+    try:
+        yield
+    finally:
+        _refilled_key.reset(token)
+
+
+def recognize_refill(get_or_set: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `get_or_set()` to treat its write as a refill."""
+
+    @functools.wraps(get_or_set)
+    def wrapper(
+        cache: DatabaseCache,
+        key: Any,
+        default: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+    ) -> Any:
+        with _refilling(cache.make_key(key, version)):
+            return get_or_set(cache, key, default, timeout, version)
+
+    return wrapper
+
+
+def recognize_async_refill(aget_or_set: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `aget_or_set()` in the same way as `recognize_refill()`."""
+
+    @functools.wraps(aget_or_set)
+    async def wrapper(
+        cache: DatabaseCache,
+        key: Any,
+        default: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+    ) -> Any:
+        with _refilling(cache.make_key(key, version)):
+            return await aget_or_set(cache, key, default, timeout, version)
+
+    return wrapper
+
+
+# -- Reads ----------------------------------------------------------------------------------------
 
 
 def track_reads(get_many: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `get_many()` to record that a read is in progress, and to omit outdated values."""
+    """Wrap `get_many()` to record that a read is in progress."""
 
     @functools.wraps(get_many)
     def wrapper(cache: DatabaseCache, keys: Iterable[Any], version: int | None = None) -> Any:
-        table = _replicated_table(cache)
-        if table is None or not keys:
-            return get_many(cache, keys, version)
         token = _is_reading.set(True)
         try:
-            if table.skipped_sets.are_pending():
-                keys = [key for key in keys if not table.is_outdated(cache.make_key(key, version))]
             return get_many(cache, keys, version)
         finally:
             _is_reading.reset(token)
-
-    return wrapper
-
-
-def omit_outdated(has_key: Callable[..., bool]) -> Callable[..., bool]:
-    """Wrap `has_key()` to agree with `get_many()`."""
-
-    @functools.wraps(has_key)
-    def wrapper(cache: DatabaseCache, key: Any, version: int | None = None) -> bool:
-        table = _replicated_table(cache)
-        if table is None:
-            return has_key(cache, key, version)
-        is_pending = table.skipped_sets.are_pending()
-        if is_pending and table.is_outdated(cache.make_key(key, version)):
-            return False
-        return has_key(cache, key, version)
 
     return wrapper
 
@@ -142,12 +181,62 @@ def best_effort_expiry(delete_many: Callable[..., bool]) -> Callable[..., bool]:
 
     @functools.wraps(delete_many)
     def wrapper(cache: DatabaseCache, keys: list[str]) -> bool:
-        table = _replicated_table(cache) if keys else None
-        if table is None:
+        alias = _replicated_alias(cache) if keys and _is_reading.get() else None
+        if alias is None:
             return delete_many(cache, keys)
-        if _is_reading.get():
-            return _try_write(table, functools.partial(delete_many, cache, keys))
-        with table.writing():
-            return delete_many(cache, keys)
+        from raftdjango.cache.failures import FailurePolicy
+
+        table = cache._table  # type: ignore[attr-defined]
+        return FailurePolicy(alias).try_refill(lambda: _delete_expired(alias, table, keys))
 
     return wrapper
+
+
+def _delete_expired(alias: str, table: str, keys: list[str]) -> None:
+    """Delete entries, unless another process has stored a new value since they were read."""
+    from raftdjango.cache import known_outages
+
+    connection = connections[alias]
+    sql = (
+        f"DELETE FROM {connection.ops.quote_name(table)} "  # noqa: S608
+        f"WHERE cache_key IN ({', '.join(['%s'] * len(keys))}) AND expires < %s"
+    )
+    with known_outages.writing(alias), connection.cursor() as cursor:
+        cursor.execute(sql, [*keys, connection.ops.adapt_datetimefield_value(timezone.now())])
+
+
+def keep_session(load: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the `cache` engine's `load()`, which ends the visitor's session if its read fails."""
+
+    @functools.wraps(load)
+    def wrapper(session: Any) -> Any:
+        cache = caches[settings.SESSION_CACHE_ALIAS]
+        with _raising_only_database_errors():
+            if (data := cache.get(session.cache_key)) is not None:
+                return data
+        return load(session)
+
+    return wrapper
+
+
+def keep_session_async(aload: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `aload()` in the same way as `keep_session()`."""
+
+    @functools.wraps(aload)
+    async def wrapper(session: Any) -> Any:
+        cache = caches[settings.SESSION_CACHE_ALIAS]
+        with _raising_only_database_errors():
+            if (data := await cache.aget(await session.acache_key())) is not None:
+                return data
+        return await aload(session)
+
+    return wrapper
+
+
+@contextmanager
+def _raising_only_database_errors() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # For example, Memcached rejects a malformed session key.
+        if isinstance(error, DatabaseError):
+            raise

@@ -383,15 +383,20 @@ FEATURES = (
         condition=_installed("django.contrib.auth"),
     ),
     Feature(
-        "read from a `DatabaseCache` while the cluster is not accepting writes",
-        uses=_prefixed("core.cache.backends.db#", "cache_model_class", "_table", "pickle_protocol"),
+        "make a `DatabaseCache` and cached sessions raise errors in an outage",
+        uses=_prefixed("core.cache.backends.db#", "cache_model_class", "_table"),
         patches={
             "core.cache.backends.db:DatabaseCache.get_many": database_cache.track_reads,
-            "core.cache.backends.db:DatabaseCache.has_key": database_cache.omit_outdated,
+            "core.cache.backends.db:DatabaseCache.get_or_set": database_cache.recognize_refill,
+            "core.cache.backends.db:DatabaseCache.aget_or_set": (
+                database_cache.recognize_async_refill
+            ),
             "core.cache.backends.db:DatabaseCache._base_delete_many": (
                 database_cache.best_effort_expiry
             ),
-            "core.cache.backends.db:DatabaseCache._base_set": database_cache.best_effort,
+            "core.cache.backends.db:DatabaseCache._base_set": database_cache.store_or_raise,
+            "contrib.sessions.backends.cache:SessionStore.load": database_cache.keep_session,
+            "contrib.sessions.backends.cache:SessionStore.aload": database_cache.keep_session_async,
         },
         condition=database_cache.is_replicated,
     ),

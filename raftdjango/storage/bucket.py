@@ -7,13 +7,14 @@ import hashlib
 import io
 import os
 import posixpath
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import IO, TYPE_CHECKING, Any
 
 from django.core.exceptions import ImproperlyConfigured, SuspiciousFileOperation
 from django.db import connections
 
+from raftdjango.client.consistency_scopes import has_explicit_level
 from raftdjango.conf import (
     describe_cache_only,
     get_settings,
@@ -22,6 +23,7 @@ from raftdjango.conf import (
     is_cache_only,
     replicated_aliases,
 )
+from raftdjango.consistency import linearizable, local
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.storage.files import ContentReader
 from raftdjango.storage.tables import FileRow, FileTables, now
@@ -60,7 +62,8 @@ class Bucket:
         name = normalize_name(name)
         if file := self.tables.read_confirming_miss(partial(self.tables.find, name)):
             return file
-        is_directory = not name or self.tables.is_directory(name)
+        with local(self.database):  # The lookup has waited.
+            is_directory = not name or self.tables.is_directory(name)
         error_code = errno.EISDIR if is_directory else errno.ENOENT
         raise OSError(error_code, os.strerror(error_code), name)
 
@@ -85,7 +88,8 @@ class Bucket:
             lambda: list(self.tables.names(directory, recursive=False))
         )
         if not paths:
-            _check_not_a_file(self.tables, directory)
+            with local(self.database):  # The lookup has waited.
+                _check_not_a_file(self.tables, directory)
         names = [entry.removeprefix(f"{directory}/") for entry in paths]
         directories = [name[:-1] for name in names if name.endswith("/")]
         files = [name for name in names if not name.endswith("/")]
@@ -173,7 +177,10 @@ class Bucket:
             elif self.tables.is_directory(name):
                 raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), name)
 
-        if self.exists(name):
+        # In `local()`, a miss may be unconfirmed, and the file would silently be kept.
+        with linearizable(self.database) if has_explicit_level(self.database) else nullcontext():
+            exists = self.exists(name)
+        if exists:
             self._purge_unused()
             self.tables.write(remove)
 
@@ -184,7 +191,8 @@ class Bucket:
         raftnode purges what the last writes leave (see `node/expiry/unused_uploads.py`).
         """
         if not connections[self.database].in_atomic_block:
-            with suppress(CommitUncertain):  # The write doesn't depend on the purge's outcome.
+            # The write doesn't depend on the purge's outcome.
+            with suppress(CommitUncertain), local(self.database):
                 self.tables.purge_batch()
 
 

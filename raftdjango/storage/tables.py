@@ -10,14 +10,20 @@ The tables are not Django models, so the database needs neither a router nor `mi
 
 from __future__ import annotations
 
+import math
 import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from django.db import connections, transaction
 
+from raftdjango.backends.sqlite3.read_waits import has_current_reads
+from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import executemany_untraced
-from raftdjango.consistency import linearizable
+from raftdjango.client import work
+from raftdjango.client.consistency_scopes import active_scope, has_explicit_level, is_unchecked
+from raftdjango.consistency import linearizable, local
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import atomic_retry
 
 if TYPE_CHECKING:
@@ -31,8 +37,10 @@ PURGE_CHUNKS_MAX = 32
 """Maximum number of chunks purged per transaction."""
 LIST_PAGE_ROWS = 1000
 """Number of names fetched per query when listing a directory."""
-OUTAGE_TIMEOUT_S = 0.05
-"""How long the caller tries to confirm a miss if its wait for current data has already failed."""
+LOCAL_CONFIRM_TIMEOUT_S = 1.0
+"""How long a caller in `local()` tries to confirm that a file is missing."""
+LOCAL_CONFIRM_PAUSE_S = 10.0
+"""How long such callers stop trying after a failure, because a page may look up many files."""
 AFTER_SLASH = "0"
 """The character after "/". `directory + AFTER_SLASH` sorts after every path in the directory."""
 FILE_TABLE = "raft_file"
@@ -53,6 +61,8 @@ SCHEMA = (
         PRIMARY KEY (bucket, name))""",
     "CREATE INDEX IF NOT EXISTS raft_file_content ON raft_file (content)",
 )
+
+_confirmation_failed_at: dict[str, float] = {}
 
 
 class FileRow(NamedTuple):
@@ -120,30 +130,67 @@ class FileTables:
 
     def chunk_at(self, content_id: str, position: int) -> tuple[int, bytes]:
         """Return the offset and data of the last chunk that starts at or before `position`."""
-        rows = self._select(
-            "SELECT start, data FROM raft_file_piece WHERE content = %s AND start <= %s "
-            "ORDER BY start DESC LIMIT 1",
-            content_id,
-            position,
-        )
+        # Content never changes, and arrives before the row that the caller has found.
+        with local(self._alias):
+            rows = self._select(
+                "SELECT start, data FROM raft_file_piece WHERE content = %s AND start <= %s "
+                "ORDER BY start DESC LIMIT 1",
+                content_id,
+                position,
+            )
         return rows[0] if rows else (0, b"")
 
     def read_confirming_miss(self, lookup: Callable[[], T]) -> T:
-        """Return the result of `lookup`, repeating it as a linearizable read if it finds nothing.
+        """Return the result of `lookup`, and repeat it with a new proof if it finds nothing.
 
-        Even a read that has waited may miss a file that exists. Another machine may have saved the
-        file since, and the row that refers to the file may be in a different database that is more
-        up to date on this machine. The lookup is not repeated inside a transaction.
+        Even a request that has waited may miss a file that exists. Another machine may have saved
+        the file since, and the row that refers to the file may be in a different database that is
+        more up to date on this machine. The lookup is not repeated inside a transaction.
         """
-        result = lookup()
+        result = self._read(lookup)
         if result or connections[self._alias].in_atomic_block:
             return result
-        with linearizable(self._alias):
+        if has_explicit_level(self._alias) and active_scope(self._alias) is None:
+            return self._read_if_available(lookup) or result
+        if is_unchecked() or not has_current_reads(self._alias):
+            return self._read_linearizable(lookup)
+        current = work.current()
+        if current is None or current.has_ended:
+            return result  # The lookup has just had a proof of its own.
+        with work.recognized():  # Unlike `wait_again()`, this keeps the other databases' proofs.
+            is_member = has_current_reads(self._alias)  # On a replica, new work does not wait.
+            result = self._read(lookup) if is_member else self._read_linearizable(lookup)
+        work.after_statement()
+        return result
+
+    def _read_if_available(self, lookup: Callable[[], T]) -> T | None:
+        """Confirm a miss for a caller that prefers stale data to an error."""
+        failed_at = _confirmation_failed_at.get(self._alias, -math.inf)
+        if time.monotonic() - failed_at < LOCAL_CONFIRM_PAUSE_S:
+            return None
+        try:
+            return self._read_linearizable(lookup, LOCAL_CONFIRM_TIMEOUT_S)
+        except ClusterUnavailable:
+            _confirmation_failed_at[self._alias] = time.monotonic()
+            return None
+
+    def _read_linearizable(self, lookup: Callable[[], T], timeout_s: float | None = None) -> T:
+        with linearizable(self._alias, timeout_s=timeout_s):
+            return self._read(lookup)
+
+    def _read(self, lookup: Callable[[], T]) -> T:
+        """Wait as a single query would, and then let `lookup` run any number of queries."""
+        connection = connections[self._alias]
+        if not connection.get_autocommit():
+            return lookup()  # A transaction waits only once anyway.
+        with connection.wrap_database_errors:
+            replication_of(connection).transaction.before_direct_query()
+        with local(self._alias):
             return lookup()
 
     def _select(self, sql: str, *params: Any) -> list[Any]:
         """Run a query, or return no rows if the tables have not been created yet."""
-        return self._fetch_all(sql, *params) if self._tables_exist() else []
+        return self._read(lambda: self._fetch_all(sql, *params) if self._tables_exist() else [])
 
     def _tables_exist(self) -> bool:
         return bool(self._fetch_all("SELECT 1 FROM sqlite_master WHERE name = 'raft_file'"))
@@ -166,9 +213,10 @@ class FileTables:
 
         `add_chunks()`, `add_file()` and `remove_file()` must be called from such an operation.
         """
-        if not self._tables_exist():
-            self._run_atomically(self._create_tables)
-        return self._run_atomically(operation)
+        with local(self._alias):  # The commit fails if the transaction has read stale data.
+            if not self._tables_exist():
+                self._run_atomically(self._create_tables)
+            return self._run_atomically(operation)
 
     def _create_tables(self) -> None:
         for sql in SCHEMA:

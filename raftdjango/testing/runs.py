@@ -11,7 +11,6 @@ uploads, so it is not enough that a test framework has been imported.
 from __future__ import annotations
 
 import atexit
-import glob
 import json
 import os
 import sys
@@ -20,11 +19,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
-from django.db import connections
 from django.dispatch import Signal
 
 from raftdjango.conf import configured_path, extra_aliases, replicated_aliases
-from raftdjango.fileio import unsynced
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -87,26 +84,7 @@ def finish() -> None:
 
 def checkpoint() -> Callable[[], None]:
     """Return a function that resets the scratch databases, if any, to their current contents."""
-    reset_scratch = scratch.checkpoint() if scratch is not None else lambda: None
-
-    def reset() -> None:
-        reset_scratch()
-        _forget_skipped_sets()
-
-    return reset
-
-
-def _forget_skipped_sets() -> None:
-    """Remove the records of `cache/skipped_sets.py`, which would hide values from later tests."""
-    # A project without a replicated database must not load the backend.
-    if not _has_started or not replicated_aliases():
-        return
-    from raftdjango.backends.sqlite3.replication import component_overrides
-
-    for alias in component_overrides:
-        path = Path(connections.settings[alias]["NAME"])
-        for directory in path.parent.glob(f"{glob.escape(path.name)}-skipped-*"):
-            unsynced.remove_tree(directory)
+    return scratch.checkpoint() if scratch is not None else lambda: None
 
 
 def is_reserved(alias: str) -> bool:

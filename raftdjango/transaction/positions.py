@@ -4,8 +4,8 @@ Each database has its own log, so a machine can apply a message before the rows 
 refers to. The sender therefore attaches its *position* in each database, and the receiver waits
 until it has reached those positions. In a healthy cluster, this takes a few milliseconds at most.
 
-The wait for current data (see `backends/sqlite3/read_waits.py`) is no substitute. Clicks within the
-site and replicas skip that wait, and a message can arrive after its receiver has waited.
+The wait for current data (see `backends/sqlite3/read_waits.py`) is no substitute. Replicas and
+`local()` skip that wait, and a message can arrive after its receiver has waited.
 
 A position can outlive the log that it refers to, and must not block anyone then:
 

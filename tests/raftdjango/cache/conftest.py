@@ -1,11 +1,8 @@
-import shutil
-
 import pytest
 from django.core.cache import caches
 
 from raftdjango.cache import tables
 from raftdjango.system_tables.cache import CACHE_TABLES, SCHEMA
-from tests.raftdjango.cache.tables import skipped_set_directories
 from tests.support.flushing import create_tables, drop_tables
 
 BACKEND = "raftdjango.cache.ReplicatedCache"
@@ -29,8 +26,6 @@ def cache(settings):
 def leave_no_tables(transactional_db):
     yield
     drop_tables(*CACHE_TABLES, using="other")
-    for directory in skipped_set_directories():
-        shutil.rmtree(directory)
 
 
 @pytest.fixture

@@ -1,13 +1,10 @@
 """A fixture for the rules that apply to both `ReplicatedCache` and Django's `DatabaseCache`."""
 
-import shutil
-
 import pytest
 from django.core.cache import caches
 from django.core.management import call_command
 
 from raftdjango.system_tables.cache import CACHE_TABLES, SCHEMA
-from tests.raftdjango.cache.tables import skipped_set_directories
 from tests.support.flushing import create_tables, drop_tables
 
 CACHES = {
@@ -30,5 +27,3 @@ def either_cache(request, settings, transactional_db):
     caches["default"].set("price", 1)
     yield caches["default"]
     drop_tables(*CACHE_TABLES, "django_cache")
-    for directory in skipped_set_directories("default"):
-        shutil.rmtree(directory)

@@ -1,7 +1,5 @@
 """Helpers that fill and inspect the cache's tables."""
 
-from pathlib import Path
-
 from django.db import connections
 
 PAGE = bytes(6000)
@@ -11,11 +9,6 @@ def query(sql):
     with connections["other"].cursor() as cursor:
         cursor.execute(sql)
         return cursor.fetchall()
-
-
-def skipped_set_directories(alias="other"):
-    path = Path(connections[alias].settings_dict["NAME"])
-    return list(path.parent.glob(f"{path.name}-skipped-*"))
 
 
 def used_bytes():

@@ -15,7 +15,7 @@ from django.core.management import call_command
 from django.db import connections, transaction
 
 from raftdjango.cache import ReplicatedCache, ValueTooLarge
-from raftdjango.cache.database import CacheDatabase
+from raftdjango.cache.failures import FailurePolicy
 from raftdjango.cache.tables import CacheWriter
 from raftdjango.client.own_writes import recording
 from raftdjango.consistency import at_least
@@ -32,6 +32,8 @@ pytestmark = [
 ]
 
 STRICT_WRITES = {
+    "set": lambda cache: cache.set("key", 2),
+    "set_many": lambda cache: cache.set_many({"key": 2, "new": 1}),
     "add": lambda cache: cache.add("new", 1),
     "incr": lambda cache: cache.incr("key"),
     "decr": lambda cache: cache.decr("key"),
@@ -125,11 +127,7 @@ def during_a_yield(function):
 
 
 @pytest.mark.usefixtures("cache_tables")
-@pytest.mark.parametrize(
-    "write",
-    [*STRICT_WRITES.values(), lambda cache: cache.set("key", 2)],
-    ids=[*STRICT_WRITES, "set"],
-)
+@pytest.mark.parametrize("write", STRICT_WRITES.values(), ids=STRICT_WRITES)
 def test_a_transaction_does_not_conflict_with_writes_to_other_keys(cache, write):
     cache.set("key", 1, version=2)
     cache.set("key", 1)
@@ -242,7 +240,7 @@ def test_incr_version_moves_the_latest_value(cache):
 
 
 def test_add_returns_false_only_after_the_cluster_confirms_the_read(cache, monkeypatch):
-    def refresh(timeout_s):
+    def refresh(timeout_s, **options):
         raise ClusterUnavailable("There is no majority.")
 
     cache.set("key", 1)
@@ -251,19 +249,6 @@ def test_add_returns_false_only_after_the_cluster_confirms_the_read(cache, monke
         cache.add("key", 2)
     with pytest.raises(ClusterUnavailable):
         cache.incr("missing")
-
-
-@pytest.mark.parametrize("fault", [unavailable, uncertain])
-def test_set_stores_nothing_during_an_outage_and_logs_a_lost_value(cache, fault, caplog):
-    cache.set("key", 1)
-    with inject(fault, times=None, using="other"):
-        assert cache.set_many({"a": 1, "b": 2}) == ["a", "b"]
-        assert cache.get_or_set("a", lambda: 3) == 3
-        assert async_to_sync(cache.aget_or_set)("a", 4) == 4
-        assert not caplog.text
-        cache.set("key", 2)
-    assert "previous value will be deleted" in caplog.text
-    assert cache.get_many(["key", "a", "b"]) == {}
 
 
 def test_set_raises_an_error_that_aborts_the_callers_transaction(cache, monkeypatch):
@@ -286,18 +271,19 @@ def test_a_failed_commit_discards_the_entries_of_the_callers_transaction(cache):
     assert cache.get("key") == 1
 
 
-def test_set_is_skipped_if_every_attempt_conflicts(cache, monkeypatch):
+def test_only_a_refill_is_skipped_if_every_attempt_conflicts(cache, monkeypatch):
     monkeypatch.setattr(retry, "BACKOFF_S_MAX", 0)
     with inject(conflict, times=None, using="other"):
-        assert cache.set_many({"key": 1}) == ["key"]
+        with pytest.raises(TransactionConflict):
+            cache.set_many({"key": 1})
         assert cache.get_or_set("key", 2) == 2
     assert cache.get("key") is None
 
 
-def test_set_in_a_transaction_is_skipped_while_the_node_is_read_only(cache, monkeypatch):
-    monkeypatch.setattr(CacheDatabase, "_is_read_only", lambda self: True)
+def test_a_refill_in_a_transaction_is_skipped_while_the_node_is_read_only(cache, monkeypatch):
+    monkeypatch.setattr(FailurePolicy, "_is_read_only", lambda self: True)
     with transaction.atomic("other"):
-        cache.set("key", 1)
+        assert cache.get_or_set("key", 1) == 1
     assert cache.get("key") is None
 
 

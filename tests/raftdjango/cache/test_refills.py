@@ -1,6 +1,6 @@
 """Tests of which cache writes take effect if the caller's data is older than another writer's.
 
-Unless a test says otherwise, the caller is a click within the site, which reads without waiting.
+Unless a test says otherwise, the caller is on a replica, and so reads without waiting.
 """
 
 import asyncio
@@ -20,10 +20,9 @@ from django.views.decorators.cache import cache_page
 
 from raftdjango.backends.sqlite3 import read_waits
 from raftdjango.cache import ReplicatedCache, database, dropped_values, refills, restores
-from raftdjango.client import request_reads
-from raftdjango.client.request_reads import RequestReads
+from raftdjango.client import work
 from raftdjango.consistency import bounded, linearizable, local
-from raftdjango.testing.faults import failed_wait, inject
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import positions
 from raftdjango.transaction.positions import Position, Receiver
 from tests.raftdjango.cache.tables import query
@@ -52,11 +51,10 @@ def waits(monkeypatch):
 
 
 @pytest.fixture(autouse=True)
-def click():
-    reads = RequestReads(is_safe=True)
-    reads.is_exempt = True
-    with request_reads.using(reads):
-        yield reads
+def is_replica(monkeypatch):
+    is_replica = mock.Mock(return_value=True)
+    monkeypatch.setattr(read_waits, "is_replica", is_replica)
+    return is_replica
 
 
 def write_at(position, write):
@@ -95,7 +93,7 @@ def test_set_many_deletes_only_the_missed_keys(behind):
 
 def test_a_stale_refill_removes_a_value_that_was_stored_after_the_miss(behind):
     assert behind.get("key") is None
-    behind._database.store({":1:key": b"concurrent."}, lambda: None)
+    behind._database.store({":1:key": b"concurrent."}, lambda: None, is_fill=False)
     behind.set("key", "old")
     assert "key" not in behind
 
@@ -406,16 +404,32 @@ def test_a_transaction_marks_its_keys_again_even_without_blind_writes(cache, mon
     assert query("SELECT log_index FROM raft_cache_position WHERE bucket >= 0") == [(index,)]
 
 
-def test_a_value_that_was_computed_just_before_a_restore_is_not_stored(cache, log):
-    cache.set("key", "older")
+@contextmanager
+def behind_a_restore():
     state = restores.RestoreState({"default"}, [], is_writer_behind=False)
     with (
         mock.patch.object(restores, "read_state", return_value=state),
         mock.patch.object(database, "schema_position", return_value=FAR_AHEAD),
     ):
+        yield
+
+
+def test_a_value_that_was_computed_just_before_a_restore_is_not_stored(cache, log):
+    cache.set("key", "older")
+    with behind_a_restore():
         cache.set("key", "old")
     assert cache.get("key") is None
     assert "A database was restored" in log.text
+
+
+def test_on_a_member_a_set_raises_instead_of_being_dropped_by_a_restore(cache, is_replica):
+    is_replica.return_value = False
+    cache.set("key", "older")
+    with behind_a_restore():
+        with pytest.raises(ClusterUnavailable, match="a restore has just replaced"):
+            cache.set("key", "old")
+        cache.set("template.cache.menu", "old")
+    assert cache.get_many(["key", "template.cache.menu"]) == {}
 
 
 @pytest.fixture
@@ -461,20 +475,19 @@ def test_replacing_a_value_that_cannot_be_loaded_is_a_refill(behind, method):
 REFILLS = pytest.mark.parametrize("method", ["set", "add", "get_or_set"])
 
 
-@pytest.fixture(params=["request", "task"])
-def waiting_code(request, click, cache, cache_tables):
-    """Leave the click, on a machine that is behind the writer of the key "generation"."""
+@pytest.fixture(params=["request", "script"])
+def waiting_code(request, is_replica, cache, cache_tables):
+    """Run on a member that is behind the writer of the key "generation"."""
     write_at(FAR_AHEAD, lambda: cache.set("generation", 2))
-    click.deactivate()
-    is_request = request.param == "request"
-    with request_reads.using(RequestReads(is_safe=True)) if is_request else nullcontext():
+    is_replica.return_value = False
+    with work.recognized() if request.param == "request" else nullcontext():
         yield
 
 
-def is_refilled(cache, method, key="code", compute=lambda: 1):
+def is_refilled(cache, method, key="code"):
     cache.get("generation")
     cache.get(key)
-    getattr(cache, method)(key, compute())
+    getattr(cache, method)(key, 1)
     return key in cache
 
 
@@ -486,19 +499,21 @@ def test_code_that_waits_stores_its_value_although_the_machine_is_behind(cache, 
 
 
 @pytest.mark.usefixtures("waiting_code")
-def test_code_that_waits_still_drops_known_fills_and_invalidated_keys(cache, fill_only):
+def test_code_that_waits_drops_only_recognized_refills(cache, fill_only):
     write_at(FAR_AHEAD, lambda: cache.delete("price"))
-    assert not is_refilled(cache, "set", "price")
+    assert not is_refilled(cache, "get_or_set", "price")
+    assert is_refilled(cache, "set", "price")
     assert not is_refilled(cache, "set", "template.cache.menu")
     assert not is_refilled(fill_only, "set", "flag")
     assert not is_refilled(fill_only, "add", "switch")
 
 
-@REFILLS
-@pytest.mark.usefixtures("waiting_code")
-def test_a_value_is_dropped_if_the_wait_for_its_data_has_failed(cache, method):
-    with inject(failed_wait):
-        assert not is_refilled(cache, method, compute=Group.objects.count)
+def test_on_a_member_a_code_is_stored_right_after_its_key_was_deleted(cache, is_replica, log):
+    is_replica.return_value = False
+    with older_snapshot(cache, "code"):
+        cache.set("code", 1234)
+    assert cache.get("code") == 1234
+    assert not log.records
 
 
 @pytest.mark.usefixtures("waiting_code")
@@ -514,19 +529,15 @@ def test_a_project_with_local_reads_does_not_count_as_waiting(cache, settings):
     assert not is_refilled(cache, "set")
 
 
-@pytest.mark.usefixtures("waiting_code")
-def test_a_reader_on_a_replica_does_not_count_as_waiting(cache, monkeypatch):
-    monkeypatch.setattr(read_waits, "is_replica", lambda directory: True)
-    assert not is_refilled(cache, "set")
-
-
-def test_a_request_waits_again_after_it_has_learned_that_the_machine_is_behind(behind):
-    with request_reads.using(RequestReads(is_safe=True)):
+@pytest.mark.parametrize("use", [lambda c: c.get("key"), lambda c: c.add("lock", 1)])
+def test_a_request_waits_again_after_it_has_learned_that_the_machine_is_behind(
+    behind, is_replica, use, monkeypatch
+):
+    monkeypatch.setattr(work, "before_statement", lambda: None)
+    is_replica.return_value = False
+    with work.recognized():
         Group.objects.count()
         waiter = connections["default"].replication.transaction.waiter
-        assert not waiter.is_pending
-        behind.get("first")
-        assert waiter.is_pending
-        Group.objects.count()
-        behind.get("second")
-        assert not waiter.is_pending
+        assert waiter.is_settled
+        use(behind)
+        assert not waiter.is_settled

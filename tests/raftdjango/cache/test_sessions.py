@@ -14,7 +14,7 @@ from django.http import HttpResponse
 
 from raftdjango.cache.database import CacheDatabase
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.testing.faults import inject, unavailable, uncertain
+from raftdjango.testing.faults import failed_wait, inject, unavailable, uncertain
 
 pytestmark = [
     pytest.mark.django_db(databases=["default", "other"]),
@@ -71,6 +71,18 @@ def test_a_change_that_the_cache_engine_cannot_save_returns_503(settings, rf):
     assert store(key)["cart"] == [2]
 
 
+@pytest.mark.parametrize(
+    "read", [lambda session: session.get("cart"), lambda s: async_to_sync(s.aget)("cart")]
+)
+def test_a_session_that_cannot_be_read_does_not_end(settings, read):
+    store, key = start_session(settings, CACHE)
+    session = store(key)
+    with inject(failed_wait, times=None, using="other"), pytest.raises(ClusterUnavailable):
+        read(session)
+    assert read(session) == [1]
+    assert read(store("missing" * 4)) is None
+
+
 def test_an_asynchronous_save_reports_an_uncertain_commit(settings):
     store, key = start_session(settings, CACHE)
     session = store(key)
@@ -122,9 +134,6 @@ def test_other_keys_are_not_affected(settings, cache, engine):
     settings.SESSION_ENGINE = engine
     cache.set(7, "old")
     assert cache.get(7) == "old"
-    with inject(unavailable, using="other"):
-        cache.set(7, "new")
-    assert cache.get(7) is None
 
 
 def test_an_engine_with_a_computed_key_prefix_does_not_break_the_cache(

@@ -9,6 +9,7 @@ from rest_framework.views import APIView
 
 from raftdjango.cache import throttling
 from raftdjango.checks import check_throttles
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.testing.faults import inject, unavailable
 
 pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["default", "other"])]
@@ -20,7 +21,6 @@ def is_allowed(request, rf, clock):
         THROTTLE_RATES = dict.fromkeys(["anon", "user", "search"], "2/min")
         timer = clock.time
 
-    throttling._unsaved.clear()
     visit = rf.get("/")
     visit.user = None
     return lambda: Throttle().allow_request(visit, SimpleNamespace(throttle_scope="search"))
@@ -35,23 +35,11 @@ def test_the_limit_holds_even_if_every_read_is_stale(cache, is_allowed, clock, m
     assert [is_allowed(), is_allowed()] == [True, False]
 
 
-@pytest.mark.parametrize("before_outage", range(6))
-def test_the_limit_holds_whenever_an_outage_begins(cache, is_allowed, clock, before_outage):
-    def request(pause):
-        clock.seconds += pause
-        return is_allowed()
-
-    pauses = [0, 30, 0, 29, 1, 0, 30, 0]
-    results = [request(pause) for pause in pauses[:before_outage]]
-    with inject(unavailable, times=None, using="other"):
-        results += [request(pause) for pause in pauses[before_outage:]]
-    assert results == [True, True, False, False, True, False, True, False]
-
-
-def test_the_shared_history_counts_again_after_an_outage(cache, is_allowed):
-    with inject(unavailable, times=None, using="other"):
-        assert is_allowed()
-    assert [is_allowed() for _ in range(3)] == [True, True, False]
+def test_a_request_that_cannot_be_counted_is_not_allowed(cache, is_allowed):
+    assert is_allowed()
+    with inject(unavailable, times=None, using="other"), pytest.raises(ClusterUnavailable):
+        is_allowed()
+    assert [is_allowed(), is_allowed()] == [True, False]
 
 
 def test_another_cache_backend_works(is_allowed):

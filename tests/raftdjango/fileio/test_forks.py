@@ -253,7 +253,6 @@ EXPLAINED = {
         "fileio/temporary.py": 1,
         "admission/gate.py": 1,
         "admission/rejections.py": 2,
-        "cache/skipped_sets.py": 1,
         "patches/error_emails.py": 2,
         "applier/regexp.py": 1,
         "backends/sqlite3/idle/warning.py": 1,

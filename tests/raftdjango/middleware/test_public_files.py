@@ -9,8 +9,8 @@ from django.test import AsyncClient
 from django.urls import re_path
 
 from raftdjango.checks import check_public_files
-from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.storage import tables
+from raftdjango.consistency import local
+from raftdjango.testing.faults import failed_wait, inject
 from tests.raftdjango.storage.conftest import file_tables
 
 __all__ = ["file_tables"]
@@ -103,15 +103,13 @@ def test_public_file_is_served_under_a_script_prefix(client, settings):
     assert client.get("/media/pub/a.txt", SCRIPT_NAME="/shop").getvalue() == b"pub/a.txt"
 
 
-@pytest.mark.django_db(databases=["default", "other"], transaction=True)
-def test_without_a_majority_only_a_missing_file_is_503(client, monkeypatch):
-    def no_majority(alias, timeout_s):
-        raise ClusterUnavailable
-
-    monkeypatch.setattr(tables, "linearizable", no_majority)
-    assert client.get("/media/pub/a.txt").getvalue() == b"pub/a.txt"
-    response = client.get("/media/pub/missing")
-    assert (response.status_code, response["Retry-After"]) == (503, "5")
+def test_without_a_majority_a_file_is_served_only_to_local_readers(client, get):
+    with inject(failed_wait, times=None, using="other"):
+        client.raise_request_exception = False
+        response = client.get("/media/pub/a.txt")
+        assert (response.status_code, response["Retry-After"]) == (503, "5")
+        with local():
+            assert get("/media/pub/a.txt") == "pub/a.txt"
 
 
 def check_ids():

@@ -297,8 +297,12 @@ def test_the_cache_is_patched_once_and_only_in_a_replicated_database(
 ) -> None:
     (feature,) = (feature for feature in FEATURES if "DatabaseCache" in feature.title)
     monkeypatch.setattr(table, "patched", table.patched - {feature})
+
+    def unpatched() -> None:
+        pass
+
     for name in feature.patches:
-        monkeypatch.setattr(DatabaseCache, last_part(name), unpatched := lambda: None)
+        monkeypatch.setattr(f"django.{name.replace(':', '.')}", unpatched)
     for _ in range(2):
         with override_settings(
             CACHES={"default": {"BACKEND": backend, "LOCATION": "cache"}},
@@ -371,7 +375,7 @@ def test_feature_with_a_missing_name_gets_none_of_its_patches(
     assert vars(DatabaseCache) == before
     (message,) = check_django()
     assert message.msg == (
-        "raftdjango cannot read from a `DatabaseCache` while the cluster is not accepting writes "
+        "raftdjango cannot make a `DatabaseCache` and cached sessions raise errors in an outage "
         "because the installed version of Django does not provide "
         "django.core.cache.backends.db.DatabaseCache._base_set."
     )

@@ -20,8 +20,6 @@ from django.db import connections, transaction
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.client.read_outages import ReadOutages
-from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.fileio import temporary
 from raftdjango.fileio.privacy import exposure_reason
 from raftdjango.storage import ReplicatedStorage, tables
@@ -361,19 +359,3 @@ def test_nothing_is_saved_after_a_failed_write(storage, monkeypatch, mode, is_cl
             file.close()
     del file
     assert storage.open("a").read() == b"original"
-
-
-@pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_a_task_does_not_wait_out_a_known_outage_to_confirm_each_miss(storage, monkeypatch):
-    timeouts = []
-
-    def refresh(timeout_s):
-        timeouts.append(timeout_s)
-        raise ClusterUnavailable("There is no majority.")
-
-    connections["other"].ensure_connection()
-    monkeypatch.setattr(ReadOutages, "is_suspended", lambda self, alias, patience: True)
-    monkeypatch.setattr(connections["other"].replication.consistency, "refresh", refresh)
-    with pytest.raises(ClusterUnavailable):
-        storage.exists("missing.txt")
-    assert timeouts == [tables.OUTAGE_TIMEOUT_S]

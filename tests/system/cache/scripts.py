@@ -5,6 +5,7 @@ from pathlib import Path
 from django.core.cache import cache
 from django.db import connection, transaction
 
+from raftdjango.consistency import local
 from raftdjango.exceptions import ClusterUnavailable
 from tests.support.waiting import wait_until
 
@@ -42,9 +43,14 @@ def count_and_lock(rounds, killed):
     return values, won
 
 
-def set_in_a_transaction(key, value):
-    """Return the result of a query that follows `set()` in the same transaction."""
-    with transaction.atomic(), connection.cursor() as cursor:
-        cache.set(key, value)
+def call_locally(method, *arguments):
+    with local():
+        return call(method, *arguments)
+
+
+def refill_in_a_transaction(key, value):
+    """Return the result of a query that follows `get_or_set()` in the same local transaction."""
+    with local(), transaction.atomic(), connection.cursor() as cursor:
+        cache.get_or_set(key, value)
         cursor.execute("SELECT 1")
         return cursor.fetchone()[0]

@@ -12,7 +12,6 @@ from django.db import connections, transaction
 from django.test import RequestFactory
 
 from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
-from raftdjango.client import request_reads
 from raftdjango.client.callers import current_caller
 from raftdjango.consistency import local
 from tests.support.project.models import Account
@@ -100,24 +99,22 @@ async def gathered():
     return value
 
 
-def click(page):
-    """Call a function like a click within the site, which does not wait for current data."""
-    reads = request_reads.RequestReads(is_safe=True)
-    reads.is_exempt = True
+def read_locally(page):
+    """Call a function in a request that does not wait for current data."""
     token = current_caller.set(RequestFactory().get("/"))
     try:
-        with request_reads.using(reads):
+        with local():
             return globals()[page]()
     finally:
         current_caller.reset(token)
 
 
 def visit(pages):
-    """Request each page with a click within the site, and return the prices that it shows."""
+    """Request each page without waiting for current data, and return the prices that it shows."""
     prices = {}
     for page in pages:
         request_started.send(None)
-        prices[page] = click(page)
+        prices[page] = read_locally(page)
         request_finished.send(None)
     return prices
 
@@ -129,9 +126,9 @@ def wait_patiently(path):
 
     refresh = ConsistencyTracker.refresh
 
-    def report_and_refresh(self, timeout_s):
+    def report_and_refresh(self, timeout_s, **options):
         Path(path).touch()
-        return refresh(self, timeout_s)
+        return refresh(self, timeout_s, **options)
 
     refills.CATCH_UP_TIMEOUT_S = 120
     endpoint.SENDER_TIMEOUT_S = 120

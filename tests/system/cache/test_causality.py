@@ -78,13 +78,13 @@ def test_a_lagging_machine_never_caches_the_old_price(cluster, tmp_path):
     cluster.await_ready("r1")
     assert_no_stale_refill(cluster, fast, "r1")
 
-    # Without a majority, a lagging machine still answers.
+    # Without a majority, a lagging machine still answers local reads.
     with lagging(cluster, slow):
         change_price(writer, 3)
         sync_cache(cluster, fast, slow)
         cluster.kill(*set(cluster.names) - {slow})
-        assert visitor.call("click", "plain_and_stamp") == {"stamp": 3}
-        assert visitor.call("click", "price") == 2
+        assert visitor.call("read_locally", "plain_and_stamp") == {"stamp": 3}
+        assert visitor.call("read_locally", "price") == 2
 
 
 def test_readers_and_consumers_wait_for_the_new_price(cluster, tmp_path):
@@ -114,7 +114,7 @@ def test_readers_and_consumers_wait_for_the_new_price(cluster, tmp_path):
             if name in channels:
                 reader.begin("price_after_message", channels[name])
             else:
-                reader.begin("click", name)
+                reader.begin("read_locally", name)
         wait_until(
             lambda: all(
                 (tmp_path / name).exists() or reader.has_answered

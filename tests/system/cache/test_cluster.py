@@ -63,19 +63,10 @@ def test_the_cache_through_a_failover_a_restore_and_an_outage(cluster, tmp_path)
     cluster.start("n1")
     wait_until(lambda: cluster.status("n1").get("read_only"), "n1 to reject writes")
     alone = cluster.worker("n1")
-    alone.call("call", "set", "counter", 8)
-    assert alone.call("set_in_a_transaction", "counter", 9) == 1
-    assert alone.call("call", "get_or_set", "page", "rendered") == "rendered"
-    for write in (["add", "counter", 0], ["incr", "counter"], ["delete", "missing"]):
+    assert alone.call("refill_in_a_transaction", "page", "rendered") == 1
+    assert alone.call("call_locally", "get_or_set", "page", "rendered") == "rendered"
+    for call in (["get", "counter"], ["set", "counter", 8], ["incr", "counter"], ["delete", "x"]):
         with pytest.raises(WorkerError, match=r"^ClusterUnavailable"):
-            alone.call("call", *write)
-    assert alone.call("call", "get_many", ["counter", "page"]) == {}
+            alone.call("call", *call)
+    assert alone.call("call_locally", "get_many", ["counter", "page"]) == {"counter": 7}
     assert on_replica.call("call", "get_many", ["counter", "page"]) == {"counter": 7}
-
-    # The process that has skipped the write exits. A read in another process is enough to have the
-    # old value deleted on every machine after the outage.
-    cluster.dismiss_workers(alone)
-    assert cluster.worker("n1").call("call", "get", "counter") is None
-    cluster.start("n2", "n3")
-    reader = cluster.worker("n2")
-    wait_until(lambda: reader.call("call", "get", "counter") is None, "the key to be deleted")

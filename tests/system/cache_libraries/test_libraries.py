@@ -170,7 +170,7 @@ def check_restore(site, backup):
 
 
 def check_outage(site):
-    """Serve every page from an empty cache, without a raftnode and then without a majority."""
+    """Serve public pages from an empty cache, without a raftnode and then without a majority."""
     cluster = site.cluster
     expected = site.publish("n1")
     site.workers["n1"].call("call", "clear")
@@ -178,19 +178,19 @@ def check_outage(site):
     cluster.kill()
     cluster.settings |= {"COMMIT_TIMEOUT_S": 2, "ELECTION_TIMEOUT_MS": 500}
     site.restart("n1")
-    check_read_only_pages(site, expected)
+    check_public_pages(site, expected)
     cluster.start("n1")
     wait_until(lambda: cluster.status("n1", "cache").get("read_only"), "n1 to reject writes")
-    check_read_only_pages(site, expected)
+    check_public_pages(site, expected)
     for protocol in PROTOCOLS:
-        # If the rate limiter cannot count a login attempt, the password must not be checked.
+        # If a rate limiter cannot count a request, the request must not be served.
         assert site.request(("n1", protocol), LOGIN, method="POST")[0] == 503
-        server = [("n1", protocol)]
-        assert site.count_allowed("throttled", requests=24, connections=4, servers=server) == 20
+        for path in ("throttled", "throttled?local", "waffle", "async-page"):
+            assert site.request(("n1", protocol), path)[0] == 503
 
 
-def check_read_only_pages(site, expected):
+def check_public_pages(site, expected):
     for protocol in PROTOCOLS:
-        assert site.pages(("n1", protocol)) == expected
-        for path in ("async-page", "throttled", "thumbnail", LOGIN):
-            site.page(("n1", protocol), path)
+        for library in ("cachalot", "waffle", "constance"):
+            assert site.page(("n1", protocol), f"{library}?local") == expected[library]
+        site.page(("n1", protocol), "async-page?local")

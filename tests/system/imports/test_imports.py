@@ -102,7 +102,7 @@ def test_worker_with_another_broker_imports_only_the_plugin_that_celery_loads(cl
 
 def test_configured_backends_are_imported_before_a_transaction_can_use_them(cluster):
     modules = modules_of(cluster, "setup", settings="backend_settings")
-    assert {"raftdjango.cache.django_table", "raftdjango.storage.backend"} <= modules
+    assert {"raftdjango.cache.failures", "raftdjango.storage.backend"} <= modules
 
 
 def test_test_run_does_not_import_the_raftnode(cluster):

@@ -18,6 +18,7 @@ INSTALLED_APPS += [
 ]
 MIGRATION_MODULES |= dict.fromkeys(["account", "constance", "thumbnail", "waffle"])
 MIDDLEWARE += [
+    f"{__package__}.urls.read_locally_on_request",
     f"{__package__}.urls.read_switch_before_posts",
     "allauth.account.middleware.AccountMiddleware",
     "raftdjango.middleware.ClusterErrorMiddleware",

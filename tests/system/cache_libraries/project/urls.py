@@ -1,6 +1,7 @@
 """A page for each library. The pages show the values that `scripts.publish()` has written."""
 
 import secrets
+from contextlib import nullcontext
 from importlib import import_module
 
 import waffle
@@ -15,6 +16,16 @@ from django.views.decorators.cache import cache_page
 from rest_framework.views import APIView
 from sorl.thumbnail import default, get_thumbnail
 from sorl.thumbnail.images import ImageFile
+
+from raftdjango.consistency import local
+
+
+def read_locally_on_request(get_response):
+    def middleware(request):
+        with local() if "local" in request.GET else nullcontext():
+            return get_response(request)
+
+    return middleware
 
 
 def read_switch_before_posts(get_response):

@@ -290,8 +290,8 @@ class SocketClient:
     def begin_refresh(self, *, timeout_s: float, may_connect: bool) -> None:
         """Send the request of a default wait, or raise `ClusterUnavailable`.
 
-        Only `finish_refresh` or `close` may follow. Unless `may_connect` is true, use only a pooled
-        connection, because a handshake waits for the raftnode.
+        The next request discards the response, unless `finish_refresh` has received it. Unless
+        `may_connect` is true, use only an open connection, because a handshake can take a second.
         """
         request = application_pb2.Request(timeout_ms=int(1000 * timeout_s))
         request.refresh.may_skip_migration = True

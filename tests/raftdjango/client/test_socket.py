@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import time
 from functools import partial
 from unittest import mock
 
@@ -279,3 +280,29 @@ def test_an_expired_proposal_was_not_written(cluster):
     wait_until(lambda: leader.cluster_time_ms() > deadline + 10, "the deadline")
     with pytest.raises(ClusterUnavailable, match="after its deadline"):
         client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
+
+
+def test_an_ignored_early_proof_is_never_taken_for_a_later_response(node):
+    client = node.client()
+    for number in range(6):
+        client.begin_refresh(timeout_s=NODE_TIMEOUT_S, may_connect=True)
+        stream = client._stream
+        if number % 2:
+            wait_until(stream._is_readable, "the ignored response")
+        proposal = command(Barrier(), client=client)
+        index = client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).log_index
+        assert client._stream is stream
+
+        client.begin_refresh(timeout_s=NODE_TIMEOUT_S, may_connect=False)
+        assert client.finish_refresh(time.monotonic() + NODE_TIMEOUT_S) >= index
+
+
+def test_an_early_proof_does_not_wait_for_a_missing_raftnode(node):
+    client = node.client()
+    with pytest.raises(ClusterUnavailable, match="no idle connection"):
+        client.begin_refresh(timeout_s=3600, may_connect=False)
+    node.kill()
+    with pytest.raises(ClusterUnavailable, match="No raftnode is listening"):
+        client.begin_refresh(timeout_s=3600, may_connect=True)
+    with pytest.raises(ClusterUnavailable, match="No raftnode is listening"):
+        client.refresh(timeout_s=3600, retry=False)

@@ -69,7 +69,7 @@ def test_the_operator_can_work_without_a_majority_if_an_app_queries_while_it_loa
         survivor.wait_for_health((503, "not_ready"))
         survivor.wait_for_health((200, "read_only"), "?fallback")
         assert survivor.get().text == MAINTENANCE_PAGE
-        survivor.run(f"raftdjango backup {tmp_path}/backup --timeout 1")
+        survivor.run(f"raftdjango backup {tmp_path}/backup")
 
         survivor.close()
         survivor.start()

@@ -19,6 +19,7 @@ from django.core.management.commands import migrate
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.conf import (
     DEPLOYING_VARIABLE,
     extra_aliases,
@@ -26,7 +27,7 @@ from raftdjango.conf import (
     is_shard,
     replicated_aliases,
 )
-from raftdjango.exceptions import ReplicationError
+from raftdjango.exceptions import ClusterUnavailable, ReplicationError
 from raftdjango.management.database_migration import DatabaseMigration, only_reports
 from raftdjango.management.missing_tables import explain_missing_cache_table
 from raftdjango.shards.current import using_shard
@@ -83,7 +84,14 @@ class Command(migrate.Command):
                 "Remove 'migrate' from your build script. The deploy applies the migrations itself."
             )
         with explain_missing_cache_table():
-            return super().execute(*args, **options)
+            try:
+                return super().execute(*args, **options)
+            except ClusterUnavailable:
+                if not only_reports(options):
+                    raise
+            # A start script that runs `migrate --check` must also start the site in an outage.
+            with unchecked():
+                return super().execute(*args, **options)
 
     def handle(self, *args: Any, **options: Any) -> Any:
         """Migrate each selected database in turn."""

@@ -17,6 +17,7 @@ from django.db import connection, migrations, transaction
 from django.db.models.signals import post_migrate, pre_migrate
 from django.test import TestCase, TransactionTestCase
 
+from raftdjango.backends.sqlite3.read_waits import ReadWaiter
 from raftdjango.entries import Body, Statement, WriteSet, decode_command
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -91,6 +92,17 @@ class TestLock(MigrationTestCase):
         call_command("migrate", plan=True, stdout=io.StringIO())
         call_command("migrate", check_unapplied=True, verbosity=0)
         assert raw("SELECT applied_index FROM raftdjango_state") == before
+
+    def test_plan_and_check_work_without_a_majority(self) -> None:
+        output = io.StringIO()
+        with (
+            mock.patch.object(ReadWaiter, "_prove", side_effect=ClusterUnavailable("")) as prove,
+            mock.patch.object(ReadWaiter, "_is_exempt", return_value=False),
+        ):
+            call_command("migrate", check_unapplied=True, verbosity=0)
+            call_command("migrate", plan=True, stdout=output)
+        assert prove.called
+        assert "No planned migration operations" in output.getvalue()
 
     def test_migrate_without_a_raftnode_fails_in_one_line(self) -> None:
         """The operator gets one line, not a traceback."""

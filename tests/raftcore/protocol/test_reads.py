@@ -299,6 +299,21 @@ def test_a_cluster_of_one_waits_for_its_own_disk():
     assert node.reads[read] == ReadReady(read, 1)
 
 
+def test_an_early_read_waits_for_the_disk_but_not_for_the_state_machine():
+    node = leader(early_reads=True)
+    node.slow_disk = True
+    node.slow_state = True
+    index, _ = node.propose(b"x")
+    acknowledge(node, "b")
+    acknowledge(node, "c")
+    read = node.read()
+    answer_heartbeat(node, "b")
+    assert (node.core.commit_index, node.reads) == (index, {})
+    node.write_and_pump()
+    assert node.reads == {read: ReadReady(read, index)}
+    assert len(node.applied) < index
+
+
 # ---------------------------------------------------------------- bounds
 
 

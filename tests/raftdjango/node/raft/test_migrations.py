@@ -6,13 +6,23 @@ import os
 from collections import Counter
 from contextlib import closing, suppress
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from raftcore.types import Entry, EntryKind
 from raftdjango.applier.state_machine import StateMachine
 from raftdjango.client import LockedOut, proposal_ids
 from raftdjango.client.migration_wait import wait_for_members
-from raftdjango.entries import ApplyResultKind, Barrier, MigrationLock, WriteSet
+from raftdjango.entries import (
+    ApplyResultKind,
+    Barrier,
+    Command,
+    MigrationLock,
+    WaitPolicy,
+    WriteSet,
+    encode_command,
+)
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError
 from raftdjango.node.raft.migrations import Migrations
 from raftdjango.wire.peer_pb2 import MemberReport
@@ -137,6 +147,39 @@ def test_pages_continue_and_writes_wait_until_all_members_have_migrated(
         call.result()
 
 
+def test_write_that_waits_for_the_migrations_lock_does_not_follow_it_at_once(cluster, durations):
+    leader = cluster.leader()
+    durations.update(dict.fromkeys(cluster.names, 3))
+    client = cluster.client(leader)
+    propose(client, MigrationLock(b"holder", 1))
+    token = proposal_ids.next()
+    assert lock(client, token).granted
+    writing = begin_write(cluster, leader)
+    wait_until(lambda: cluster.status(leader)["turns"]["held"], "the write to be held back")
+    body = replace(insert(cluster.version, MIGRATED, ""), foreign_keys_off=True, fence=b"holder")
+    encoded = encode_command(Command(token, 0, body))
+    committing = cluster.begin(client.propose, token, encoded, timeout_s=NODE_TIMEOUT_S)
+    cluster.pass_time(0.5)
+    assert [page(cluster, name) for name in cluster.names] == [set()] * 3
+    committing.result()
+    writing.result()
+
+
+def test_entries_that_replace_others_decide_whether_a_read_may_skip():
+    def entry(index: int, body) -> Entry:
+        return Entry(index, 1, EntryKind.COMMAND, 0, encode_command(Command(b"id", 0, body)))
+
+    state = SimpleNamespace(core=SimpleNamespace(last_index=0), applied_index=0)
+    migrations = Migrations(state)
+    note = insert(0, 1, "")
+    migrations.on_persist([entry(1, Barrier()), entry(2, note)])
+    assert [migrations.may_skip_to(index) for index in (1, 2)] == [True, False]
+    migrations.on_persist([entry(1, note)])
+    assert not migrations.may_skip_to(1)
+    migrations.on_persist([entry(1, Barrier()), entry(2, Barrier())])
+    assert migrations.may_skip_to(2)
+
+
 def test_other_reads_wait_for_the_migration(cluster, durations):
     durations.update(dict.fromkeys(cluster.names, 4))
     begin_migrate(cluster, "n1")
@@ -217,7 +260,9 @@ def test_much_slower_member_leaves_service_before_writes_resume(cluster, duratio
     cluster.pass_time(2)
     assert page(cluster, slow) == set(), "the load balancer may not have noticed yet"
     assert not writing.done()
-    state = cluster.begin(lock, cluster.client(other), b"token", wait_policy=1).result()
+    state = cluster.begin(
+        lock, cluster.client(other), b"token", wait_policy=WaitPolicy.NOWAIT.value
+    ).result()
     assert state.denied
     writing.result()
     assert migrating.result()
@@ -308,7 +353,8 @@ class Site:
     def write(self, name: str) -> None:
         key = next(self._keys)
         with closing(self.cluster.client(name)) as client:
-            if propose(client, insert(self.cluster.version, key, "")).kind.name == "APPLIED":
+            result = propose(client, insert(self.cluster.version, key, ""))
+            if result.kind is ApplyResultKind.APPLIED:
                 self._returned.add(key)
 
     def migrate(self, name: str) -> None:

@@ -54,7 +54,7 @@ def _database_patterns(path: Path) -> list[str]:
     # With a name such as "db", the short pattern would also match source files.
     name = escape(path.as_posix())
     lock = escape(path.with_name(f".{path.name}.lock").as_posix())
-    suffixes = ["", "-wal", "-shm", ".before*", "*.set-aside-*", "-skipped-*"]
+    suffixes = ["", "-wal", "-shm", ".before*", "*.set-aside-*"]
     return [*(f"/{name}{suffix}" for suffix in suffixes), f"/{lock}"]
 
 

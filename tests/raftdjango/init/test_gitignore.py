@@ -50,7 +50,6 @@ def test_files_that_were_set_aside_are_ignored(tmp_path):
         "db.set-aside-1",
         "db.set-aside-1-wal",
         "db-wal.set-aside-1",
-        "db-skipped-1",
     ):
         (tmp_path / name).touch()
     database = Store("raftdjango.backends.sqlite3", tmp_path / "db")

@@ -66,7 +66,7 @@ REPLACEMENTS = {
     "aget_or_set": lambda cache: async_to_sync(cache.aget_or_set)("key", 1),
     "fill": lambda cache: ReplicatedCache("other", {"OPTIONS": {"FILL_ONLY": True}}).add("key", 1),
     "counter": lambda cache: cache.incr("key", ignore_key_check=True),
-    "throttle": lambda cache: cache._try_update("key", lambda old: old or 1, 60),
+    "throttle": lambda cache: cache._update_atomically("key", lambda old: old or 1, 60),
 }
 
 

@@ -3,20 +3,15 @@
 import asyncio
 import os
 import signal
-import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-import uvicorn
 from constance import config
 from django.conf import settings
 from django.contrib.auth.models import User
-from django.core.asgi import get_asgi_application
 from django.core.cache import cache
 from django.core.checks import run_checks
-from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
-from django.core.wsgi import get_wsgi_application
 from django.db import transaction
 from PIL import Image
 from sorl.thumbnail import default
@@ -24,17 +19,9 @@ from sorl.thumbnail.images import ImageFile
 from waffle.models import Switch
 
 from tests.support.waiting import TIMEOUT_S
+from tests.system.cache_libraries.servers import serve
 
-
-def serve():
-    """Start a WSGI server and an ASGI server in this process, and return their ports."""
-    wsgi = ThreadedWSGIServer(("127.0.0.1", 0), WSGIRequestHandler)
-    wsgi.set_app(get_wsgi_application())
-    listener = socket.create_server(("127.0.0.1", 0))
-    asgi = uvicorn.Server(uvicorn.Config(get_asgi_application(), lifespan="off", log_config=None))
-    threading.Thread(target=wsgi.serve_forever, daemon=True).start()
-    threading.Thread(target=asgi.run, args=[[listener]], daemon=True).start()
-    return {"wsgi": wsgi.server_port, "asgi": listener.getsockname()[1]}
+__all__ = ["serve"]
 
 
 def publish(number):

@@ -1,0 +1,1 @@
+"""A site with one-time codes, throttles and public pages, for `test_partition.py`."""

@@ -283,11 +283,11 @@ def test_a_consumer_that_catches_the_error_continues_after_the_outage(node):
     assert as_message(balance_if_available) == 7
 
 
-def test_a_task_does_not_wait_for_a_database_file_that_has_been_replaced(retries, monkeypatch):
+def test_a_task_does_not_wait_for_a_file_that_is_replaced_meanwhile(node, retries, monkeypatch):
     monkeypatch.setattr(connection, "close_at", None)
-    answers = iter([False, True])
+    file_class = type(connection.database_file)
     with (
-        mock.patch.object(type(connection.database_file), "is_superseded", lambda _: next(answers)),
+        mock.patch.object(file_class, "is_superseded", lambda _: bool(node.asked)),
         pytest.raises(ClusterUnavailable, match="removed or replaced"),
     ):
         as_celery_task(balance)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from itertools import product
 from pathlib import Path
 
@@ -138,6 +139,8 @@ class Run:
         self.history: Path = site.directory / f"history-{plan.seed}.jsonl"
         self._balancer = Balancer(site.processes, len(FLOWS) * plan.clients // 2)
         self._flows = FLOWS if plan.clients else {}
+        self._has_writers = plan.has_watchers or not {*PARTITIONS}.isdisjoint(plan.faults)
+        """A long partition ends only after the watchers' writers have made progress."""
         self._watchers = [
             kind
             for kind, reader in watchers.READERS.items()
@@ -204,7 +207,7 @@ class Run:
 
         for (name, flow), number in product(self._flows.items(), range(self.plan.clients)):
             yield flow, client(name, number, flow, self._balancer), 0
-        for machine in self.site.names if self._watchers else ():
+        for machine in self.site.names if self._has_writers else ():
             flows = watchers.flows(self.site, machine, row, self._watchers)
             balancer = Balancer({machine: self.site.processes[machine]}, len(flows))
             for name, flow in flows.items():
@@ -233,18 +236,18 @@ class Run:
 
     def _partition(self, fault: str) -> str:
         """Partition a machine until each watcher has tried to read a write that it cannot have."""
-        leader = self.site.unite_leadership()
-        follower = next(name for name in self.site.names if name != leader)
-        machine = leader if fault.endswith("leader") else follower
+        is_leader = fault.endswith("leader")
+        machine = self.site.unite_leadership() if is_leader else self.site.followers()[0]
         others = [name for name in self.site.names if name != machine]
         self._configure(OUTAGE_COMMIT_TIMEOUT_S, machine)
+        expected = {*product([*self._watchers, watchers.WRITER], self.site.names)}
+        self._await(partial(_missing, expected))  # Now no request has the longer timeout.
         self.site.links.cut((machine, other) for other in others)
         try:
             cut_at = time.monotonic()
             writers = {(watchers.WRITER, name) for name in others}
             self._await(lambda done: _missing(writers, (o for o in done if o.ok)))
-            expected = {*product(self._watchers, self.site.names)}
-            self._await(lambda done: _missing(expected, done))
+            self._await(partial(_missing, expected))
         finally:
             self.site.links.heal()
         return f"{machine} was partitioned for {time.monotonic() - cut_at:.0f} s"

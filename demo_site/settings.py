@@ -44,6 +44,7 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": _direct
 SILENCED_SYSTEM_CHECKS = ["raftdjango.W021"]
 
 MIDDLEWARE = [
+    "demo_site.booking.middleware.public_pages",
     "django.middleware.security.SecurityMiddleware",
     "demo_site.booking.middleware.ClusterMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",

@@ -10,7 +10,6 @@ from django.urls import include, path
 from django.views.generic import RedirectView
 
 handler404 = "demo_site.booking.views.not_found"
-handler500 = "demo_site.booking.views.server_error"
 
 urlpatterns = [
     path("", include("demo_site.booking.urls")),
@@ -21,6 +20,7 @@ urlpatterns = [
     path(
         "favicon.ico",
         RedirectView.as_view(url=f"/{settings.STATIC_URL.strip('/')}/booking/icon.svg"),
+        name="favicon",
     ),
 ]
 urlpatterns += [

@@ -91,7 +91,7 @@ _cache = _OverviewCache()
 
 
 def is_this_machine_down() -> bool:
-    """Return whether this machine's raftnode has exited, so that a write would wait in vain."""
+    """Return whether this machine's raftnode has exited, so that any wait would be in vain."""
     return DEFAULT_DB_ALIAS in replicated_aliases() and has_raftnode_exited(DEFAULT_DB_ALIAS)
 
 
@@ -137,7 +137,7 @@ def _summarize(machines: list[Machine], overview: Overview) -> str:
 def _describe_bookings(machines: list[Machine], overview: Overview) -> str:
     up = [machine.name for machine in machines if machine.state == UP]
     if overview.status["health"]["state"] in (Health.READ_ONLY, Health.DOWN) or not up:
-        return "You can browse, but bookings are paused until most of the machines are up."
+        return "Until most of the machines are up, only anonymous visitors can browse."
     if not any(machine.is_leader for machine in machines):
         return "Bookings wait a moment while a new leader is elected."
     if len(up) < len(machines):

@@ -1,18 +1,21 @@
-"""Middleware that identifies the serving node and turns failed writes into 503 responses."""
+"""Middleware that keeps the public pages up in an outage, and explains why others fail."""
 
 from __future__ import annotations
 
 import logging
+import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from django.conf import settings
 from django.http import HttpResponse, JsonResponse
 from django.template.loader import render_to_string
 
 from demo_site.api import Endpoint
 from demo_site.booking.machines import bar_context, is_this_machine_down
 from raftdjango.conf import get_settings
+from raftdjango.consistency import local
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 
 if TYPE_CHECKING:
@@ -25,11 +28,15 @@ logger = logging.getLogger("demo_site.booking")
 
 NODE_HEADER = "X-Raft-Node"
 
+PUBLIC_PATHS = re.compile(r"/|/cities/(\d+/)?|/events/\d+/|/kv/")
+VIEWS_WITHOUT_PROOF = {"machines", "favicon", "raftdjango_cluster_changelist"}
+"""The URL names of the views that work for every visitor on a machine that is down."""
+
 NOT_SAVED = "Nothing was saved"
 ADVICE_BY_ERROR: dict[type[Exception], tuple[str, str]] = {
     ClusterUnavailable: (
         NOT_SAVED,
-        "This machine cannot save changes at the moment, but you can still browse the site.",
+        "This machine cannot reach a majority of the machines, so it cannot save changes.",
     ),
     CommitUncertain: (
         "Your change may have been saved",
@@ -44,8 +51,35 @@ ADVICE_BY_ERROR: dict[type[Exception], tuple[str, str]] = {
 
 The exception's own message is meant for the operator, so it is logged rather than displayed.
 """
-MACHINE_DOWN_ADVICE = "This machine is down. You can browse here, but you cannot save changes."
+NOT_SHOWN = "This page is unavailable"
+NOT_SHOWN_ADVICE = (
+    "This machine cannot confirm that its data is current, or whether you are logged in. Your "
+    "session is safe. To browse the events in the meantime, use a private window."
+)
+MACHINE_DOWN_ADVICE = "This machine is down, so it cannot save changes."
 RETRY_HEADERS = {"Retry-After": "1"}
+
+
+def public_pages(
+    get_response: Callable[[HttpRequest], HttpResponseBase],
+) -> Callable[[HttpRequest], HttpResponseBase]:
+    """Serve the public pages to anonymous visitors from the local data, which needs no majority.
+
+    See "Keep public pages up" in docs/guides/writing-code.md.
+    """
+
+    def middleware(request: HttpRequest) -> HttpResponseBase:
+        if (
+            request.method in ("GET", "HEAD")
+            and PUBLIC_PATHS.fullmatch(request.path_info)
+            and settings.SESSION_COOKIE_NAME not in request.COOKIES
+            and "Authorization" not in request.headers
+        ):
+            with local():
+                return get_response(request)
+        return get_response(request)
+
+    return middleware
 
 
 class ClusterMiddleware:
@@ -64,31 +98,33 @@ class ClusterMiddleware:
         return response
 
     def process_view(self, request: HttpRequest, *args: object) -> HttpResponse | None:
-        """Reject a submitted form immediately if this machine's raftnode has exited.
+        """Reject a form or a logged-in visitor immediately if this machine's raftnode has exited.
 
-        A write would wait for `COMMIT_TIMEOUT_S`, because a real site restarts its raftnode
+        The request would wait for `COMMIT_TIMEOUT_S`, because a real site restarts its raftnode
         automatically. The demo does not, so it sends the visitor to another machine instead.
         """
-        if request.method == "POST" and not _is_api_request(request) and is_this_machine_down():
+        assert request.resolver_match is not None
+        if request.resolver_match.url_name in VIEWS_WITHOUT_PROOF or _is_api_request(request):
+            return None
+        if request.method == "POST" and is_this_machine_down():
             return _error_page(request, NOT_SAVED, MACHINE_DOWN_ADVICE)
+        if settings.SESSION_COOKIE_NAME in request.COOKIES and is_this_machine_down():
+            return _error_page(request, NOT_SHOWN, NOT_SHOWN_ADVICE)
         return None
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
         """Return a 503 response if the view raised one of the errors in `ADVICE_BY_ERROR`."""
-        return unavailable_response(request, error)
-
-
-def unavailable_response(request: HttpRequest, error: BaseException | None) -> HttpResponse | None:
-    """Return a 503 response that explains an error in `ADVICE_BY_ERROR`, or None otherwise."""
-    for error_class, (title, advice) in ADVICE_BY_ERROR.items():
-        if not isinstance(error, error_class):
-            continue
-        if _is_api_request(request):
-            body = {"error": error_class.__name__, "detail": str(error)}
-            return JsonResponse(body, status=503, headers=RETRY_HEADERS)
-        logger.warning("The request for %r failed. %s", request.path, error)
-        return _error_page(request, title, advice)
-    return None
+        for error_class, (title, advice) in ADVICE_BY_ERROR.items():
+            if not isinstance(error, error_class):
+                continue
+            if _is_api_request(request):
+                body = {"error": error_class.__name__, "detail": str(error)}
+                return JsonResponse(body, status=503, headers=RETRY_HEADERS)
+            logger.warning("The request for %r failed. %s", request.path, error)
+            if error_class is ClusterUnavailable and request.method != "POST":
+                return _error_page(request, NOT_SHOWN, NOT_SHOWN_ADVICE)
+            return _error_page(request, title, advice)
+        return None
 
 
 def _error_page(request: HttpRequest, title: str, advice: str) -> HttpResponse:

@@ -5,7 +5,6 @@ Reads are served from this node's local database. Writes are replicated through 
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import messages
@@ -20,11 +19,9 @@ from django.http import Http404, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
 from django.utils import timezone
 from django.views.decorators.http import require_GET, require_http_methods, require_POST
-from django.views.defaults import server_error as default_server_error
 
 from demo_site.booking import live
 from demo_site.booking.forms import PairForm, SeatsForm
-from demo_site.booking.middleware import unavailable_response
 from demo_site.booking.models import Booking, City, Event, Pair, normalize_for_search
 from demo_site.booking.seats import (
     PAYMENT_TIMEOUT,
@@ -208,15 +205,3 @@ def pair_list(request: HttpRequest) -> HttpResponse:
 def not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
     """Return a 404 page that has the site's navigation and the bar of machines."""
     return render(request, "booking/not_found.html", status=404)
-
-
-def server_error(request: HttpRequest) -> HttpResponse:
-    """Return a 503 response for a replication error, or Django's default 500 page otherwise.
-
-    This handler catches failed writes that `ClusterMiddleware` cannot see because they happen
-    outside the view, such as when the session is saved.
-    """
-    response = unavailable_response(request, sys.exception())
-    if response is not None:
-        return response
-    return default_server_error(request)

@@ -1,6 +1,6 @@
 """A DNS server that resolves the names of registered services.
 
-It only reads the local database, so it keeps working when the cluster has no leader or majority.
+It reads with `local()`, so it keeps working when the cluster has no leader or majority.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from dns.rdataclass import IN
 from dns.rdatatype import ANY, SRV, A, RdataType
 
 from demo_site.discovery.models import Instance
+from raftdjango.consistency import local
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -46,6 +47,7 @@ def build_response(query: dns.message.Message) -> dns.message.Message:
     return response
 
 
+@local()
 def _add_records(response: dns.message.Message, question: dns.rrset.RRset) -> None:
     """Add the records that answer `question` to the response.
 

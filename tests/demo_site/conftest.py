@@ -15,7 +15,11 @@ def demo_site(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.ROOT_URLCONF = "demo_site.urls"
     settings.LOGIN_URL = "login"
     settings.LOGIN_REDIRECT_URL = settings.LOGOUT_REDIRECT_URL = "booking:events"
-    settings.MIDDLEWARE = ["demo_site.booking.middleware.ClusterMiddleware", *settings.MIDDLEWARE]
+    settings.MIDDLEWARE = [
+        "demo_site.booking.middleware.public_pages",
+        "demo_site.booking.middleware.ClusterMiddleware",
+        *settings.MIDDLEWARE,
+    ]
     processors = settings.TEMPLATES[0]["OPTIONS"]["context_processors"]
     settings.TEMPLATES = [
         {

@@ -17,6 +17,7 @@ from demo_site.booking.seats import book_seats
 from demo_site.layout import current_layout
 from raftdjango.conf import replicated_aliases
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
+from raftdjango.testing.faults import failed_wait, inject
 from tests.demo_site.world import make_city, make_event, make_user
 from tests.support.fake_status import LEADER_STATUS, raftnode_says
 
@@ -145,6 +146,25 @@ class PagesTests(TestCase):
         assert self.text(reverse("booking:bookings"))
         assert User.objects.filter(username="cleo").exists()
 
+    def test_only_anonymous_visitors_can_browse_without_a_majority(self) -> None:
+        urls = [
+            "/",
+            "/cities/",
+            "/kv/",
+            self.city.get_absolute_url(),
+            self.event.get_absolute_url(),
+        ]
+        member = self.client_class()
+        member.force_login(self.ana)
+        with inject(failed_wait, times=None):
+            for url in urls:
+                assert "Log in" in self.text(url)
+                self.assertContains(member.get(url), "Your session is safe", status_code=503)
+            assert self.client.get("/", headers={"Authorization": "Basic"}).status_code == 503
+            data = {"username": "ana", "password": "ana"}
+            self.assertContains(self.client.post("/login/", data), "Nothing was", status_code=503)
+        self.assertContains(member.get("/"), "Log out ana")
+
     def test_changes_need_a_post(self) -> None:
         self.client.force_login(self.ana)
         for name in ("booking:book", "booking:cancel"):
@@ -193,11 +213,11 @@ class MachineBarTests(TestCase):
 
     def test_bookings_are_paused_without_a_majority(self) -> None:
         text = self.text(status_with_down("n2", "n3"))
-        assert "n2 and n3 are down. You can browse, but bookings are paused" in text
+        assert "n2 and n3 are down. Until most of the machines are up, only anonymous" in text
 
     def test_an_unreachable_raftnode_reveals_no_socket_path(self) -> None:
         page = self.page(None)
-        assert "bookings are paused" in page
+        assert "only anonymous visitors can browse" in page
         assert "node.sock" not in page
 
     def test_a_killed_machine_rejects_forms_and_links_to_the_others(self) -> None:
@@ -205,7 +225,7 @@ class MachineBarTests(TestCase):
             response = self.client.post(
                 "/kv/", {"key": "a", "value": "b"}, headers={"Referer": "http://testserver/kv/"}
             )
-        self.assertContains(response, "This machine is down.", status_code=503)
+        self.assertContains(response, "This machine is down", status_code=503)
         links = re.findall(r'href="([^"]*)">Continue on', response.content.decode())
         assert links == [current_layout().site_url("n2") + "kv/"]
         assert not Pair.objects.exists()
@@ -225,7 +245,7 @@ class UnavailableTests(TestCase):
         assert response.headers["Retry-After"] == "1"
 
     def test_the_error_page_says_whether_anything_was_written(self) -> None:
-        self.explained(ClusterUnavailable("no majority"), "Nothing was saved")
+        self.explained(ClusterUnavailable("no majority"), "This page is unavailable")
         self.explained(TransactionConflict("lost the lock"), "Nothing was saved")
         error = CommitUncertain("lost touch", resolver=lambda timeout_s: None)
         self.explained(error, "may have been saved")
@@ -253,8 +273,6 @@ class UnavailableTests(TestCase):
         assert response.headers["Content-Type"].startswith("text/html")
 
     def test_failed_session_save_returns_503(self) -> None:
-        """The session is written after the view, so only the 500 handler sees the error."""
-        self.client.raise_request_exception = False
         user = make_user()
         error = ClusterUnavailable("no majority")
         with mock.patch("django.contrib.sessions.backends.db.SessionStore.save", side_effect=error):

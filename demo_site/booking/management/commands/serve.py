@@ -70,7 +70,7 @@ class Command(BaseCommand):
 
 
 def catch_up() -> None:
-    """Wait until this node has applied all committed writes, to avoid serving stale pages."""
+    """Wait until this node has applied all committed writes, because public pages don't wait."""
     for alias in replicated_aliases():
         client = SocketClient(alias)
         try:

@@ -157,10 +157,13 @@ class FileTables:
         current = work.current()
         if current is None or current.has_ended:
             return result  # The lookup has just had a proof of its own.
+        return self._read_with_new_proof(lookup)
+
+    def _read_with_new_proof(self, lookup: Callable[[], T]) -> T:
         with work.recognized():  # Unlike `wait_again()`, this keeps the other databases' proofs.
             is_member = has_current_reads(self._alias)  # On a replica, new work does not wait.
             result = self._read(lookup) if is_member else self._read_linearizable(lookup)
-        work.after_statement()
+        work.after_statement()  # Otherwise, the caller would seem to have been blocked.
         return result
 
     def _read_if_available(self, lookup: Callable[[], T]) -> T | None:

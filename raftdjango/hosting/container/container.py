@@ -233,18 +233,26 @@ class Container:
         self._running = max(self._running, level)
         if level > self._coordinator.level:
             return
-        is_in_maintenance = self._update_maintenance(level)
-        self._update_listener(level, is_in_maintenance=is_in_maintenance)
-        services = self._own_services() | self._site_services(level)
-        if is_in_maintenance and self._listener:
-            services[maintenance.SERVICE] = maintenance.service(self._listener)
-        self._supervisor.update(services)
+        is_port_busy = maintenance.SERVICE in self._supervisor.processes
+        self._update_services(level, is_port_busy=is_port_busy)
         self._update_timers(may_start=level is Level.ALL)
         web = self._supervisor.processes.get("web")
         if web and web.is_stopping and self._coordinator.phase is Phase.PAUSED:
             web.stop(self._deploy.finish_s)  # Visitors are waiting.
         self._running = max(self._find_running(), level)
-        self._publish_state()
+        if not (is_port_busy and self._coordinator.phase is Phase.SERVING):
+            self._publish_state()
+
+    def _update_services(self, level: Level, *, is_port_busy: bool) -> None:
+        is_in_maintenance = self._update_maintenance(level)
+        self._update_listener(level, is_in_maintenance=is_in_maintenance)
+        services = self._own_services()
+        if is_in_maintenance and self._listener:
+            services[maintenance.SERVICE] = maintenance.service(self._listener)
+        # The site starts only when the maintenance page can take no more of its visitors.
+        if not is_port_busy:
+            services |= self._site_services(level)
+        self._supervisor.update(services)
 
     def _find_running(self) -> Level:
         names = self._supervisor.processes.keys() - {"raftnode", BUCKET_CHECK, maintenance.SERVICE}
@@ -317,8 +325,7 @@ class Container:
         verdict = self._coordinator.verdict
         release = {RELEASE_VARIABLE: verdict.release}
         services = {}
-        is_port_free = maintenance.SERVICE not in self._supervisor.processes
-        if level and is_port_free and (self._listener or self._deploy.web):
+        if level and (self._listener or self._deploy.web):
             variables = {DRAIN_DIR_VARIABLE: str(self._drain_directory), "PORT": str(self._port)}
             services["web"] = Service(
                 verdict.web,

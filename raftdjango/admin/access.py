@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 PAGE_TIMEOUT_S = 1.0
 ACTION_TIMEOUT_S = 3.0
 """An action waits for an election, whereas the page repairs itself with its next update."""
-_ATTRIBUTE = "_raftdjango_proofs"
 _WRITE = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
 
 
@@ -46,7 +45,7 @@ def check(request: HttpRequest) -> ExitStack:
     proofs = {
         alias: _prove(alias, timeout_s) for alias in aliases.intersection(replicated_aliases())
     }
-    setattr(request, _ATTRIBUTE, proofs)
+    request._raftdjango_proofs = proofs  # type: ignore[attr-defined]
     stack = ExitStack()
     if unproven_aliases(request):
         for alias in replicated_aliases():
@@ -57,15 +56,18 @@ def check(request: HttpRequest) -> ExitStack:
 def reading_locally(request: HttpRequest) -> ExitStack:
     """Skip further waits for the proven databases or, if a proof is missing, for all databases."""
     stack = ExitStack()
-    for alias in [None] if unproven_aliases(request) else getattr(request, _ATTRIBUTE):
+    for alias in [None] if unproven_aliases(request) else _proofs(request):
         stack.enter_context(local(alias))
     return stack
 
 
 def unproven_aliases(request: HttpRequest) -> list[str]:
     """Return the databases of sessions and users that the request reads without proof."""
-    proofs = getattr(request, _ATTRIBUTE, {})
-    return [alias for alias, is_proven in proofs.items() if not is_proven]
+    return [alias for alias, is_proven in _proofs(request).items() if not is_proven]
+
+
+def _proofs(request: HttpRequest) -> dict[str, bool]:
+    return getattr(request, "_raftdjango_proofs", {})
 
 
 def _prove(alias: str, timeout_s: float) -> bool:

@@ -57,8 +57,8 @@ class Site:
         assert status == 200, f"{path} on {server}: {status}\n{log.read_text()[-4000:]}"
         return text
 
-    def pages(self, server):
-        return {library: self.page(server, library) for library in LIBRARIES}
+    def pages(self, server, query=""):
+        return {library: self.page(server, library + query) for library in LIBRARIES}
 
     def outdated_libraries(self, expected):
         """Let the nodes settle, and return the libraries whose page is stale on any server."""

@@ -55,10 +55,11 @@ def test_libraries_through_an_upgrade_a_slow_node_a_restore_and_an_outage(cluste
         assert outdated_after_a_slow_refill(site, protocol) == set()
     with slow_node(cluster) as (slow, other):
         site.publish(other)
-        check_limits(site)
+        check_limits(site, "?local")
         servers = [(slow, protocol) for protocol in PROTOCOLS]
+        login = f"{LOGIN}?local"
         assert (
-            site.count_allowed(LOGIN, method="POST", requests=6, connections=1, servers=servers)
+            site.count_allowed(login, method="POST", requests=6, connections=1, servers=servers)
             == 3
         )
     check_restore(site, str(tmp_path / "backup.sqlite3"))
@@ -123,11 +124,11 @@ def check_ordinary_use(site):
     assert site.workers["n1"].call("call", "incr", "count", 0) == 15
 
 
-def check_limits(site):
-    assert site.count_allowed("throttled", requests=60, connections=12) == 20
-    assert site.count_allowed(LOGIN, method="POST", requests=6, connections=1) == 3
+def check_limits(site, query=""):
+    assert site.count_allowed(f"throttled{query}", requests=60, connections=12) == 20
+    assert site.count_allowed(LOGIN + query, method="POST", requests=6, connections=1) == 3
     # allauth also rejects a request that has waited a second for its lock.
-    assert 1 <= site.count_allowed(LOGIN, method="POST", requests=12, connections=6) <= 3
+    assert 1 <= site.count_allowed(LOGIN + query, method="POST", requests=12, connections=6) <= 3
 
 
 @contextmanager
@@ -144,9 +145,9 @@ def slow_node(cluster):
 
 
 def outdated_after_a_slow_refill(site, protocol):
-    """Refill the cache on a lagging node, and return the libraries that then serve stale values.
+    """Refill the cache from local reads, and return the libraries that then serve stale values.
 
-    The node has applied the cache invalidations, but not yet the new data.
+    The node lags. It has applied the cache invalidations, but not yet the new data.
     """
     cluster = site.cluster
     with slow_node(cluster) as (slow, other):
@@ -154,7 +155,7 @@ def outdated_after_a_slow_refill(site, protocol):
         index = applied_index(cluster.directory / other / "cache.sqlite3")
         cache_file = cluster.directory / slow / "cache.sqlite3"
         wait_until(lambda: applied_index(cache_file) >= index, "the invalidations to arrive")
-        site.pages((slow, protocol))
+        site.pages((slow, protocol), "?local")
     return site.outdated_libraries(expected)
 
 

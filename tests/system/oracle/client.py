@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
+import time
 from collections.abc import Callable, Iterator
 from contextlib import (
     AbstractContextManager,
@@ -14,6 +15,7 @@ from contextlib import (
     suppress,
 )
 from contextvars import ContextVar
+from importlib.util import find_spec
 from random import Random
 from typing import Any
 from unittest import mock
@@ -28,7 +30,9 @@ from raftdjango.backends.sqlite3 import executor, large_inserts, modes
 from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S
 from raftdjango.client.own_writes import recording
 from raftdjango.client.socket import SocketClient
+from raftdjango.conf import get_settings
 from raftdjango.consistency import last_write, linearizable
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.entries import WriteSet, decode_command
 from raftdjango.exceptions import NotReplicable
 from raftdjango.models import Outcome
@@ -55,6 +59,8 @@ SETTINGS: dict[str, dict[str, float]] = {
 }
 TIMEOUTS_S = {"none": HOLD_LIMIT_S, "yields": HOLD_LIMIT_S, "lock": STALL_S - 0.05, "kill": 5}
 """The value of `OPTIONS["timeout"]` for each fault level."""
+IS_EARLIER_RELEASE = find_spec("raftdjango.client.work") is None
+"""Release 0.9 may read stale data with the default settings."""
 _open_blocks = ExitStack()
 _before_proposal: ContextVar[Callable[[bytes, bytes], None]] = ContextVar("before_proposal")
 _current_record: ContextVar[Record] = ContextVar("current_record")
@@ -97,8 +103,8 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> l
     round_ = Round(**conditions)
     if round_.mistake:
         MISTAKES[round_.mistake]()
-    # A round is a new task. A stale read in the last round's outage would fail its first write.
-    connection.close_if_unusable_or_obsolete()
+    if IS_EARLIER_RELEASE:  # A stale read in the last round's outage would fail the first write.
+        connection.close_if_unusable_or_obsolete()
     connection.close()
     mode = None if round_.mode in {"mixed", "KEEP_LOCK"} else round_.mode
     overrides = SETTINGS[round_.faults] | {"KEEP_LOCK": round_.mode == "KEEP_LOCK"}
@@ -191,6 +197,8 @@ def _run(
 
     _before_proposal.set(before_proposal)
     _current_record.set(record)
+    if not (IS_EARLIER_RELEASE or is_replica(get_settings().data_dir)):
+        record.current_at = time.monotonic()
     with (
         recording() as written,
         transaction.transaction_mode(mode) if mode else nullcontext(),
@@ -198,6 +206,7 @@ def _run(
         faults.happening() if round_.has_faults else nullcontext(),
     ):
         program.run()
+    record.ended_at = time.monotonic()
     record.live_keys = program.live_keys
     record.answers = program.answers
     record.keys = program.keys

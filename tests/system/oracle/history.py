@@ -47,6 +47,9 @@ class Record:
     """The node's applied index after the program ended, or None if the program was killed."""
     index: int | None = None
     """The log index at which the program committed."""
+    current_at: float | None = None
+    """The monotonic time at which the program began, unless its reads were allowed to lag."""
+    ended_at: float | None = None
     answers: list[str] = field(default_factory=list)
     keys: list[int | None] = field(default_factory=list)
     """The keys that were assigned to the program's new objects."""

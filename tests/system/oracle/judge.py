@@ -46,8 +46,9 @@ def judge(directory: str, conditions: dict[str, Any], own_keys: bool, next_file:
     wrong = []
     for record in records:
         if not record.index and record.last is not None:
-            first, last = (bisect_right(indexes, at) for at in (record.first, record.last))
-            wrong += stock.find_state(record, states[first - 1 : last])
+            oldest = oldest_visible_index(record, records)
+            first, last = (bisect_right(indexes, at) for at in (oldest, max(oldest, record.last)))
+            wrong += stock.find_state(record, states[first - 1 : last], oldest)
     stock.restore(states[-1])
     with closing(sqlite3.connect(path / AFTER, isolation_level=None)) as cluster:
         final = [contents(database, all_keys=own_keys) for database in (cluster, stock.database)]
@@ -56,6 +57,14 @@ def judge(directory: str, conditions: dict[str, Any], own_keys: bool, next_file:
             stock.take_keys(cluster)
     Path(next_file).write_bytes(stock.database.serialize())
     return wrong
+
+
+def oldest_visible_index(record: Record, records: list[Record]) -> int:
+    """Return the index of the oldest state that a program is allowed to see."""
+    if record.current_at is None:
+        return record.first
+    returned = (r for r in records if r.ended_at is not None and r.ended_at < record.current_at)
+    return max([record.first, *(r.index for r in returned if r.index)])
 
 
 def agree(record: Record, answers: list[str]) -> bool:
@@ -103,7 +112,7 @@ class Stock:
             )
         return program.answers
 
-    def find_state(self, record: Record, states: list[bytes]) -> list[str]:
+    def find_state(self, record: Record, states: list[bytes], oldest: int) -> list[str]:
         """Check a program that committed nothing against the states that it may have seen.
 
         In at least one state, the program must get the same results and change nothing.
@@ -122,7 +131,7 @@ class Stock:
             if count > best_count:
                 best = answers
                 best_count = count
-        return [explain(record, f"{what} of {record.first} to {record.last}", best)]
+        return [explain(record, f"{what} of {oldest} to {record.last}", best)]
 
     def _changes_since(self, state: bytes) -> str:
         if self.database.serialize() == state:

@@ -51,8 +51,7 @@ logger = logging.getLogger("raftdjango.client")
 
 OUTAGE_TIMEOUT_S = 1.0
 """In a known outage, how long a raftnode that accepts the request gets to provide a proof."""
-LOADING_TIMEOUT_S = 600.0
-LOADING_RETRY_DELAY_S = 1.0
+RETRY_DELAY_S = 0.5
 
 
 class ReadWaiter:
@@ -105,7 +104,7 @@ class ReadWaiter:
         if not (self._has_raftnode and self._is_exempt()):
             try:
                 self._is_waiting = True
-                worker_waits.wait(lambda: self._prove(moment), self._consistency.check_file)
+                self._prove_or_pause(moment)
             except ClusterUnavailable as error:
                 raise self._explain(error, is_write=is_write) from error
             finally:
@@ -128,6 +127,28 @@ class ReadWaiter:
 
     def _has_proof(self, moment: float) -> bool:
         return self._consistency.has_commits_before(moment, may_skip_migration=True)
+
+    def _prove_or_pause(self, moment: float) -> None:
+        began_at = time.monotonic()
+        has_warned = False
+        while True:
+            try:
+                self._prove(moment)
+            except ClusterUnavailable as error:
+                if time.monotonic() - began_at >= worker_waits.pause_limit_s():
+                    raise
+                self._consistency.check_file()  # No wait can help if the file has been replaced.
+                if not has_warned:
+                    has_warned = True
+                    logger.warning(
+                        "This process cannot confirm that the database %r is current, so it pauses "
+                        "until the cluster is available. %s",
+                        self._django.alias,
+                        _describe(error),
+                    )
+                time.sleep(RETRY_DELAY_S)
+            else:
+                return
 
     def _prove(self, moment: float) -> None:
         alias = self._django.alias
@@ -155,32 +176,17 @@ class ReadWaiter:
     # -- Asking the raftnode ----------------------------------------------------------------------
 
     def _catch_up(self) -> None:
-        """Get a new proof. A process that is loading keeps trying, because it could only exit."""
+        """Get a new proof, and give up quickly if the outage is known."""
         alias = self._django.alias
-        gives_up_at = time.monotonic() + LOADING_TIMEOUT_S
-        has_warned = False
-        while True:
-            try:
-                if outages.is_known(alias):
-                    self._refresh(OUTAGE_TIMEOUT_S, retry=False)
-                else:
-                    self._catch_up_like_a_write()
-            except ClusterUnavailable as error:
-                outages.record_failure(alias)
-                if time.monotonic() >= gives_up_at or not loading.is_loading():
-                    raise
-                if not has_warned:
-                    has_warned = True
-                    logger.warning(
-                        "The project queries the database %r while it loads, so this process "
-                        "waits for the cluster. %s",
-                        alias,
-                        _describe(error),
-                    )
-                time.sleep(LOADING_RETRY_DELAY_S)
+        try:
+            if outages.is_known(alias):
+                self._refresh(OUTAGE_TIMEOUT_S, retry=False)
             else:
-                outages.record_success(alias)
-                return
+                self._catch_up_like_a_write()
+        except ClusterUnavailable:
+            outages.record_failure(alias)
+            raise
+        outages.record_success(alias)
 
     def _catch_up_like_a_write(self) -> None:
         """Wait as long as a write waits for a leader or, if there is one, for the write lock.

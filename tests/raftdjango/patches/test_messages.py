@@ -20,7 +20,8 @@ from django.core.management import BaseCommand, call_command
 from django.db import connection, transaction
 from django.dispatch import Signal
 
-from raftdjango.client import proposal_ids, work, worker_waits
+from raftdjango.backends.sqlite3 import read_waits
+from raftdjango.client import proposal_ids, work
 from raftdjango.client.ids import ORIGIN_SLICE
 from raftdjango.consistency import linearizable
 from raftdjango.exceptions import ClusterUnavailable
@@ -156,7 +157,7 @@ def test_a_unit_ends_even_if_it_fails(node, run):
     read_three_times()
     assert len(node.asked) == 4
     node.down = True
-    with mock.patch.object(worker_waits, "time", None), pytest.raises(ClusterUnavailable):
+    with mock.patch.object(read_waits.time, "sleep", None), pytest.raises(ClusterUnavailable):
         balance()
 
 
@@ -213,7 +214,7 @@ def retries(node, monkeypatch):
         assert len(delays) <= 3
         node.down = len(delays) < 3
 
-    monkeypatch.setattr(worker_waits, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(read_waits.time, "sleep", sleep)
     node.down = True
     return delays
 
@@ -240,7 +241,7 @@ def test_a_task_pauses_in_an_outage_and_repeats_no_side_effect(retries, caplog, 
     assert run(task) == 7
     assert (emails, len(retries)) == (["sent"], 3)
     (warning,) = caplog.messages
-    assert warning.endswith("pauses until the cluster is available. No raftnode answers.")
+    assert "pauses until the cluster is available. No raftnode answers." in warning
 
 
 @pytest.mark.parametrize("name", ["db_worker", "run_huey", "runworker"])

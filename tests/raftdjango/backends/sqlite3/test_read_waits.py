@@ -26,6 +26,7 @@ from raftdjango.backends.sqlite3.read_waits import OUTAGE_TIMEOUT_S
 from raftdjango.client import work
 from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.client.work import BLOCKED_S_MIN
+from raftdjango.client.worker_waits import LOADING_TIMEOUT_S
 from raftdjango.consistency import bounded, linearizable, local
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import transaction_mode, yield_lock
@@ -447,10 +448,10 @@ def test_a_module_that_queries_while_it_loads_outlasts_an_outage(
     monkeypatch.setitem(vars(node.client), "refresh", refresh)
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "queries.py").write_text(f"from {balance.__module__} import *\nBALANCE = balance()")
-    if outage_s < read_waits.LOADING_TIMEOUT_S:
+    if outage_s < LOADING_TIMEOUT_S:
         assert importlib.import_module("queries").BALANCE == 7
         del sys.modules["queries"]
     else:
         with pytest.raises(ClusterUnavailable):
             importlib.import_module("queries")
-    assert caplog.text.count("waits for the cluster") == 1
+    assert caplog.text.count("pauses until") == 1

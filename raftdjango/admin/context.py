@@ -55,7 +55,7 @@ HEALTH_LABELS = {
     "down": _("down"),
     "healthy": _("healthy"),
     "degraded": _("degraded"),
-    "read-only": _("read-only"),
+    "read-only": _("unavailable"),
 }
 RECENT_EVENTS_MAX = 6
 """Number of audit trail events that are visible without expanding "Older events"."""

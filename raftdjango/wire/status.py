@@ -34,7 +34,13 @@ class Health(StrEnum):
     HEALTHY = "healthy"
     DEGRADED = "degraded"
     READ_ONLY = "read-only"
+    """Raftnodes respond, but can neither commit a write nor prove that a read is current."""
     DOWN = "down"
+
+
+def health_label(state: str) -> str:
+    """Return the word with which a summary begins. Scripts rely on the values of `Health`."""
+    return "Unavailable" if state == Health.READ_ONLY else state.capitalize()
 
 
 class MemberProblem(TypedDict):

@@ -27,7 +27,7 @@ from raftdjango.messages.advice import (
     reader,
 )
 from raftdjango.node.problems import Problem, ProblemKind, Severity, describe_not_ready
-from raftdjango.wire.status import Health, MemberState, healthy_status
+from raftdjango.wire.status import Health, MemberState, health_label, healthy_status
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -84,7 +84,7 @@ def _unhealthy(
     return {
         "state": state.value,
         "survives": tolerated_failures,
-        "summary": f"{state.capitalize()}: {first.text} {first.next_step}".rstrip(),
+        "summary": f"{health_label(state)}: {first.text} {first.next_step}".rstrip(),
         "problems": [problem.to_health_json() for problem in problems],
     }
 
@@ -236,7 +236,7 @@ class _Cluster:
         return problem
 
     def _describe_quorum(self) -> str:
-        return f"Writes require {self._quorum} of the {len(self._voters)} voters."
+        return f"Reads and writes require {self._quorum} of the {len(self._voters)} voters."
 
     def _likeliest_cause(self) -> Problem | None:
         """Return the reported problem that most likely explains an outage, or None.

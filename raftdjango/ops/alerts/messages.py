@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 SUBJECTS: dict[str, str] = {
     Health.HEALTHY: "Backups are overdue",
     Health.DEGRADED: "The cluster is degraded",
-    Health.READ_ONLY: "The cluster is read-only",
+    Health.READ_ONLY: "The cluster is unavailable",
     Health.DOWN: "The cluster is down",
 }
 IMPACTS: dict[str, str] = {

@@ -21,7 +21,7 @@ from django.utils.translation import gettext
 from raftdjango.node.problems import Problem, ProblemKind, Severity
 from raftdjango.node.status.summary import SILENT_STATES, join_names
 from raftdjango.ops.health.status import collect_notes
-from raftdjango.wire.status import Health
+from raftdjango.wire.status import Health, health_label
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator, Sequence
@@ -107,7 +107,7 @@ def build_site_view(overviews: Sequence[Overview]) -> SiteView:
     health = databases[0].status["health"]
     headline = health["summary"]
     if problems:
-        headline = f"{health['state'].capitalize()}: {problems[0].text}"
+        headline = f"{health_label(health['state'])}: {problems[0].text}"
     return SiteView(
         state=health["state"],
         headline=headline,

@@ -66,7 +66,7 @@ def test_tls_and_secret_mistakes_are_reported_when_all_machines_switch(
     assert "n3.crt): No such file" in cluster.log_of("n3")
     await_said("n1", "n2", "CA_FILE")
     lines = cluster.raftctl("n1", "status").splitlines()
-    assert lines[0].startswith(("Read-only:", "Down:"))
+    assert lines[0].startswith(("Unavailable:", "Down:"))
     (line,) = [text for text in lines if "cannot communicate with n2" in text]
     assert line.startswith("n1 cannot communicate with n2. Error connecting to ")
     assert (

@@ -293,5 +293,5 @@ def test_replacement_that_an_earlier_release_promoted_too_soon_is_completed(monk
 
         is_upgraded = True
         summary = cluster.status("n1")["health"]["summary"]
-        assert summary.startswith("Read-only: n3 and the former n3 are down")
+        assert summary.startswith("Unavailable: n3 and the former n3 are down")
         await_full_strength(cluster.start("n3"))

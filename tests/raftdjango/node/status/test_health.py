@@ -85,7 +85,7 @@ def test_all_nodes_report_dead_leader_as_down_even_after_restarts(cluster):
         lambda: all(outage in texts(cluster, survivor) for survivor in (second, third)), "its entry"
     )
     cluster.kill(second)
-    (status,) = all_say(cluster, "Read-only: ")
+    (status,) = all_say(cluster, "Unavailable: ")
     assert f"{' and '.join(sorted([leader, second]))} are down" in status["health"]["summary"]
     assert "raftctl recover" in status["health"]["summary"]
 

@@ -12,7 +12,7 @@ from raftdjango.node.problems import ProblemKind
 from raftdjango.node.status.condition import APPLY_DELAY_THRESHOLD_S, ApplyDelay
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.health.overview import Overview
-from raftdjango.wire.status import MemberState
+from raftdjango.wire.status import MemberState, health_label
 from tests.support.advice import write_for
 from tests.support.fake_status import not_ready, own_report
 
@@ -66,12 +66,12 @@ def cluster(size=3, *, leader="n1", read_only=False, **changes):
         (cluster(4, n4={"voter": False}), 1, "Degraded: n4 will become a voter"),
         (cluster(n2=NO_LEADER), 0, "Degraded: n2 has no contact with the leader."),
         (cluster(leader=None, n1=NO_LEADER), 0, "Degraded: Writes are paused while"),
-        (cluster(leader=None, read_only=True), 0, "Read-only: No leader has been elected."),
-        (cluster(n2=DOWN, n3=DOWN), 0, "Read-only: n2 and n3 are down or unreachable"),
+        (cluster(leader=None, read_only=True), 0, "Unavailable: No leader has been elected."),
+        (cluster(n2=DOWN, n3=DOWN), 0, "Unavailable: n2 and n3 are down or unreachable"),
         (cluster(n2=HUNG), 0, "Degraded: n2 is not ready: the disk has not answered"),
-        (cluster(n2=HUNG, n3=HUNG), 0, "Read-only: n2 and n3 cannot write to disk"),
-        (cluster(n2=HUNG, n3=DOWN), 0, "Read-only: n2 cannot write to disk"),
-        (cluster(n1=FULL, n2=FULL, n3=FULL), 0, "Read-only: n1 is not ready: the disk is full"),
+        (cluster(n2=HUNG, n3=HUNG), 0, "Unavailable: n2 and n3 cannot write to disk"),
+        (cluster(n2=HUNG, n3=DOWN), 0, "Unavailable: n2 cannot write to disk"),
+        (cluster(n1=FULL, n2=FULL, n3=FULL), 0, "Unavailable: n1 is not ready: the disk is full"),
         (cluster(n2=LATE | STUCK), 1, "Degraded: No member has applied entry 9"),
         (
             cluster(2, n1={"expected": {"n3": "http://n3"}}),
@@ -86,7 +86,7 @@ def cluster(size=3, *, leader="n1", read_only=False, **changes):
 def test_summary_state_and_fault_tolerance_match_cluster_status(status, survives, beginning):
     health = status["health"]
     assert health["summary"].startswith(beginning)
-    assert health["state"] == beginning.partition(":")[0].lower()
+    assert health_label(health["state"]) == beginning.partition(":")[0]
     assert health["survives"] == survives
 
 

@@ -89,7 +89,7 @@ def test_problems_and_databases_are_sorted_by_severity() -> None:
     shown = view(
         site(low("n1", 9), shard_5=status(DIFFERS), shard_7=no_majority, shard_9=status(LOST))
     )
-    assert shown.headline.startswith("Read-only: n2 is not ready: it has writes")
+    assert shown.headline.startswith("Unavailable: n2 is not ready: it has writes")
     assert [problem.code for problem in shown.problems] == [
         "lost_writes",
         "no_majority",

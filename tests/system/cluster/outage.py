@@ -10,7 +10,7 @@ from django.test import Client
 from django.urls import path
 from django.views.decorators.cache import cache_page
 
-from raftdjango.consistency import linearizable
+from raftdjango.consistency import linearizable, local
 from tests.support.project.models import Item
 from tests.system.cluster.scripts import create_item
 
@@ -41,6 +41,11 @@ def get(url: str) -> tuple[int, str, str | None]:
 
 def create_staff_user(name, password):
     User.objects.create_user(name, password=password, is_staff=True)
+
+
+def locally(function: str, *arguments: str) -> object:
+    with local():
+        return globals()[function](*arguments)
 
 
 def expire_cache() -> int:

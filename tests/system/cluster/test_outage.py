@@ -1,4 +1,4 @@
-"""Without a majority, a site is read-only: pages are served, and writes fail immediately."""
+"""Without a majority, only local reads are served, and everything else fails immediately."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ import requests
 
 from tests.support.harness import Cluster, WorkerError
 from tests.support.waiting import wait_until
-
-NOT_SAVED = [503, "Nothing was saved. Please try again in a moment.", "5"]
 
 
 def health(cluster, name, check):
@@ -20,7 +18,7 @@ def log_in(cluster, name, password):
     return requests.get(url, auth=("boss", password), timeout=60).status_code
 
 
-def test_the_last_machine_serves_reads(tmp_path):
+def test_the_last_machine_serves_only_local_reads(tmp_path):
     settings = "tests.system.cluster.settings.cached"
     with Cluster(tmp_path, django_settings=settings, COMMIT_TIMEOUT_S=1) as cluster:
         cluster.start("n1")
@@ -43,12 +41,13 @@ def test_the_last_machine_serves_reads(tmp_path):
         wait_until(lambda: cluster.status("n1").get("read_only"), "n1 to know of the outage")
         assert (health(cluster, "n1", "ready"), health(cluster, "n1", "reads")) == (503, 200)
         for url in ("/cached", "/cached-outside", "/cached?new"):
-            assert worker.call("get", url) == [200, "1", None]
-        assert worker.call("read_in_a_transaction") == 1
+            assert worker.call("locally", "get", url) == [200, "1", None]
+        assert worker.call("locally", "read_in_a_transaction") == 1
         assert (log_in(cluster, "n1", "right"), log_in(cluster, "n1", "wrong")) == (200, 401)
-        for url in ("/write?name=no", "/write-outside?name=no"):
-            assert worker.call("get", url) == NOT_SAVED
-        for script in ("delete_from_cache", "read_fresh"):
+        for url in ("/cached", "/cached-outside", "/write?name=no", "/write-outside?name=no"):
+            status, _, retry_after = worker.call("get", url)
+            assert (status, retry_after) == (503, "5")
+        for script in ("delete_from_cache", "read_in_a_transaction", "read_fresh"):
             with pytest.raises(
                 WorkerError, match=r"ClusterUnavailable.*a majority of the nodes is unreachable"
             ):

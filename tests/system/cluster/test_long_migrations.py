@@ -102,6 +102,10 @@ def test_migrate_and_all_kinds_of_writers_wait_for_the_appliers(
     for name, reader in zip(cluster.names, readers, strict=True):
         assert reader.call("read_in_transaction") == 1
         assert requests.get(f"{cluster.urls[name]}/raft/v1/health/ready", timeout=60).ok
+    # This process's only proof has skipped the migration, so it satisfies no explicit level.
+    for level in (["bounded", 3600], ["linearizable"]):
+        with pytest.raises(WorkerError, match="could not serve a consistent read"):
+            readers[1].call("read_at_level", *level)
     with pytest.raises(WorkerError, match="ClusterUnavailable: Nothing was written"):
         readers[0].call("write_or_give_up", f"{case} given up")
     assert not any(writer.has_answered for writer, _ in writers.values())

@@ -11,7 +11,7 @@ from django.contrib.auth.models import User, update_last_login
 from django.core.management import call_command
 from django.db import connection, transaction
 
-from raftdjango import locks
+from raftdjango import consistency, locks
 from raftdjango.backends.sqlite3 import write_lock
 from raftdjango.client import work
 from raftdjango.management import migration_lease, migration_progress
@@ -55,6 +55,11 @@ def read_in_transaction() -> int:
     """Read in a transaction, as a GET request does with `ATOMIC_REQUESTS`."""
     with work.recognized(), transaction_mode("DEFERRED"), transaction.atomic():
         return len(rows("SELECT * FROM growing_gate"))
+
+
+def read_at_level(name: str, *arguments: float) -> None:
+    with getattr(consistency, name)(*arguments, timeout_s=0.5):
+        rows("SELECT * FROM growing_gate")
 
 
 def write_blindly(name: str) -> None:

@@ -94,13 +94,20 @@ class Processes:
             assert response.status == HTTPStatus.OK, f"{reader} in {self._directory}: {response}"
 
     def await_every_database(self) -> None:
-        """Wait until each process has read all databases, and so knows that an outage is over."""
+        """Wait until each process has read all databases.
+
+        Until then, a process remembers the last outage, which would shorten its next wait.
+        """
         request = Request("POST", "/step", {"action": "read_every_database"})
         for reader in ONE_READER_PER_PROCESS:
             wait_until(
                 lambda reader=reader: self.send(reader, request).status == HTTPStatus.OK,
                 f"{reader} in {self._directory} to read",
             )
+
+    def worker_pauses(self) -> int:
+        """Return how often a task has paused for an outage, in which other readers fail."""
+        return (self._directory / "celery.log").read_text().count("so it pauses until")
 
     def send(self, reader: str, request: Request) -> Response:
         """Send a request to a web server, or hand the step in its data to any kind of reader."""

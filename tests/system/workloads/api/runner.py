@@ -226,12 +226,12 @@ class Run:
         began = time.monotonic()
         evidence = self._partition(name) if name in PARTITIONS else INJECTORS[name](site, rng)
         site.leader()
-        self._configure(COMMIT_TIMEOUT_S, *site.names)
-        site.await_every_database()
-        self._await_checked_reads()
         # The evidence of a fault on one machine begins with that machine's name.
         machine = None if name in OUTAGES else evidence.split()[0]
-        assert machine in (None, *site.names), evidence
+        for affected in [machine] if machine else site.names:
+            self._configure(COMMIT_TIMEOUT_S, affected)
+            site.processes[affected].await_every_database()
+        self._await_checked_reads()
         self._faults.append(Fault(name, machine, began, time.monotonic(), evidence))
 
     def _partition(self, fault: str) -> str:
@@ -242,12 +242,19 @@ class Run:
         self._configure(OUTAGE_COMMIT_TIMEOUT_S, machine)
         expected = {*product([*self._watchers, watchers.WRITER], self.site.names)}
         self._await(partial(_missing, expected))  # Now no request has the longer timeout.
+        processes = self.site.processes[machine]
+        pauses = processes.worker_pauses()
+
+        def missing(operations: list[Operation]) -> list[str]:
+            paused = {("task", machine)} if processes.worker_pauses() > pauses else set()
+            return _missing(expected - paused, operations)
+
         self.site.links.cut((machine, other) for other in others)
         try:
             cut_at = time.monotonic()
             writers = {(watchers.WRITER, name) for name in others}
             self._await(lambda done: _missing(writers, (o for o in done if o.ok)))
-            self._await(partial(_missing, expected))
+            self._await(missing)
         finally:
             self.site.links.heal()
         return f"{machine} was partitioned for {time.monotonic() - cut_at:.0f} s"

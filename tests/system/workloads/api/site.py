@@ -87,11 +87,6 @@ class Site(Cluster):
         for processes in self.processes.values():
             processes.configure(overrides)
 
-    def await_every_database(self) -> None:
-        """Wait until no process remembers an outage, which would shorten its next wait."""
-        for processes in self.processes.values():
-            processes.await_every_database()
-
     def signal(self, number: int, *names: str) -> None:
         with self._signal_lock:
             super().signal(number, *names)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import count, product
 from pathlib import Path
 
 import pytest
 
-from tests.support.waiting import wait_while
+from tests.support.waiting import wait_until, wait_while
 from tests.system.workloads.api import rule, watchers
 from tests.system.workloads.api.client import PROTOCOLS, READERS, Request
 from tests.system.workloads.api.flows import FLOWS
@@ -37,13 +38,14 @@ def test_all_flows_see_earlier_writes_and_none_fails_in_a_failover(site: Site) -
     assert not report.wrong, str(report)
 
 
-def test_no_answer_is_stale_and_only_the_lost_machine_fails_requests(site: Site) -> None:
-    plan = Plan(next(_numbers), faults=["kill-leader", PARTITIONS[0]], clients=0)
+def test_no_answer_is_stale_and_only_the_partitioned_machine_fails_requests(site: Site) -> None:
+    plan = Plan(next(_numbers), faults=PARTITIONS[:1], clients=0)
     report = Run(site, plan).complete()
     assert not report.wrong, str(report)
-    partition = report.faults[-1]
+    (partition,) = report.faults
     failed = {o.workload for o in partition.failed_requests(report.operations)}
-    assert failed >= {*watchers.READERS}, str(report)
+    # A task does not fail, but pauses until the partition has ended.
+    assert failed - {watchers.WRITER} == {*watchers.READERS} - {"task"}, str(report)
 
 
 def test_every_flow_fails_the_check_with_local_reads(site: Site) -> None:
@@ -137,7 +139,8 @@ def killed(site: Site, names: list[str]) -> Iterator[None]:
         site.start(*names)
         site.settle()
         site.override_settings()
-        site.await_every_database()
+        for processes in site.processes.values():
+            processes.await_every_database()
 
 
 @pytest.mark.parametrize(
@@ -158,11 +161,17 @@ def test_outage_fails_reads_until_it_ends(site: Site, outage: str) -> None:
             for p in PROTOCOLS
             for path in stored
         ]
-        steps = [row.hand_to(machine, reader, "read") for reader in READERS]
+        steps = [row.hand_to(machine, reader, "read") for reader in READERS if reader != "task"]
         return {response.status for response in [*calls, *steps]}
 
     processes.configure({"COMMIT_TIMEOUT_S": 0.5})
     others = [name for name in site.names if name != machine]
-    with killed(site, [machine] if outage == "no local raftnode" else others):
-        assert statuses() == {503}
+    pauses = processes.worker_pauses()
+    with ThreadPoolExecutor(1) as pool:
+        with killed(site, [machine] if outage == "no local raftnode" else others):
+            task = pool.submit(row.hand_to, machine, "task", "read")
+            assert statuses() == {503}
+            wait_until(lambda: processes.worker_pauses() > pauses, "the task to pause")
+            assert not task.done()
+        assert row.is_current_in(task.result())
     assert statuses() == {200}

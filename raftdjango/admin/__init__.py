@@ -5,7 +5,8 @@
   and `activity.py` for the plots and the section on slow writes.
 * An action is an operation in `raftdjango.ops.subcommands` that declares a button. `actions.py`
   lists and runs the actions, and `log.py` records them in Django's admin log.
-* `access.py` keeps the page available in an outage, and decides whether it may offer actions.
+* `consistency/cluster_page_access.py` keeps the page available in an outage, and decides whether it
+  may offer actions.
 * `import_previews.py` is not part of the page. It serves the import page of django-import-export.
 """
 

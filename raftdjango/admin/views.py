@@ -17,7 +17,6 @@ from django.utils.text import Truncator
 from django.utils.translation import gettext
 
 from raftdjango.admin import site_backup
-from raftdjango.admin.access import unproven_aliases
 from raftdjango.admin.actions import (
     SINGLE_DATABASE_SUBCOMMANDS,
     changes_members,
@@ -27,6 +26,7 @@ from raftdjango.admin.actions import (
 from raftdjango.admin.context import assess, page_context
 from raftdjango.admin.log import log_action
 from raftdjango.conf import get_settings, replicated_aliases
+from raftdjango.consistency.cluster_page_access import unproven_aliases
 from raftdjango.messages.advice import HERE, command
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health.overview import get_overview, run_concurrently

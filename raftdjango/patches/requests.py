@@ -272,7 +272,8 @@ def serve_cluster_page(get_response: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
         if not is_for_cluster_page(request):
             return get_response(self, request)
-        from raftdjango.admin import access  # Most processes never serve this page.
+        # Most processes never serve this page.
+        from raftdjango.consistency import cluster_page_access as access
 
         with access.check(request), access.reading_locally(request):
             return get_response(self, request)
@@ -287,7 +288,7 @@ def serve_cluster_page_async(get_response: Callable[..., Any]) -> Callable[..., 
     async def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
         if not is_for_cluster_page(request):
             return await get_response(self, request)
-        from raftdjango.admin import access
+        from raftdjango.consistency import cluster_page_access as access
 
         # The check belongs in the thread that has the request's connections.
         with await sync_to_async(access.check)(request), access.reading_locally(request):

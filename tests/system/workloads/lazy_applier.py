@@ -21,7 +21,6 @@ from raftdjango.client.socket import SocketClient
 
 DIRECTORY = "lazy applier"
 """Exists while the machine is lazy, and contains a file for each call in progress."""
-JOURNAL = "calls to the raftnode"
 POLL_S = 0.002
 CALLS = ("_request", "_try_pipeline", "finish_refresh")
 """The methods of `SocketClient` that wait for a response."""
@@ -40,7 +39,6 @@ def install(machine: Path) -> None:
 @contextmanager
 def lazy_applier(machine: Path) -> Iterator[None]:
     """Make the follower that uses the directory `machine` lazy."""
-    (machine / JOURNAL).write_text("")
     (machine / DIRECTORY).mkdir()
     try:
         yield
@@ -49,19 +47,12 @@ def lazy_applier(machine: Path) -> Iterator[None]:
         shutil.rmtree((machine / DIRECTORY).rename(machine / f"former {DIRECTORY}"))
 
 
-def calls(machine: Path) -> list[str]:
-    """Return the database file of each call to the raftnode since the machine became lazy."""
-    return (machine / JOURNAL).read_text().splitlines()
-
-
 def _announcing(call: Callable[..., Any], machine: Path) -> Callable[..., Any]:
     def wrapper(client: SocketClient, *arguments: Any, **options: Any) -> Any:
         database = Path(client._database).name
         marker = machine / DIRECTORY / f"{database} {os.getpid()} {threading.get_ident()}"
         with suppress(FileNotFoundError):
             marker.touch()
-            with (machine / JOURNAL).open("a") as journal:
-                journal.write(f"{database}\n")
         try:
             return call(client, *arguments, **options)
         finally:

@@ -15,6 +15,7 @@ from django.core.wsgi import get_wsgi_application
 from django.db import IntegrityError, connection, connections, models
 from django.test import override_settings
 
+from raftdjango.consistency import local
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from tests.system.cluster.growing.scripts import migrate  # noqa: F401 - a script
 from tests.system.oracle.liveness import LockMonitor
@@ -132,7 +133,8 @@ def _run(
     count = 0
     try:
         while not stop_file.exists():
-            action, argument = workload.choose(client)
+            with local():  # Choosing is not part of the history, and must not fail in an outage.
+                action, argument = workload.choose(client)
             number = recorder.invoke(client.name, client.node, workload.name, action, argument)
             is_calm = calm_file.exists()
             findings = monitor.begin_program()

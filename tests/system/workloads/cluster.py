@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from tests.support.harness import Cluster, Worker, free_ports
+from tests.support.harness import ROOT, Cluster, Worker, free_ports
 from tests.support.waiting import wait_while
 from tests.system.workloads.history import UNEXPECTED, Operation, read
 from tests.system.workloads.links import Links
@@ -212,6 +212,7 @@ class WorkloadCluster(Cluster):
                     {
                         **self._order,
                         "workload": workload,
+                        "may_lag": name in self.replicas or self.roots[name] != ROOT,
                         "name": client,
                         "number": number,
                         "node": name,

@@ -10,7 +10,7 @@ lists imply these dependencies:
 
 The clients' timestamps imply two more:
 
-    session   one transaction ended on a node before the other began on the same node
+    session   one transaction ended before the other began, both on members or on the same replica
     realtime  one write transaction ended before another began, on any node
 """
 

@@ -158,7 +158,7 @@ def test_node_that_misses_its_own_write_is_a_session_anomaly() -> None:
     assert names(find_anomalies(past)) == {"G-single-session"}
 
 
-def test_stale_read_on_another_node_is_allowed() -> None:
+def test_stale_read_in_another_session_is_allowed() -> None:
     assert find_anomalies(timed(("n1", "ax1", 0, 1), ("n2", "rx", 2, 3), ("n2", "rx1", 9, 9))) == []
 
 

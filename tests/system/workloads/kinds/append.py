@@ -23,6 +23,8 @@ PER_WINDOW = 4
 
 
 FAR = 1_000_000
+MAY_LAG = " that may lag"
+"""The suffix of the actions of a client whose reads may be stale by default."""
 
 
 class Appends(Workload):
@@ -33,7 +35,7 @@ class Appends(Workload):
     """
 
     name = "append"
-    promise = "atomic(): strict serializability; only blocks that write nothing may be a little old"
+    promise = "atomic(): strict serializability; only a replica's read-only blocks may be old"
     first_key = 0
 
     def mode(self) -> AbstractContextManager[Any]:
@@ -50,10 +52,13 @@ class Appends(Workload):
         ]
         single = ["read"] if keys[0] % 2 else ["read", "append"]
         if len(steps) == 1 and kinds[0] in single and rng.random() < 0.5:
-            return "statement", steps
-        return rng.choices(["block", "retried", "in turn"], [7, 2, 1])[0], steps
+            action = "statement"
+        else:
+            (action,) = rng.choices(["block", "retried", "in turn"], [7, 2, 1])
+        return action + MAY_LAG * client.may_lag, steps
 
     def perform(self, client: Client, action: str, argument: Any) -> Any:
+        action = action.removesuffix(MAY_LAG)
         if action == "statement":
             return [self._step(client, *argument[0])]
         with self.mode():
@@ -150,11 +155,13 @@ def _transaction(name: str, operation: Operation) -> Transaction:
             steps.append(Read(key, None if result is None else tuple(result)))
         if element:
             steps.append(Append(key, element[0]))
+    # The members form one session, so each of them must see what any of them has returned.
+    session = operation.node if operation.action.endswith(MAY_LAG) else "the members"
     return Transaction(
         f"{name} of {operation.process}",
         tuple(steps),
         operation.outcome,
-        operation.node,
+        session,
         operation.called,
         operation.returned,
     )

@@ -32,6 +32,8 @@ class Client:
     seed: int
     sites: dict[str, int]
     """The port of each node's web server."""
+    may_lag: bool = False
+    """Whether reads may be stale by default, as on a replica or in an earlier release."""
 
     def __post_init__(self) -> None:
         self.rng = random.Random(f"{self.seed} {self.name}")

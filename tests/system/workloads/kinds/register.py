@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any
 
 from django.db import transaction
@@ -22,7 +23,9 @@ PER_WINDOW = 3
 
 class Registers(Workload):
     name = "register"
-    promise = "single rows are linearizable: writes, validated blocks, linearizable reads"
+    promise = (
+        "single rows are linearizable: writes, validated blocks, default and linearizable reads"
+    )
 
     def prepare(self, seconds: float) -> None:
         count = int((seconds + OVERTIME_S) / WINDOW_S) * PER_WINDOW
@@ -36,7 +39,10 @@ class Registers(Workload):
             return "write", [key, client.unique()]
         if kind == "compare":
             return "compare", [key, client.memory.get(f"seen {key}"), client.unique()]
-        return "read", [key, rng.choice(["linearizable", "linearizable block", "validated"])]
+        ways = ["linearizable", "linearizable block", "validated"]
+        if not client.may_lag:
+            ways += ["default", "default block"]
+        return "read", [key, rng.choice(ways)]
 
     def perform(self, client: Client, action: str, argument: Any) -> Any:
         key, *rest = argument
@@ -55,12 +61,15 @@ class Registers(Workload):
             same = row.value == expected
             if same:
                 row.value = value
-            # Force a write. Otherwise the block proposes nothing, and its read may be stale.
+            # Force a write. Otherwise the block proposes nothing, and a replica may be stale.
             row.touched += 1
             row.save()
         return same
 
     def _read(self, client: Client, key: int, how: str) -> int | None:
+        if how in {"default", "default block"}:
+            with transaction.atomic() if how == "default block" else nullcontext():
+                return Register.objects.get(pk=key).value
         if how == "linearizable":
             with linearizable():
                 return Register.objects.get(pk=key).value

@@ -147,7 +147,7 @@ class Stream:
 
     def _final_response(self, error: OSError) -> application_pb2.Response:
         try:
-            return self._receive(time.monotonic() + 1.0)
+            return self.next_response(time.monotonic() + 1.0)
         except ConnectionLost:
             raise _connection_error(error) from error
 

@@ -145,15 +145,25 @@ def after_statement() -> None:
         _pause.set(_start_pause(pause.work, pause.moment))
 
 
-def record_round_trip(duration_s: float) -> None:
-    """Learn how long a wait takes, from a wait in which this machine had nothing to apply.
+@contextmanager
+def waiting_for_lock() -> Iterator[None]:
+    """Count a wait for a lock as being blocked, because the holder may write to any database."""
+    began_at = time.monotonic()
+    yield
+    if time.monotonic() - began_at > 2 * _blocked_s_max:  # Even a free lock takes a round trip.
+        wait_again()
 
-    A limit that is too high would cause stale reads. It is therefore the duration of the fastest
-    such wait, and can at most double each time.
+
+def record_wait(duration_s: float, *, was_current: bool) -> None:
+    """Learn how long a wait takes. `was_current` means that this machine had nothing to apply.
+
+    A limit that is too high would cause stale reads. It is therefore never longer than the fastest
+    wait. It grows only after a wait that did not involve the disk, and then at most doubles.
     """
     global _fastest_wait_s, _blocked_s_max
     _fastest_wait_s = min(_fastest_wait_s, duration_s)
-    _blocked_s_max = max(BLOCKED_S_MIN, min(2 * _blocked_s_max, _fastest_wait_s))
+    limit_s = 2 * _blocked_s_max if was_current else _blocked_s_max
+    _blocked_s_max = max(BLOCKED_S_MIN, min(limit_s, _fastest_wait_s))
 
 
 def _start_pause(work: Work, moment: float) -> _Pause:

@@ -82,7 +82,7 @@ class ReadOnlyWaiter(ReadWaiter):
 
     def _has_proof(self, moment: float) -> bool:
         transaction = self._django.followed_transaction()
-        hold = transaction.lock.hold if transaction else None
+        hold = transaction.lock.hold if transaction and transaction.state.has_proof else None
         return (hold is not None and not hold.is_lost) or super()._has_proof(moment)
 
 

@@ -159,6 +159,8 @@ class ReadWaiter:
             if early_proofs is not None and (proof := early_proofs.take(alias, moment)):
                 record_sync_point(self._django.path, *proof, may_skip_migration=True)
                 self._consistency.accept_index(proof.log_index)
+                # The response may have arrived long ago, so this must not raise the limit.
+                work.record_wait(time.monotonic() - proof.requested_at, was_current=False)
             elif self._has_raftnode:
                 self._catch_up()
             else:
@@ -213,8 +215,7 @@ class ReadWaiter:
         known_index = self._consistency.latest_proven_index()
         started_at = time.monotonic()
         index = self._consistency.refresh(timeout_s, may_skip_migration=True, retry=retry)
-        if index == known_index:
-            work.record_round_trip(time.monotonic() - started_at)
+        work.record_wait(time.monotonic() - started_at, was_current=index == known_index)
 
     def _has_leader(self) -> bool:
         try:

@@ -21,7 +21,7 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3 import lock_queue, row_lease, row_requests, watchdog
 from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase, LockHold
 from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, READER_HOLD_LIMIT_S, YIELD_TIMEOUT_S
-from raftdjango.client import callers, proposal_ids, waits
+from raftdjango.client import callers, proposal_ids, waits, work
 from raftdjango.conf import get_settings
 from raftdjango.entries import WaitPolicy
 from raftdjango.entries.locked_rows import encode_locked_rows
@@ -134,7 +134,7 @@ class WriteLock:
         observer = waits.current_observer.get()
         request.queued_ms = _milliseconds(observer.take_queued_s())
         try:
-            with observer.waiting(self.alias):
+            with observer.waiting(self.alias), work.waiting_for_lock():
                 state = wait(request, timeout_s, deadline, is_query=is_query)
                 if state.granted:
                     observer.on_granted()
@@ -454,7 +454,8 @@ class WriteLock:
         if may_wait and is_required:
             timeout_s = max(ACQUIRE_TIMEOUT_S, self.timeout_s)
         _thread_id_by_row_requester[self.token] = threading.get_ident()
-        state = self._request_rows(request, timeout_s)
+        with work.waiting_for_lock():
+            state = self._request_rows(request, timeout_s)
         if state.granted:
             unavailable_rows = {rows[position] for position in state.unavailable_positions}
             self._record_row_grant(set(rows) - unavailable_rows, request.caller)

@@ -25,7 +25,7 @@ IMPACTS: dict[str, str] = {
     Health.HEALTHY: "The cluster is healthy. Reads and writes work.",
     Health.DEGRADED: "The cluster is degraded. Reads and writes still work.",
     Health.READ_ONLY: "Writes fail, and so do the pages that need current data.",
-    Health.DOWN: "No raftnode is available. Writes fail, and so do the pages that need current data.",
+    Health.DOWN: "No raftnode is available, so writes and most pages fail.",
 }
 UNKNOWN_IMPACT = "The state of some databases is unknown, because no raftnode reported it in time."
 

@@ -6,7 +6,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from unittest import mock
 
@@ -141,3 +141,17 @@ def test_pipeline_fails_if_the_node_rejects_the_connection(node: Node, stream: S
     node.answers = lambda n: [frame(0), frame(n)]
     with pytest.raises(ConnectionLost):
         stream.pipeline([application_pb2.Request()], time.monotonic() + NODE_TIMEOUT_S)
+
+
+def test_the_response_to_an_ignored_request_does_not_explain_a_closed_connection(tmp_path):
+    deadline = time.monotonic() + NODE_TIMEOUT_S
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(tmp_path / "socket"))
+        listener.listen()
+        with closing(Stream(tmp_path / "socket", deadline)) as stream:
+            stream.send(application_pb2.Request(), deadline)
+            with listener.accept()[0] as node:
+                node.recv(100)
+                node.sendall(frame(1))
+            with pytest.raises(ConnectionLost):
+                stream.round_trip(application_pb2.Request(), deadline)

@@ -223,7 +223,7 @@ def test_a_forked_child_is_not_part_of_the_work():
 )
 def test_work_may_be_blocked_for_as_long_as_the_fastest_wait(clock, round_trips_s, limit_s):
     for duration_s in round_trips_s:
-        work.record_round_trip(duration_s)
+        work.record_wait(duration_s, was_current=True)
     with work.recognized():
         began_at = work.moment()
         for factor in (0.9, 1.1):
@@ -231,6 +231,31 @@ def test_work_may_be_blocked_for_as_long_as_the_fastest_wait(clock, round_trips_
             clock.sleep(factor * limit_s)
             work.before_statement()
             assert (work.moment() > began_at) == (factor > 1)
+
+
+def test_a_quick_wait_lowers_the_limit_after_a_slow_start(node):
+    for _ in range(10):
+        work.record_wait(0.5, was_current=True)
+    balance()
+    assert work._blocked_s_max == BLOCKED_S_MIN
+
+
+@work.recognized()
+@pytest.mark.parametrize("first", ["write", "skip_locked"])
+def test_work_sees_what_a_lock_holder_has_written_to_another_database(
+    node, clock, monkeypatch, first
+):
+    def wait_for_holder(request, **options):
+        clock.sleep(0.5)
+        return node.lock(request, **options)
+
+    monkeypatch.setitem(vars(node.client), "lock", wait_for_holder)
+    other = connections["other"].replication.client
+    monkeypatch.setitem(vars(other), "refresh", mock.Mock(wraps=other.refresh))
+    Account.objects.using("other").count()
+    READS[f"DEFERRED, {first}"]()
+    Account.objects.using("other").count()
+    assert other.refresh.call_count == 2
 
 
 def test_waits_for_a_slow_disk_do_not_let_work_be_blocked_for_longer(node, clock):

@@ -24,7 +24,7 @@ from raftdjango.cache.failures import VIEW_KEY_PREFIX, FailurePolicy, is_page_ke
 from raftdjango.cache.options import ENTRIES_MIN, ENTRY_BYTES_MAX, parse_location, parse_options
 from raftdjango.cache.redis_methods import RedisMethods
 from raftdjango.cache.sessions import SessionEngine, engine_of
-from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.client.consistency_scopes import is_explicitly_local, unchecked
 from raftdjango.exceptions import CommitUncertain
 
 if TYPE_CHECKING:
@@ -160,8 +160,10 @@ class ReplicatedCache(RedisMethods):
             full_key: self._serialize_if_it_fits(full_key, value, is_fill=is_fill)
             for full_key, value in objects.items()
         }
-        # Even in a `FILL_ONLY` cache, a value that does not follow a miss may be an invalidation.
-        is_refill = is_fill and None not in map(refills.risk_of_refill, keys)
+        # A page under `local()` must stay up in an outage, although its apps call `get()` and then
+        # `set()`. A value that does not follow a miss may be an invalidation, however.
+        may_refill = is_fill or is_explicitly_local(self._database.alias)
+        is_refill = may_refill and None not in map(refills.risk_of_refill, keys)
         values |= dict.fromkeys(refills.take_stale_keys(objects, is_fill=is_fill))
         store = partial(self._store_all, values, timeout, is_fill=is_fill)
         if not is_refill:

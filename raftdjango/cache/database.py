@@ -22,7 +22,7 @@ from raftdjango.cache.event_loop import outside_event_loop
 from raftdjango.cache.failures import FailurePolicy
 from raftdjango.cache.sessions import session_key_prefix
 from raftdjango.client import LockedOut
-from raftdjango.client.consistency_scopes import active_scope, unchecked
+from raftdjango.client.consistency_scopes import active_scope, is_explicitly_local, unchecked
 from raftdjango.client.work import wait_again
 from raftdjango.entries import WriteSet
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
@@ -76,7 +76,7 @@ class CacheDatabase:
             values = {key: self._read_value(query, key) for key in keys}
             has_marks = bool(other_databases(self.alias))
             positions = _check_marks(replication, values) if has_marks else {}
-        if has_marks or self.options.fill_only:
+        if has_marks or self.options.fill_only or is_explicitly_local(self.alias):
             refills.observe(values, positions)
         return values
 

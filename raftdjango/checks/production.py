@@ -115,8 +115,8 @@ def _check_recommendations(
     if find_middleware(middleware, "ClusterErrorMiddleware") is None:
         yield warning(
             "W053",
-            "ClusterErrorMiddleware is not in MIDDLEWARE. During an outage, views that write to "
-            "the database will return HTTP 500, and clients will not know whether to retry.",
+            "ClusterErrorMiddleware is not in MIDDLEWARE. After a conflict or an uncertain "
+            "commit, views will return HTTP 500, and clients will not know whether to retry.",
             "Call configure(globals()) after any line that sets MIDDLEWARE, or add "
             "'raftdjango.middleware.ClusterErrorMiddleware' near the beginning of MIDDLEWARE.",
         )
@@ -125,11 +125,11 @@ def _check_recommendations(
     if find_middleware(middleware, "ReadYourWritesMiddleware") is None:
         yield warning(
             "W054",
-            "ReadYourWritesMiddleware is not in MIDDLEWARE. Browsers must therefore wait for the "
-            "leader on every page, or they may not see their own changes.",
+            "ReadYourWritesMiddleware is not in MIDDLEWARE. On a replica, or under local() or "
+            "bounded(), users may therefore not see their own changes.",
             "Call configure(globals()) after any line that sets MIDDLEWARE, or add "
             "'raftdjango.middleware.ReadYourWritesMiddleware' to MIDDLEWARE, directly after "
-            "HealthCheckMiddleware. If your site only serves an API and has no replicas, you can "
+            "HealthCheckMiddleware. If your site uses neither replicas nor those levels, you can "
             "silence this check.",
         )
     if field_names := fields_with_local_files():

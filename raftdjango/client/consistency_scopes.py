@@ -75,6 +75,12 @@ def has_explicit_level(alias: str) -> bool:
     return _explicit_scope(alias) is not None
 
 
+def is_explicitly_local(alias: str) -> bool:
+    """Return whether the running code has chosen `local()` for a database."""
+    scope = _explicit_scope(alias)
+    return scope is not None and scope.level.is_local
+
+
 def _explicit_scope(alias: str) -> Scope | None:
     scope = _innermost_scope.get()
     while scope is not None and scope.alias is not None and scope.alias != alias:

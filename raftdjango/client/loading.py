@@ -17,7 +17,7 @@ from raftdjango.conf import DEPLOYING_VARIABLE, OPERATOR_COMMANDS
 
 LOCAL_COMMANDS = ("check", "collectstatic", "makemigrations")
 """Django's commands that prepare a release, which may happen before its raftnode runs."""
-_COMMANDS_WITHOUT_DATA = (*LOCAL_COMMANDS, "help", "test", "testserver")
+_COMMANDS_WITHOUT_DATA = (*LOCAL_COMMANDS, "dbshell", "diffsettings", "help", "test", "testserver")
 
 
 def is_local_process() -> bool:
@@ -25,7 +25,13 @@ def is_local_process() -> bool:
     command = sys.argv[1] if len(sys.argv) > 1 else ""
     if command in OPERATOR_COMMANDS or os.environ.get(DEPLOYING_VARIABLE):
         return True
-    return not apps.ready and (command in _COMMANDS_WITHOUT_DATA or "_pytest" in sys.modules)
+    return not apps.ready and (_loads_without_cluster(command) or "_pytest" in sys.modules)
+
+
+def _loads_without_cluster(command: str) -> bool:
+    if command == "migrate":
+        return not {"--check", "--plan"}.isdisjoint(sys.argv)
+    return command in _COMMANDS_WITHOUT_DATA
 
 
 def is_loading() -> bool:

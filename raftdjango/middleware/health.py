@@ -75,6 +75,7 @@ from raftdjango.fileio.forks import PerProcess
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.maintenance_page import MAINTENANCE_HEADERS, MAINTENANCE_PAGE
 from raftdjango.middleware.shared_result import SharedResult
+from raftdjango.settings.deploy import deploy_settings
 from raftdjango.wire.status import established_groups
 
 if TYPE_CHECKING:
@@ -245,7 +246,7 @@ def _requested_check(request: HttpRequest) -> _Check:
 
 def _retired_status() -> MachineStatus:
     # A container drains as soon as another one might serve.
-    is_last_resort = raw_settings().get("DEPLOY", {}).get("CONTAINER") and not _is_draining()
+    is_last_resort = deploy_settings().container and not _is_draining()
     return MachineStatus.MAINTENANCE if is_last_resort else MachineStatus.RETIRED
 
 

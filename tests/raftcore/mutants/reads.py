@@ -41,7 +41,7 @@ TESTED = (
         61,
         "a read is served before its index is applied",
         "state/reads.py",
-        "        while self.confirmed and self.confirmed[0].index <= applied_index:\n",
+        "        while self.confirmed and self.confirmed[0].index <= ready_index:\n",
         "        while self.confirmed:\n",
         "protocol/test_reads.py",
     ),

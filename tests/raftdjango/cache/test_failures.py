@@ -55,6 +55,21 @@ def test_only_a_refill_is_skipped_while_a_machine_has_no_memory_for_it(cache, mo
             write("report", value)
 
 
+def test_a_set_after_a_miss_is_skipped_only_under_local(cache):
+    def fill():
+        assert cache.get("menu") is None
+        cache.set("menu", "Home")
+
+    cache.set("price", 1)  # This creates the tables.
+    with inject(unavailable, times=None, using=cache._database.alias):
+        with local():
+            fill()
+            with pytest.raises(ClusterUnavailable):
+                cache.set("code", 1234)
+        with pytest.raises(ClusterUnavailable):
+            fill()
+
+
 WRITES = {
     "set": lambda cache: cache.set("price", 2),
     "set_many": lambda cache: cache.set_many({"price": 2}),

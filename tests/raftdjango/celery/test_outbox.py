@@ -292,7 +292,8 @@ class TestScheduler(SchedulerCase):
         assert not LockPlace.objects.exists()
 
     def test_scheduler_enables_publisher_confirms_for_rabbitmq(self) -> None:
-        for url, options in (("amqp://", {"confirm_publish": True}), ("memory://", {})):
+        # Kombu shares a connection between all apps with the same URL, and changes its options.
+        for url, options in (("amqp://", {"confirm_publish": True}), ("memory://unused", {})):
             app = Celery(set_as_current=False)
             config = {"CELERY_BROKER_URL": url, "CELERY_BROKER_TRANSPORT_OPTIONS": {}}
             app.config_from_object(config, namespace="CELERY")

@@ -82,8 +82,13 @@ def get(view):
     with mock.patch("mysite.urls.view", view):
         assert Client().get("/").status_code == 200
 
-# A request waits once for both aliases. It never waits for a raftnode that starts on demand.
-with mock.patch("raftdjango.backends.sqlite3.read_waits.starter_for", return_value=None):
+# A request waits once for both aliases. It never waits on a cluster's only member.
+with (
+    mock.patch("raftdjango.backends.sqlite3.read_waits.ReadWaiter._is_exempt", return_value=False),
+    mock.patch("raftdjango.client.early_proofs.EarlyProofs._ask"),
+    mock.patch("raftdjango.client.work.wait_again"),
+    mock.patch("raftdjango.client.work.before_statement"),  # A busy machine can block the view.
+):
     for view, expected in [
         (notes.count, 1),
         (transaction.atomic("replica")(notes.count), 1),

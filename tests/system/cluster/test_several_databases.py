@@ -161,7 +161,7 @@ def test_raftnode_crash_between_commits_keeps_only_the_first(
     follower, worker, go_on = requested_between(cluster, tmp_path, "dying", timeout_s=5)
     go_on.touch()
     done = worker.result()
-    assert (done["status"], done["runs"]) == (500, 1)
+    assert (done["status"], done["runs"]) == (503, 1)
     assert "ClusterUnavailable" in done["error"]
     assert done["hooks"] == ["default"]
     cluster.start(follower)

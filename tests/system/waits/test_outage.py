@@ -44,6 +44,7 @@ def test_a_site_can_be_inspected_and_recovered(site: Site, tmp_path: Path) -> No
     assert site.stop("n1") == 0
     assert web.call("get_order") == 503
     assert count_waits(site, "check") == 0
+    assert count_waits(site, "migrate", "--plan") == 1
     assert count_waits(site, "collectstatic", "--no-input") == 0
     (tmp_path / "backups").mkdir()
     assert count_waits(site, "raftctl", "backup", "--all", str(tmp_path / "backups")) == 0

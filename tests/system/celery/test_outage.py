@@ -50,7 +50,7 @@ def test_no_task_is_lost_or_repeated_in_an_outage(tmp_path: Path, broker: str) -
         del site.broker.settings["CELERY_IMPORTS"]
         site.run("beat", "n1")
         await_log("n1", "worker.log", "pauses until the cluster is available")
-        await_log("n2", "worker.log", "while it loads")
+        await_log("n2", "worker.log", "pauses until the cluster is available")
         await_log("n1", "beat.log", "cannot send tasks right now")
         assert site.notes("read") == []
 

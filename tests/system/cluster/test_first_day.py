@@ -47,8 +47,8 @@ def machine(directory: Path) -> Iterator[Cluster]:
 def test_process_of_another_user_fails_immediately_with_advice(machine: Cluster) -> None:
     worker = machine.worker("n1")
     worker.call("become_nobody")
-    assert worker.call("count_items") == 1
-    for script in (["create_plain", "x"], ["create_in_block", "x"], ["update_all"], ["ask_status"]):
+    writes = (["create_plain", "x"], ["create_in_block", "x"], ["update_all"])
+    for script in (["count_items"], *writes, ["ask_status"]):
         kind, message = worker.call("failure", *script)
         assert kind == ("CommandError" if script == ["ask_status"] else "ClusterUnavailable")
         assert "This process runs as nobody, but the raftnode runs as root. Run both as" in message
@@ -161,7 +161,8 @@ def test_failed_session_save_returns_503_and_keeps_the_session(tmp_path: Path) -
         for session in (cookie, ""):  # Try with an existing session, and then with a new session.
             status, retry_after, text, _ = impatient.call("remember", "lost", session)
             assert (status, retry_after) == (503, "5")
-            assert "try again in a few seconds" in text
+            # An existing session cannot even be read.
+            assert ("Temporarily unavailable" if session else "try again in a few seconds") in text
         log = (tmp_path / "n1" / "worker.log").read_text()
         assert "503 for /remember/lost because the session could not be saved: " in log
         assert "session was deleted" not in log

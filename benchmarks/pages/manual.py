@@ -55,14 +55,15 @@ def throughput_row(results: Results, workload: str, users: int) -> list[str]:
 
 
 def worst_workload(results: Results) -> tuple[str, int]:
-    """Return the workload in which raftdjango's throughput is lowest relative to PostgreSQL's."""
+    """Return the further workload in which raftdjango is slowest relative to PostgreSQL."""
 
     def relative_throughput(workload: tuple[str, int]) -> float:
         ours, *theirs = (rate(runs) or 0 for runs in headline_runs(results, *workload))
         return ours / max(theirs)
 
     concurrent = [(name, users) for name, users in results.workloads if users > 1]
-    return min(concurrent, key=relative_throughput)
+    others = [workload for workload in concurrent if workload != HEADLINE_WORKLOAD]
+    return min(others or concurrent, key=relative_throughput)
 
 
 def headline(results: Results) -> str:

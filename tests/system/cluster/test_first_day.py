@@ -17,6 +17,7 @@ from raftdjango.node.errors import StartupError
 from raftdjango.node.startup_checks import check_permissions
 from tests.support import waiting
 from tests.support.harness import Cluster
+from tests.support.harness.worker import WorkerError
 from tests.support.waiting import TIMEOUT_S, wait_until, wait_while
 
 NOBODY = 65534
@@ -47,8 +48,9 @@ def machine(directory: Path) -> Iterator[Cluster]:
 def test_process_of_another_user_fails_immediately_with_advice(machine: Cluster) -> None:
     worker = machine.worker("n1")
     worker.call("become_nobody")
-    writes = (["create_plain", "x"], ["create_in_block", "x"], ["update_all"])
-    for script in (["count_items"], *writes, ["ask_status"]):
+    with pytest.raises(WorkerError, match=r"^ClusterUnavailable: .* Run both as the same user"):
+        worker.call("count_items")
+    for script in (["create_plain", "x"], ["create_in_block", "x"], ["update_all"], ["ask_status"]):
         kind, message = worker.call("failure", *script)
         assert kind == ("CommandError" if script == ["ask_status"] else "ClusterUnavailable")
         assert "This process runs as nobody, but the raftnode runs as root. Run both as" in message

@@ -1,4 +1,4 @@
-"""Measure an API client's reads while its machine cannot learn whether its data is current.
+"""Measure how soon the reads of an API client fail when its machine cannot get a proof.
 
 The client sends one request after another directly to a machine's only web process. It bypasses the
 proxy, which would send the requests to a healthy machine if there is one. The raftnodes of the
@@ -90,11 +90,11 @@ def measure(site: RaftDjango, outage: str, seconds: float) -> list[str]:
     with cause(site, machine):
         first = read_once()
         later = repeat_for(seconds, read_once)
-    reads = [*calm, first, *later]
+    reads = [first, *later]
     later_ms = [ms for ms, _ in later]
     times_ms = [median(ms for ms, _ in calm), first.ms, median(later_ms), max(later_ms)]
-    failed = sum(not ok for _, ok in reads)
-    row = [outage, site.name, *map(figure, times_ms), f"{failed} of {len(reads):,}"]
+    answered = sum(ok for _, ok in reads)
+    row = [outage, site.name, *map(figure, times_ms), f"{answered} of {len(reads):,}"]
     print(*row, sep="; ", file=sys.stderr)
     site.settle()
     return row
@@ -107,5 +107,5 @@ def main(options: argparse.Namespace) -> None:
         start_sites(cleanup, sites)
         setup.network.set_round_trip(ROUND_TRIP_MS)
         rows = [measure(site, outage, options.seconds) for outage in OUTAGES for site in sites]
-    head = ["API reads (ms)", "System", "Before", "First", "Later", "Slowest later", "Failed"]
+    head = ["API reads (ms)", "System", "Before", "First", "Later", "Slowest later", "Answered"]
     print(markdown(head, rows))

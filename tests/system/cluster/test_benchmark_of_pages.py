@@ -43,7 +43,7 @@ def test_short_benchmark_run_has_no_failed_pages(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.needs("caddy", CURRENT_CADDY)
-def test_short_run_of_outages_has_no_failed_reads() -> None:
+def test_short_run_of_outages_has_no_read_without_a_proof() -> None:
     command = [sys.executable, "-m", "benchmarks", "outages", "--seconds=0.2"]
     printed = subprocess.check_output(command, cwd=ROOT, text=True)
     assert printed.count("| 0 of ") == 3

@@ -41,7 +41,7 @@ file may have been lost and rebuilt since the sync point, so a reader must still
 has reached the index.
 """
 _proof_by_path: dict[str, tuple[float, int]] = {}
-"""Like `_sync_point_by_path`, but the log up to the index may lack a migration that is running."""
+"""Like `_sync_point_by_path`, but a running migration may come after the index."""
 _NEVER_SYNCED = (-math.inf, 0)
 """The initial sync point of a file, used until this process first syncs with the leader."""
 

@@ -122,7 +122,7 @@ class IndexReads:
         """Call `on_refreshed` once the local database contains every write committed so far.
 
         If `by_entry` is true, use a barrier entry, which advances the cluster time in the database.
-        If `may_skip_migration` is true, the database may lack the writes of a running `migrate`.
+        If `may_skip_migration` is true, the writes of a running `migrate` may be missing.
         """
         if self._close_failure is not None:
             on_refreshed(self._close_failure)

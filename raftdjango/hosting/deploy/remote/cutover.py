@@ -186,7 +186,7 @@ def _start_web_server(site: Site, record: Record, result: CutoverResult) -> None
 
 
 def _start_previous_web_server(site: Site) -> None:
-    # Any response will do, because the health check may fail for lack of a majority.
+    # Any response will do, because the health check may fail without a majority.
     def find_problem() -> str | None:
         return None if probes.get_page(site, probes.WEB_HEALTH_PATH) else probes.NO_RESPONSE
 

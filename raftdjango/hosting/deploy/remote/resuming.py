@@ -194,7 +194,7 @@ def _try_to_start(site: Site, unit: str) -> str | None:
 
 
 def _find_web_problem(site: Site) -> str | None:
-    # Any response will do, because the health check may fail for lack of a majority.
+    # Any response will do, because the health check may fail without a majority.
     return probes.NO_RESPONSE if probes.web_status(site) == probes.NO_RESPONSE else None
 
 

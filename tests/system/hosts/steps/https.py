@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import ssl
 
-from websockets.sync.client import connect
+from websockets.asyncio.client import connect
 
 from tests.system.hosts import network
 from tests.system.hosts.authority import ROOT_CERTIFICATE
@@ -32,16 +33,19 @@ def visit_with_forged_headers(host: Host) -> str:
     return visitor["machine"]
 
 
-def assert_websocket_works(host: Host) -> None:
-    with connect(
+async def assert_websocket_works(host: Host) -> None:
+    # The synchronous client reads in one thread while it writes in another.
+    # OpenSSL does not allow that, and can fail when a session ticket arrives.
+    async with connect(
         f"wss://{network.SITE_NAME}/",
         sock=socket.create_connection((host.address, 443)),
         ssl=ssl.create_default_context(cafile=ROOT_CERTIFICATE),
         additional_headers=FORGED_HEADERS,
         open_timeout=TIMEOUT_S,
     ) as websocket:
-        websocket.send("hello")
-        assert websocket.recv(TIMEOUT_S) == f"hello wss {network.ADDRESS}"
+        await websocket.send("hello")
+        reply = await asyncio.wait_for(websocket.recv(), TIMEOUT_S)
+    assert reply == f"hello wss {network.ADDRESS}"
 
 
 def test_each_machine_has_its_own_certificate(site: DnsSite) -> None:
@@ -61,7 +65,7 @@ def test_plain_http_is_redirected_despite_a_forged_scheme(site: DnsSite) -> None
 def test_pages_and_websockets_get_the_real_address_and_scheme(site: DnsSite) -> None:
     for host in site.hosts:
         visit_with_forged_headers(host)
-        assert_websocket_works(host)
+        asyncio.run(assert_websocket_works(host))
 
 
 def test_upload_to_each_machine_is_served_by_another(site: DnsSite) -> None:
@@ -88,7 +92,7 @@ def test_visitors_of_a_stopped_raftnode_are_passed_on(site: DnsSite) -> None:
         wait_until(is_passing_visitors_on, f"{host} to pass its visitors on")
 
     assert visit_with_forged_headers(host) != host.name
-    assert_websocket_works(host)
+    asyncio.run(assert_websocket_works(host))
     site.clients.wait_for_writes(30)
 
     host.run("systemctl start mysite-raftnode")

@@ -49,6 +49,14 @@ SHARDED_APPS = "SHARDED_APPS"
 """The key that `shard_databases()` adds to a `DATABASES` entry to mark it as a shard."""
 OPERATOR_COMMANDS = ("raftcerts", "raftctl", "raftfiles", "raftnode")
 """The commands that must work while the site is broken. Other apps cannot override them."""
+NODE_CHECKS = "raftnode"
+"""The tag of the system checks about the node itself. Only their errors stop the raftnode."""
+SERVER_CHECKS = "raftserver"
+"""The tag of the system checks whose errors also keep a web server from loading the project.
+
+These checks read only the settings and the models. A check that looks at the machine's files must
+not have this tag, because it could fail when a working site merely restarts.
+"""
 STORAGE_BACKEND = "raftdjango.storage.ReplicatedStorage"
 PUBLIC_PREFIXES_OPTION = "public_prefixes"
 RESERVED_FOR = "RESERVED_FOR"

@@ -39,7 +39,7 @@ from raftdjango.management.missing_tables import (
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from django.core.management.base import BaseCommand
     from django.db.migrations import Migration
@@ -78,6 +78,8 @@ class DatabaseMigration:
 
     _commits_at_start: int | None
     """The connection's commit count when the current migration began, or None if none has begun."""
+    _runs_python: bool
+    """Whether the current migration calls the project's code, which may have side effects."""
     _migration_stack: ExitStack
     """The context managers of the current migration, such as its transaction and progress line."""
     _tracker: StatementTracker
@@ -129,11 +131,12 @@ class DatabaseMigration:
             return self._migrate_with_retries(replication)
 
     def _migrate_with_retries(self, replication: Replication) -> Any:
-        """Run the migrations. Retry after a conflict if the failed migration committed nothing."""
+        """Run the migrations. Retry after a conflict if the failed migration had no effect."""
         _use_raftnode_temp_directory()
         self._tracker = StatementTracker(replication)
         for attempt in range(1, ATTEMPTS_MAX + 1):
             self._commits_at_start = None
+            self._runs_python = False
             try:
                 with (
                     transaction_mode("IMMEDIATE", self.alias, timeout=math.inf),
@@ -145,7 +148,8 @@ class DatabaseMigration:
                 # If SQLite itself rolled back the transaction, for example because the disk is
                 # full, a retry would fail too.
                 is_final = attempt == ATTEMPTS_MAX or isinstance(error.__cause__, sqlite3.Error)
-                if is_final or replication.proposer.commit_count != self._commits_at_start:
+                has_committed = replication.proposer.commit_count != self._commits_at_start
+                if is_final or has_committed or self._runs_python:
                     raise
                 self._command.stderr.write(RETRY_MESSAGE.format(error=error))
             except KeyboardInterrupt:
@@ -202,6 +206,7 @@ class DatabaseMigration:
         wait_for_reports()
         lock.renew()
         self._commits_at_start = lock.replication.proposer.commit_count
+        self._runs_python = not fake and not _is_only_sql(migration.operations)
         self._start_progress(stack, heading, self._tracker.describe, is_heading_written=True)
         stack.enter_context(connection.execute_wrapper(self._tracker))
         stack.enter_context(atomic_migration(connection, migration, fake=fake))
@@ -229,6 +234,13 @@ class DatabaseMigration:
         self._command.stderr.write(
             f"{holder} is migrating this database. Waiting for it to finish."
         )
+
+
+def _is_only_sql(operations: Iterable[Any]) -> bool:
+    return all(
+        operation.reduces_to_sql and _is_only_sql(getattr(operation, "database_operations", ()))
+        for operation in operations
+    )
 
 
 def only_reports(options: dict[str, Any]) -> bool:

@@ -156,10 +156,10 @@ def test_paused_migrate_does_not_apply_a_migration_twice(evolving: Cluster, tmp_
         first.signal(signal.SIGCONT)
     error = ""
     try:
-        first.result()  # After a conflict, `migrate` retries and finds nothing to do.
+        first.result()
     except WorkerError as raised:
         error = str(raised)
-    assert not error or "has acquired the migration lock" in error
+    assert not error or "Run migrate again" in error
     evolving.assert_equal()
     assert other.call("rows", "SELECT count(*) FROM evolving_book WHERE name = 'bonus'") == [[1]]
     recorded = "SELECT count(*) FROM django_migrations WHERE app = 'evolving' AND name LIKE '0002%'"

@@ -247,7 +247,9 @@ class TestSchemaConflict(MigrationTestCase):
         raw("DROP TABLE IF EXISTS another")
         raw("CREATE TABLE another (id INTEGER PRIMARY KEY)")
 
-    def migrate(self, *, atomic: bool = True, sql: str = "REINDEX backend_tag") -> str:
+    def migrate(
+        self, *, atomic: bool = True, sql: str = "REINDEX backend_tag", is_sql: bool = True
+    ) -> str:
         """Run a migration that changes the schema and writes rows, in one transaction or two."""
 
         def rows(apps: object, editor: object) -> None:
@@ -256,11 +258,14 @@ class TestSchemaConflict(MigrationTestCase):
                     raw(sql)
                     Tag.objects.create(slug=slug)
 
+        python = migrations.RunPython(rows)
+        python.reduces_to_sql = is_sql
+        operation = migrations.SeparateDatabaseAndState(database_operations=[python])
         said = io.StringIO()
         module = importlib.import_module("django.contrib.sessions.migrations.0001_initial")
         with (
             mock.patch.object(module.Migration, "atomic", atomic),
-            mock.patch.object(module.Migration, "operations", [migrations.RunPython(rows)]),
+            mock.patch.object(module.Migration, "operations", [operation]),
         ):
             call_command("migrate", "sessions", verbosity=0, stderr=said)
         return said.getvalue()
@@ -273,6 +278,13 @@ class TestSchemaConflict(MigrationTestCase):
     def test_a_conflicting_migration_runs_again(self) -> None:
         with self.losing(2):
             assert self.migrate().count("wrote nothing, so it will be retried") == 2
+        assert Tag.objects.count() == 2
+
+    def test_a_migration_that_runs_python_is_repeated_only_by_the_operator(self) -> None:
+        with self.losing(1) as commits, pytest.raises(CommandError, match="Run migrate again"):
+            self.migrate(is_sql=False)
+        assert len(commits) == 1
+        self.migrate(is_sql=False)
         assert Tag.objects.count() == 2
 
     def test_migrate_gives_up_after_three_conflicts(self) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from django.apps import apps
 
+from raftdjango.backends.sqlite3 import safe_requests
 from raftdjango.backends.sqlite3.capture import written_tables
 from tests.support import hypothesis_profile
 from tests.support.flushing import quick_flush
@@ -57,8 +58,9 @@ def _frozen_heap() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _forget_written_tables() -> None:
-    """Keep earlier tests from determining which capture triggers a new connection has."""
+def _forget_earlier_writes() -> None:
+    """Keep earlier tests from determining a connection's triggers, or which pages take the lock."""
+    safe_requests.forget_all()
     written_tables._tables.cache_clear()
 
 

@@ -5,8 +5,6 @@ A view is only retried if doing so is safe, which requires all of the following:
 * The HTTP method or a decorator allows the view to run more than once.
 * None of the view's writes have been committed or might still be committed.
 * The request body can be read again.
-
-`repeat_safe_view()` applies a stricter rule to projects that have not asked for retries.
 """
 
 from __future__ import annotations
@@ -20,8 +18,7 @@ from django.db import connections
 from django.http import HttpResponse
 from django.http.request import UnreadablePostError
 
-from raftdjango.client import side_effects
-from raftdjango.client.own_writes import WriteTracker, record_possible_side_effect, recording
+from raftdjango.client.own_writes import WriteTracker, recording
 from raftdjango.conf import model_aliases
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware.base import Middleware
@@ -42,11 +39,6 @@ PARTLY_COMMITTED_NOTE = (
     "RetryMiddleware did not retry the view because the request has already committed other "
     "writes, which cannot be rolled back. These writes were made by an earlier transaction, a "
     "transaction on another database, or an on_commit() hook."
-)
-SIDE_EFFECTS_NOTE = (
-    "The view was not run again, because that could repeat these side effects: {}. To make "
-    "simultaneous requests wait for each other, read the rows with select_for_update() before any "
-    "other query reads them."
 )
 
 
@@ -151,38 +143,6 @@ class RetryState:
         self.may_retry = False
 
 
-def repeat_safe_view(
-    request: HttpRequest, view: Callable[..., Any], attempt: Callable[[], Any]
-) -> Any:
-    """Call `attempt`, which runs the view of a safe request under `ATOMIC_REQUESTS`.
-
-    Such a view reads without the write lock, so it conflicts if it then writes and another request
-    has changed what it read. It then runs once more while holding the lock from the start, unless
-    there is any sign that the first attempt did something that the rollback has not undone.
-    """
-    if hasattr(request, STATE_ATTRIBUTE) or retry_override(view, request.method) is False:
-        return attempt()
-    saved_request = SavedRequest(request)
-    try:
-        with recording() as writes, side_effects.watching() as effects:
-            return attempt()
-    except TransactionConflict as conflict:
-        if effects:
-            record_possible_side_effect()
-            conflict.add_note(SIDE_EFFECTS_NOTE.format(", ".join(sorted(effects))))
-        has_acted = effects or writes.may_have_written or writes.may_have_side_effects
-        if has_acted or not conflict.stale_read or _has_consumed_body(request):
-            raise
-        logger.warning(
-            "Running the view for %r again, because another request has changed what it read. If "
-            "the view must never run twice, decorate it with never_retry.",
-            request.path,
-        )
-    saved_request.restore()
-    with RetryPolicy(attempts=1, exclusive_after=0).transaction_mode(None):
-        return attempt()
-
-
 def _buffer_body(request: HttpRequest) -> None:
     """Buffer the request body for retries, unless it is multipart, too large or partially read."""
     try:
@@ -202,13 +162,9 @@ def _buffer_body(request: HttpRequest) -> None:
             return  # If the view reads the body, that read will also fail.
 
 
-def _has_consumed_body(request: HttpRequest) -> bool:
-    return getattr(request, "_read_started", False) and not hasattr(request, "_body")
-
-
 def _can_reread_body(state: RetryState) -> bool:
     request = state.request
-    if not _has_consumed_body(request):
+    if not getattr(request, "_read_started", False) or hasattr(request, "_body"):
         return True
     # The body has been consumed, but saved form data can be used instead. This only works for POST
     # requests. For other methods, Django creates empty form data without parsing the body.

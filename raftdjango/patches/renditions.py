@@ -1,17 +1,17 @@
-"""Keeps the simultaneous creation of a Wagtail image rendition from causing a conflict.
+"""Keeps the simultaneous creation of a Wagtail image rendition or embed from causing a conflict.
 
 Wagtail looks for a rendition, resizes the image, and then creates the row in a way that tolerates
-an existing one. Its code is therefore correct even if the first lookup is outdated, and a safe
-request's transaction leaves such lookups out of its replay.
+an existing one. It stores an embed, such as the player for a video, in the same way. Its code is
+therefore correct even if the first lookup is outdated, and a safe request's transaction leaves such
+lookups out of its replay.
 
-Repeating the view is no alternative. By the time of the conflict, Wagtail may have stored files or
-contacted a storage service, which counts as a side effect.
+Taking the lock first would not help, because such a page writes only on its first visit.
 """
 
 from __future__ import annotations
 
 import functools
-from contextlib import nullcontext
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -21,19 +21,28 @@ from raftdjango.backends.sqlite3.lookups import wrapping_queries
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from contextlib import AbstractContextManager
 
 
-def forgetting_lookups() -> AbstractContextManager[None]:
-    """Return a context manager that leaves the block's rendition lookups out of any replay."""
-    if not apps.is_installed("wagtail.images"):
-        return nullcontext()
-    from wagtail.images import get_image_model  # type: ignore[import-not-found]
+def forgetting_lookups() -> ExitStack:
+    """Return a context manager that leaves the block's lookups of these rows out of any replay."""
+    stack = ExitStack()
+    for model in _tolerant_models():
+        connection = connections[router.db_for_write(model)]
+        source = f"{connection.ops.quote_name(model._meta.db_table)} WHERE "
+        wrapper = functools.partial(_execute_and_forget, source)
+        stack.enter_context(wrapping_queries(connection, wrapper))
+    return stack
 
-    model = get_image_model().get_rendition_model()
-    connection = connections[router.db_for_write(model)]
-    source = f"{connection.ops.quote_name(model._meta.db_table)} WHERE "
-    return wrapping_queries(connection, functools.partial(_execute_and_forget, source))
+
+def _tolerant_models() -> list[Any]:
+    models = []
+    if apps.is_installed("wagtail.images"):
+        from wagtail.images import get_image_model  # type: ignore[import-not-found]
+
+        models.append(get_image_model().get_rendition_model())
+    if apps.is_installed("wagtail.embeds"):
+        models.append(apps.get_model("wagtailembeds", "Embed"))
+    return models
 
 
 def _execute_and_forget(

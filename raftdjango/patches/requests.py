@@ -1,8 +1,8 @@
 """Patches that adapt Django's request handling to replicated databases.
 
 * If the cluster is unavailable, or cannot save a modified session, the response is HTTP 503.
-* With `ATOMIC_REQUESTS`, GET, HEAD and OPTIONS requests defer acquiring the write lock. If that
-  causes a conflict, a view without side effects runs again.
+* With `ATOMIC_REQUESTS`, GET, HEAD and OPTIONS requests defer acquiring the write lock, unless
+  their page has recently written.
 * Replicated connections are closed at the end of each ASGI request.
 * A machine that may have missed a session does not delete the session's cookie.
 * Requests for the admin's cluster page wait only briefly for current data, and do not save the
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from contextlib import ExitStack
+from contextlib import contextmanager
 from types import MethodType
 from typing import TYPE_CHECKING, Any
 
@@ -29,10 +29,11 @@ from django.dispatch import receiver
 from django.http import HttpResponse
 from django.utils.cache import patch_vary_headers
 
-from raftdjango.backends.sqlite3.lookups import wrapping_queries
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.backends.sqlite3.read_waits import has_current_reads
-from raftdjango.client import side_effects
+from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.backends.sqlite3.safe_requests import SafeRequest
+from raftdjango.client import callers
 from raftdjango.conf import followed_alias, replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
@@ -43,11 +44,10 @@ from raftdjango.middleware.errors import (
     outage_response,
     underlying_replication_error,
 )
-from raftdjango.middleware.retry import repeat_safe_view
 from raftdjango.patches import renditions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from django.core.handlers.base import BaseHandler
     from django.http import HttpRequest
@@ -197,7 +197,7 @@ def _has_original_session_key(request: HttpRequest) -> bool:
 
 
 def defer_safe_requests(make_view_atomic: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `BaseHandler.make_view_atomic()` to use deferred transactions for safe HTTP methods."""
+    """Wrap `BaseHandler.make_view_atomic()` so that pages that only read take no write lock."""
 
     @functools.wraps(make_view_atomic)
     def wrapper(self: BaseHandler, view: Callable[..., Any]) -> Any:
@@ -209,60 +209,36 @@ def defer_safe_requests(make_view_atomic: Callable[..., Any]) -> Callable[..., A
 
         @functools.wraps(atomic_view)
         def wrapped_view(request: HttpRequest, /, *args: Any, **kwargs: Any) -> Any:
-            aliases = replicated_aliases() if request.method in SAFE_METHODS else ()
-            deferred_connections: list[Any] = [
-                connections[alias]
-                for alias in aliases
+            candidates = replicated_aliases() if request.method in SAFE_METHODS else ()
+            aliases = [
+                alias
+                for alias in candidates
                 if connections.settings[alias]["ATOMIC_REQUESTS"] and alias not in exempt_aliases
             ]
-            attempt = functools.partial(atomic_view, request, *args, **kwargs)
-            if not deferred_connections:
-                return attempt()
-            return repeat_safe_view(
-                request, view, functools.partial(_run_deferred, deferred_connections, attempt)
-            )
+            if not aliases:
+                return atomic_view(request, *args, **kwargs)
+            with _serving_safe_request(request, aliases), renditions.forgetting_lookups():
+                return atomic_view(request, *args, **kwargs)
 
         return wrapped_view
 
     return wrapper
 
 
-def _run_deferred(deferred_connections: list[Any], atomic_view: Callable[[], Any]) -> Any:
-    for connection in deferred_connections:
-        connection.replication.django.serves_safe_request = True
+@contextmanager
+def _serving_safe_request(request: HttpRequest, aliases: list[str]) -> Iterator[None]:
+    """Tell the next transaction on each database that it wraps this request."""
+    view_name = callers.current()
+    url = request.META.get("HTTP_HOST", "") + request.path
+    safe_requests = {alias: SafeRequest(alias, view_name, url) for alias in aliases}
     try:
-        with renditions.forgetting_lookups(), _reporting_unreplicated_writes():
-            return atomic_view()
+        for alias, safe_request in safe_requests.items():
+            replication_of(connections[alias]).django.next_safe_request = safe_request
+        yield
     finally:
-        for connection in deferred_connections:
-            connection.replication.django.serves_safe_request = False
-
-
-def _reporting_unreplicated_writes() -> ExitStack:
-    """Return a context manager that reports writes to other kinds of database as side effects."""
-    stack = ExitStack()
-    replicated = replicated_aliases()
-    for alias in connections:
-        if followed_alias(alias) not in replicated:
-            stack.enter_context(wrapping_queries(connections[alias], _report_write))
-    return stack
-
-
-def _report_write(execute: Callable[..., Any], sql: Any, *args: Any) -> Any:
-    if not str(sql).lstrip().upper().startswith("SELECT"):
-        side_effects.report("a write to a database that is not replicated")
-    return execute(sql, *args)
-
-
-def report_email(send: Callable[..., int]) -> Callable[..., int]:
-    """Wrap `EmailMessage.send()` to report a side effect, whichever backend sends the email."""
-
-    @functools.wraps(send)
-    def wrapper(*args: Any, **kwargs: Any) -> int:
-        side_effects.report("an email")
-        return send(*args, **kwargs)
-
-    return wrapper
+        for alias, safe_request in safe_requests.items():
+            replication_of(connections[alias]).django.next_safe_request = None
+            safe_request.finish()
 
 
 def serve_cluster_page(get_response: Callable[..., Any]) -> Callable[..., Any]:

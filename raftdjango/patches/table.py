@@ -104,8 +104,6 @@ def _has_sessions() -> bool:
 
 
 def _retries_requests() -> bool:
-    if any(settings.DATABASES[alias].get("ATOMIC_REQUESTS") for alias in replicated_aliases()):
-        return True
     for name in settings.MIDDLEWARE or ():
         # `issubclass()` fails for function-based middleware. Django reports import errors itself.
         with suppress(Exception):
@@ -369,10 +367,7 @@ FEATURES = (
     Feature(
         "defer the write lock for GET, HEAD and OPTIONS requests under `ATOMIC_REQUESTS`",
         uses=("db.backends.base.base#execute_wrappers", "db.transaction#_non_atomic_requests"),
-        patches={
-            "core.handlers.base:BaseHandler.make_view_atomic": requests.defer_safe_requests,
-            "core.mail.message:EmailMessage.send": requests.report_email,
-        },
+        patches={"core.handlers.base:BaseHandler.make_view_atomic": requests.defer_safe_requests},
     ),
     Feature(
         "release the write lock while `authenticate()` hashes a password",

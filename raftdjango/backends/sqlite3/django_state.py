@@ -6,9 +6,12 @@ import weakref
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3 import modes
+from raftdjango.conf import get_settings
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
+
+    from raftdjango.backends.sqlite3.safe_requests import SafeRequest
 
 
 class DjangoState:
@@ -21,8 +24,9 @@ class DjangoState:
         """Whether Django is executing the BEGIN statement of an `atomic()` block."""
         self.writes_as_statements = False
         """Whether writes are replicated as SQL rather than as the rows that they change."""
-        self.serves_safe_request = False
-        """Whether the next transaction wraps a GET, HEAD or OPTIONS request (`ATOMIC_REQUESTS`)."""
+        self.next_safe_request: SafeRequest | None = None
+        """The GET, HEAD or OPTIONS request that the next transaction wraps (`ATOMIC_REQUESTS`)."""
+        self._safe_request: SafeRequest | None = None
 
     @property
     def wrapper(self) -> BaseDatabaseWrapper:
@@ -50,9 +54,19 @@ class DjangoState:
     def next_mode(self, name: str | None) -> modes.Mode:
         """Return the mode for a new transaction. `name` is the mode in its BEGIN statement."""
         name = modes.MODE_BY_SQL_NAME.get(name or self.wrapper.transaction_mode or "")  # type: ignore[attr-defined]
-        if name is None and self.serves_safe_request:
-            name = modes.DEFERRED
-        self.serves_safe_request = False
+        request = self._safe_request = self.next_safe_request
+        self.next_safe_request = None
         if override := modes.current_override(self.alias):
             return override
-        return modes.Mode(name) if name else modes.default_mode()
+        if name:
+            return modes.Mode(name)
+        if request is None:
+            return modes.default_mode()
+        if request.locks_first:
+            return modes.Mode(keeps_lock=get_settings().keep_lock)
+        return modes.Mode(modes.DEFERRED)
+
+    def record_need_for_lock(self) -> None:
+        """Record that the open transaction is about to write or to lock rows."""
+        if self._safe_request is not None:
+            self._safe_request.record_write()

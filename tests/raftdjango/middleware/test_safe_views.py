@@ -1,183 +1,149 @@
-"""Under `ATOMIC_REQUESTS`, a safe view runs again after a conflict, unless it had a side effect."""
+"""Under `ATOMIC_REQUESTS`, a safe view runs once, and locks first if it has recently written."""
 
 from __future__ import annotations
 
-import contextvars
-import http.client
-import socket
-import subprocess
 import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
-from celery import Celery
-from django.core import mail
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.db.models import F
 from django.http import HttpResponse
 from django.test import AsyncClient, Client
 from django.urls import path
 
-from raftdjango.exceptions import TransactionConflict
-from raftdjango.middleware import never_retry
-from raftdjango.transaction import yield_lock
+from raftdjango.backends.sqlite3.safe_requests import CREDIT_MAX, CREDIT_PER_WRITE
 from tests.support.backend.block_support import balance, create, has_lock
 from tests.support.backend.helpers import elsewhere, together
 from tests.support.backend.models import Account
 
 pytestmark = [
-    pytest.mark.django_db(transaction=True, databases=["default", "other", "plain"]),
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     pytest.mark.urls(__name__),
 ]
 
-after_read = mock.Mock()
+publish = mock.Mock()
+"""A side effect that leaves no trace, like a command on an open Redis connection."""
 
 
-def count_view(request):
+def count_visit():
+    Account.objects.update(balance=F("balance") + 1)
+
+
+def page(request, slug):
+    """Serve every page, as Wagtail does. The response says whether the first query has locked."""
+    if "locked" in request.GET:
+        Account.objects.select_for_update().get()
     account = Account.objects.get()
-    after_read(request)
-    account.balance += 1
-    account.save()
-    return HttpResponse()
+    was_locked = has_lock()
+    publish()
+    if "count" in request.GET:
+        account.balance += 1
+        account.save()
+    if "later" in request.GET:
+        transaction.on_commit(transaction.atomic(count_visit))
+    if "other" in request.GET:
+        Account.objects.using("other").create(name=slug)
+    return HttpResponse(str(was_locked))
 
 
-def count_view_with_row_lock(request):
-    Account.objects.select_for_update().get()
-    return count_view(request)
-
-
-urlpatterns = [
-    path("", count_view),
-    path("never/", never_retry(lambda request: count_view(request))),
-    path("locked/", count_view_with_row_lock),
-]
+urlpatterns = [path("another/<slug>", page), path("<slug>", page)]
 
 
 @pytest.fixture(autouse=True)
 def site(settings):
     settings.MIDDLEWARE = ["raftdjango.middleware.ClusterErrorMiddleware"]
-    after_read.reset_mock(side_effect=True)
+    settings.RAFTDJANGO = {"KEEP_LOCK": True}
+    publish.reset_mock(side_effect=True)
     create("ada")
     with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
         yield
 
 
-def be_overtaken(effect=lambda request: None):
-    """Make the view cause `effect`, and let another visitor count if the view has no lock."""
-
-    def count():
-        Account.objects.update(balance=F("balance") + 1)
-
-    def overtake(request):
-        effect(request)
-        if not has_lock():
-            contextvars.Context().run(elsewhere, count)  # This thread is not the view's effect.
-
-    after_read.side_effect = overtake
+def locks_first(url, **options):
+    return {b"True": True, b"False": False}[Client().get(url, **options).content]
 
 
-async def get_async():
-    return await AsyncClient().get("/")
+def be_overtaken():
+    """Let another visitor count between the view's read and its write, unless it has the lock."""
+    publish.side_effect = lambda: has_lock() or elsewhere(count_visit)
 
 
-@pytest.mark.parametrize("get", [lambda: Client().get("/"), async_to_sync(get_async)])
-def test_view_runs_again_with_a_warning(get, caplog):
+async def get_async(url):
+    return await AsyncClient().get(url)
+
+
+@pytest.mark.parametrize("get", [lambda url: Client().get(url), async_to_sync(get_async)])
+def test_conflict_repeats_nothing_and_protects_the_next_request(get):
     be_overtaken()
-    assert get().status_code == 200
-    assert (after_read.call_count, balance()) == (2, 2)
-    assert [record.levelname for record in caplog.records if "again" in record.msg] == ["WARNING"]
+    response = get("/home?count")
+    assert (response.status_code, publish.call_count, balance()) == (503, 1, 1)
+    assert get("/home?count").status_code == 200
+    assert (publish.call_count, balance()) == (2, 2)
 
 
-def test_simultaneous_visitors_all_get_the_page():
+@pytest.mark.parametrize("url", ["/home?count", "/token-{}?count"])
+def test_simultaneous_visitors_of_a_view_that_has_written_each_publish_once(url):
+    Client().get(url.format("first"))
     all_have_read = threading.Barrier(4)
-    after_read.side_effect = lambda request: has_lock() or all_have_read.wait(60)
-    assert together(lambda _: Client().get("/").status_code, 4) == [200] * 4
-    assert balance() == 4
+    publish.side_effect = lambda: has_lock() or all_have_read.wait(60)
+    assert together(lambda number: Client().get(url.format(number)).status_code, 4) == [200] * 4
+    assert (publish.call_count, balance()) == (5, 5)
 
 
-def test_view_that_has_only_read_another_database_runs_again():
-    be_overtaken(lambda request: Account.objects.using("plain").count())
-    assert Client().get("/").status_code == 200
+def test_page_that_has_written_keeps_the_lock_as_a_post_does():
+    modes = []
+    publish.side_effect = lambda: modes.append(connection.replication.transaction.state.mode)
+    Client().get("/home?count")
+    Client().get("/home")
+    Client().post("/home")
+    assert modes[0] != modes[1] == modes[2]
 
 
-def test_request_is_restored():
-    be_overtaken(lambda request: vars(request).setdefault("marks", []).append("mark"))
-    assert Client().get("/").wsgi_request.marks == ["mark"]
+@pytest.mark.parametrize(("writes", "turns"), [(0, 0), (1, CREDIT_PER_WRITE), (8, CREDIT_MAX)])
+def test_page_that_rarely_writes_soon_stops_locking(writes, turns):
+    for _ in range(writes):
+        Client().get("/home?count")
+    assert [locks_first("/home") for _ in range(turns + 2)] == [True] * turns + [False] * 2
 
 
-def test_callback_runs_once():
-    be_overtaken(lambda request: transaction.on_commit(send_email))
-    assert Client().get("/").status_code == 200
-    assert len(mail.outbox) == 1
+def test_page_that_always_writes_does_not_make_its_views_other_pages_lock():
+    assert not locks_first("/about")
+    Client().get("/counter?count")
+    new_pages = []
+    for number in range(CREDIT_PER_WRITE + 2):
+        assert locks_first("/counter?count")
+        assert not locks_first("/about")
+        new_pages.append(locks_first(f"/page-{number}"))
+        assert not locks_first(f"/page-{number}")
+    assert new_pages == [True] * CREDIT_PER_WRITE + [False] * 2
 
 
-def test_never_retry_is_obeyed():
-    be_overtaken()
-    assert Client().get("/never/").status_code == 503
-    assert (after_read.call_count, balance()) == (1, 1)
-
-
-def test_view_that_has_consumed_the_body_does_not_run_again():
-    be_overtaken(lambda request: request.read())
-    assert Client().generic("GET", "/", b"query").status_code == 503
-    assert after_read.call_count == 1
-
-
-def send_email():
-    mail.send_mail("Hello", "", None, ["ada@example.com"])
-
-
-@pytest.fixture
-def effects(tmp_path):
-    (tmp_path / "old").touch()
-    app = Celery(broker="memory://", set_as_current=False, fixups=[])
-    with (
-        app,
-        socket.create_server(("127.0.0.1", 0)) as server,
-        closing(http.client.HTTPConnection(*server.getsockname())) as kept_alive,
-        ThreadPoolExecutor(1) as pool,
-    ):
-        pool.submit(int).result()
-        kept_alive.connect()
-        app.send_task("warm_up")
-        yield {
-            "email": send_email,
-            "task": lambda: app.send_task("ship"),
-            "connection": lambda: socket.create_connection(server.getsockname()).close(),
-            "request": lambda: kept_alive.request("POST", "/charge"),
-            "new file": lambda: (tmp_path / "new").write_text(""),
-            "deleted file": (tmp_path / "old").unlink,
-            "process": lambda: subprocess.run(["true"], check=True),
-            "thread": lambda: elsewhere(int),
-            "thread pool": lambda: pool.submit(send_email),
-            "yield_lock()": yield_lock,
-            "commit": lambda: Account.objects.using("other").create(name="bob"),
-            "plain database": lambda: Account.objects.using("plain").create(name="bob"),
-        }
+def test_write_does_not_affect_other_views_or_sites(settings):
+    settings.ALLOWED_HOSTS = ["*"]
+    assert not locks_first("/home", headers={"Host": "other.test"})
+    Client().get("/home?count")
+    assert not locks_first("/another/home")
+    assert not locks_first("/home", headers={"Host": "other.test"})
 
 
 @pytest.mark.parametrize(
-    "name",
-    [
-        *("email", "task", "connection", "request", "new file", "deleted file", "process"),
-        *("thread", "thread pool", "yield_lock()", "commit", "plain database"),
-    ],
+    ("method", "url"), [("POST", "/home?count"), ("GET", "/home?later"), ("GET", "/home?other")]
 )
-def test_side_effect_is_not_repeated(effects, name):
-    be_overtaken(lambda request: effects[name]())
-    response = Client().get("/")
-    assert response.status_code == 503
-    assert "Retry-After" not in response.headers
-    assert after_read.call_count == 1
+def test_only_a_write_in_the_same_safe_transaction_counts(monkeypatch, method, url):
+    monkeypatch.setitem(connections.settings["other"], "ATOMIC_REQUESTS", value=True)
+    assert Client().generic(method, url).status_code == 200
+    assert not locks_first("/home")
 
 
-def test_advice_prevents_the_conflict(settings):
-    settings.MIDDLEWARE = []
-    be_overtaken(lambda request: send_email())
-    with pytest.raises(TransactionConflict, match=r"side effects: an email\..*select_for_update"):
-        Client().get("/")
-    assert together(lambda _: Client().get("/locked/").status_code, 3) == [200] * 3
-    assert (len(mail.outbox), balance()) == (4, 4)
+def test_row_lock_protects_even_the_first_request():
+    be_overtaken()
+    assert Client().get("/home?locked&count").status_code == 200
+
+
+def test_retry_middleware_repeats_the_view_for_a_project_that_asks(settings):
+    settings.MIDDLEWARE = [*settings.MIDDLEWARE, "raftdjango.middleware.RetryMiddleware"]
+    be_overtaken()
+    assert Client().get("/home?count").status_code == 200
+    assert publish.call_count == 2

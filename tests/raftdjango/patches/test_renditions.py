@@ -15,14 +15,12 @@ from django.http import HttpResponse
 from django.urls import path
 
 from raftdjango.exceptions import TransactionConflict
-from raftdjango.middleware import never_retry
 from tests.support.backend.block_support import create, meanwhile
 from tests.support.backend.models import Account, Booking
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.urls(__name__)]
 
 
-@never_retry
 def gallery(request):
     image = Account.objects.get()
     if "joined" in request.GET:

@@ -81,13 +81,13 @@ class Settings:
     listen: str = ""
     """The `host:port` to listen on. Defaults to the host and port of this node's URL."""
     secret: str = ""
-    """The key used to sign messages between nodes. Required unless all addresses are loopback."""
+    """The source of all keys between the nodes. Required unless all addresses are loopback."""
     secret_fallbacks: tuple[str, ...] = ()
     """Extra keys that are accepted when verifying messages, to allow rotating the secret."""
     ca_file: str = ""
-    """Path to the CA certificates to trust for `https` addresses. Defaults to certifi's bundle."""
+    """Path to further CA certificates to trust for `https` addresses."""
     cert_file: str = ""
-    """Path to this node's TLS certificate, which is used if the node has an `https` address."""
+    """Path to a certificate for an `https` address, to use instead of a derived certificate."""
     key_file: str = ""
     """Path to the TLS certificate's private key. By default, the key is read from `cert_file`."""
     monitoring_token: str = ""
@@ -143,8 +143,13 @@ class Settings:
         return self.nodes[self.node_id]
 
     @property
+    def secrets(self) -> tuple[str, ...]:
+        """All the secrets that this node accepts, starting with the one that it uses."""
+        return (self.secret, *self.secret_fallbacks) if self.secret else ()
+
+    @property
     def serves_tls(self) -> bool:
-        """Whether the raftnode terminates TLS itself rather than using a proxy or plain HTTP."""
+        """Whether the node has an `https` URL and a certificate file, and so has no TLS proxy."""
         return bool(self.cert_file) and urlsplit(self.url).scheme == "https"
 
     @property

@@ -9,7 +9,8 @@ deletes any slots ahead of its own whose leases have expired.
 These queries don't wait for current data. A commit fails if its reads were stale, and a process
 that has joined the queue has applied every slot ahead of its own.
 
-As with any lease, a process can lose the lock without noticing. See `HeldLock.confirm()`.
+As with any lease, a process can lose the lock without noticing. Every commit in the lock's block
+therefore checks that the slot still exists (see `backends/sqlite3/fences.py`).
 """
 
 from __future__ import annotations
@@ -29,22 +30,24 @@ from asgiref.sync import iscoroutinefunction
 from django.db import Error, OperationalError, connections, router, transaction
 from django.db.models import CharField, Exists, F, OuterRef
 
+from raftdjango.backends.sqlite3 import fences
+from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.backends.sqlite3.write_lock import holding_lease
 from raftdjango.client.consistency_scopes import unchecked
-from raftdjango.client.own_writes import unrecorded
+from raftdjango.client.own_writes import record_commit, record_possible_side_effect, unrecorded
 from raftdjango.client.waits import waiting
 from raftdjango.client.work import wait_again
 from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.exceptions import LockLost, LockNotAcquired
+from raftdjango.exceptions import LockLost, LockNotAcquired, ReplicationError
 from raftdjango.messages.advice import command
 from raftdjango.models import LockPlace, NamedLock, State
 from raftdjango.transaction import atomic_retry
 from raftdjango.transaction.yielding import resume_after_waiting, yield_before_waiting
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Sequence
     from types import TracebackType
 
     from django.db.models import QuerySet
@@ -60,6 +63,10 @@ LEASE_S = 15.0
 """Default lease duration. If the lock holder dies, other processes wait up to this long."""
 RENEWALS_PER_LEASE = 3
 """Number of renewals per lease period. With several renewals, one can be delayed without harm."""
+GRACE_S_MAX = LEASE_S / RENEWALS_PER_LEASE
+"""How long a process with an overdue renewal gets to renew, while the database accepts writes."""
+GRACE_PROBES_MIN = 5
+"""The number of times that a waiter acquires the write lock in that time, at least."""
 POLL_INTERVAL_S = 0.05
 HANDOVER_S = 0.02
 """The typical time in which a lock passes to the next waiter, even if its holder does nothing."""
@@ -83,35 +90,24 @@ _NAME_FIELD: CharField[str, str] = CharField()
 _request_numbers: dict[str, count[int]] = {}
 
 
-class HeldLock:
+class HeldLock(fences.Fence):
     """A process's slot in the queue for a lock.
 
     `with lock(...)` returns an instance of this class once the lock has been acquired.
     """
 
     def __init__(self, name: str, *, using: str, lease_s: float) -> None:
-        self.name = name
-        self.using = using
+        super().__init__(name, using=using)
         self.lease_s = lease_s
-        self.token = 0
-        """The fencing token, which is greater than the token of every earlier holder.
-
-        An external service can reject requests from a process that has lost the lock by comparing
-        this token with the highest token it has seen.
-        """
-        self.lost = False
-        """Whether this process has released the lock or has detected that it lost the lock."""
-        self._slot_id = 0
         self._slots_ahead = 0
-        self._grace_deadlines: dict[tuple[int, int], float] = {}
-        """The end of the grace period for each slot of another process, by (pk, renewed_ms)."""
 
     # -- Methods for the lock holder -----------------------------------------------------------
 
     def confirm(self) -> None:
         """Let the current transaction commit only if the lock is still held, and renew the lease.
 
-        Raise `LockLost` if another process may hold the lock.
+        Raise `LockLost` if another process may hold the lock. The lock's block needs no such call,
+        but a thread or a process that it has started does.
         """
         connection = connections[self.using]
         if not connection.in_atomic_block:
@@ -119,14 +115,14 @@ class HeldLock:
                 f"confirm() was called on the lock {self.name!r} outside an atomic() block for "
                 f"the database {self.using!r}. Call confirm() inside the block whose writes "
                 "require the lock. The call cannot protect writes to another database, such as a "
-                "shard. To protect such writes, store the lock's token with the data and reject "
-                "writes with a lower token."
+                "shard. Make such writes in the lock's 'with' block, which checks every commit."
             )
         self._renew()
 
     @unrecorded()
     @holding_lease()
     @unchecked()
+    @fences.unfenced()
     def renew(self) -> None:
         """Renew the lease. Raise `LockLost` if another process may have acquired the lock."""
         with transaction.atomic(using=self.using):
@@ -135,23 +131,16 @@ class HeldLock:
     def _renew(self) -> None:
         if self.lost:
             self._raise_lost()
-        own_slot = self._slots().filter(pk=self._slot_id)
+        own_slot = self._slots().filter(token=self.token)
         updated_count = own_slot.update(renewed_ms=self._now_ms_under_write_lock())
         if not updated_count:
             self._raise_lost()
-
-    def _raise_lost(self) -> None:
-        self.lost = True
-        raise LockLost(
-            f"The lock {self.name!r} was lost because this process did not renew it within "
-            f"{self.lease_s:g} seconds. Another process may now hold it. Stop the work that "
-            "requires the lock, or acquire the lock again."
-        )
 
     # -- Queue management ----------------------------------------------------------------------
 
     @unrecorded()
     @unchecked()
+    @fences.unfenced()
     def join(self) -> None:
         """Add a slot for this process at the end of the lock's queue."""
         names = _LockNames(self.using)
@@ -169,21 +158,27 @@ class HeldLock:
                 lease_ms=int(1000 * self.lease_s),
             )
 
-        requested_at = time.monotonic()
-        slot = append_slot()
-        self._slot_id = slot.pk
-        self.token = slot.token
-        self._grant_grace_period(self._slots().filter(token__lt=self.token), requested_at)
+        # The token identifies the slot. After a restore, its primary key could be used again.
+        self.token = append_slot().token
 
     @unrecorded()
     @unchecked()
-    def is_first(self) -> bool:
-        """Delete expired slots at the front of the queue. Return whether this slot is now first."""
+    @fences.unfenced()
+    def is_first(self, grace: _GracePeriods | None = None) -> bool:
+        """Delete expired slots at the front of the queue. Return whether this slot is now first.
+
+        Without `grace`, the caller must already have given the holder a chance to renew its lease.
+        """
         queue = list(self._slots().filter(token__lte=self.token).order_by("token"))
-        if not queue or queue[-1].pk != self._slot_id:
+        if not queue or queue.pop().token != self.token:
             self._raise_lost()
-        self._slots_ahead = len(queue) - 1
-        return all(self._remove_if_expired(slot) for slot in queue[:-1])
+        self._slots_ahead = len(queue)
+        if grace is not None:
+            grace.advance(queue)
+        return all(
+            (grace is None or grace.is_over(slot)) and self._remove_if_expired(slot)
+            for slot in queue
+        )
 
     def _poll_interval_s(self) -> float:
         """Return the time until the next `is_first()`. A slot far from the front polls rarely."""
@@ -203,46 +198,24 @@ class HeldLock:
     @unrecorded()
     @holding_lease()
     @unchecked()
-    def leave(self) -> None:
-        """Leave the queue, which releases the lock if this process holds it."""
+    @fences.unfenced()
+    def leave(self) -> bool:
+        """Leave the queue, which releases the lock. Return False if the slot was already gone."""
         self.lost = True
-        self._slots().filter(pk=self._slot_id).delete()
+        deleted, _ = self._slots().filter(token=self.token).delete()
+        return deleted > 0
 
     def _remove_if_expired(self, slot: LockPlace) -> bool:
         """Delete another process's slot if its lease has expired. Return True if it was deleted."""
-        is_valid = _is_lease_valid(slot.renewed_ms, slot.lease_ms, self._now_ms())
-        if is_valid or self._is_in_grace_period(slot):
+        if _is_lease_valid(slot.renewed_ms, slot.lease_ms, self._now_ms()):
             return False
-        requested_at = time.monotonic()
         with transaction.atomic(using=self.using):
             # The earlier estimate of the time may predate the current leader.
-            now_ms = self._now_ms_under_write_lock()
-            self._grant_grace_period([slot], requested_at)
-            is_valid = _is_lease_valid(slot.renewed_ms, slot.lease_ms, now_ms)
-            if is_valid or self._is_in_grace_period(slot):
+            if _is_lease_valid(slot.renewed_ms, slot.lease_ms, self._now_ms_under_write_lock()):
                 return False
             # Filter on `renewed_ms` so that the slot is not deleted if it has just been renewed.
-            deleted, _ = self._slots().filter(pk=slot.pk, renewed_ms=slot.renewed_ms).delete()
+            deleted, _ = self._slots().filter(token=slot.token, renewed_ms=slot.renewed_ms).delete()
         return deleted > 0
-
-    def _grant_grace_period(self, slots: Iterable[LockPlace], requested_at: float) -> None:
-        """After a long wait for the write lock, give other processes extra time to renew leases.
-
-        Whatever delayed this process has also delayed their renewals, and a slower machine may
-        still be applying the migration that caused the delay. The grace period is as long as the
-        wait, but no longer than the lease duration. It is granted only once per renewal, so that
-        the slot of a dead process still expires.
-        """
-        now = time.monotonic()
-        waited_s = now - requested_at
-        for slot in slots:
-            lease_s = slot.lease_ms / 1000
-            if waited_s > lease_s / RENEWALS_PER_LEASE:
-                deadline = now + min(waited_s, lease_s)
-                self._grace_deadlines.setdefault((slot.pk, slot.renewed_ms), deadline)
-
-    def _is_in_grace_period(self, slot: LockPlace) -> bool:
-        return time.monotonic() < self._grace_deadlines.get((slot.pk, slot.renewed_ms), 0.0)
 
     def _slots(self) -> QuerySet[LockPlace]:
         return LockPlace.objects.using(self.using).filter(lock=self.name)
@@ -257,6 +230,61 @@ class HeldLock:
 
     def _now_ms(self) -> int:
         return replication_of(connections[self.using]).client.cluster_time_ms()
+
+
+class _GracePeriods:
+    """Keeps a waiter from counting a pause of all writes against the leases ahead of it.
+
+    A renewal is a write, so a migration, a long transaction or an outage can make every lease
+    expire, and a waiter may arrive just after such a pause. The last part of each lease therefore
+    passes only while the waiter sees that the database accepts writes. The waiter probes that by
+    acquiring the write lock, which is granted in order, so a waiting renewal gets its turn. However
+    long a probe takes, it counts for only a fraction of the grace period.
+    """
+
+    def __init__(self, waiter: HeldLock) -> None:
+        self._waiter = waiter
+        self._remaining_s: dict[tuple[int, int], float] = {}
+        """The rest of each overdue slot's grace period, by (token, renewed_ms)."""
+        self._probed_at = time.monotonic()
+        self.have_all_expired = False
+        """Whether the lock is probably free, because all leases ahead have expired."""
+
+    def advance(self, slots: Sequence[LockPlace]) -> None:
+        """Count the time since the previous call against the slots whose renewal is overdue."""
+        now_ms = self._waiter._now_ms()
+        self.have_all_expired = not any(
+            _is_lease_valid(slot.renewed_ms, slot.lease_ms, now_ms) for slot in slots
+        )
+        overdue = [
+            slot
+            for slot in slots
+            if not _is_lease_valid(slot.renewed_ms, slot.lease_ms - 1000 * _grace_s(slot), now_ms)
+        ]
+        if overdue:
+            with transaction.atomic(using=self._waiter.using):
+                self._waiter._now_ms_under_write_lock()
+        now = time.monotonic()
+        self._remaining_s = {
+            (slot.token, slot.renewed_ms): self._count_down(slot, now - self._probed_at)
+            for slot in overdue
+        }
+        self._probed_at = now
+
+    def _count_down(self, slot: LockPlace, elapsed_s: float) -> float:
+        grace_s = _grace_s(slot)
+        remaining_s = self._remaining_s.get((slot.token, slot.renewed_ms))
+        if remaining_s is None:
+            return grace_s
+        return remaining_s - min(elapsed_s, grace_s / GRACE_PROBES_MIN)
+
+    def is_over(self, slot: LockPlace) -> bool:
+        """Return whether a slot's process has had its chance to renew the lease."""
+        return self._remaining_s.get((slot.token, slot.renewed_ms), math.inf) <= 0
+
+
+def _grace_s(slot: LockPlace) -> float:
+    return min(slot.lease_ms / 1000 / RENEWALS_PER_LEASE, GRACE_S_MAX)
 
 
 class lock(ContextDecorator):  # noqa: N801 - used as a function
@@ -321,6 +349,7 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         if len(replicated_aliases()) > 1:
             # Seeing the previous holder's release says nothing about the other databases.
             wait_again()
+        fences.enter(held)
         return held
 
     def __exit__(
@@ -329,12 +358,37 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         exc_value: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Release the lock."""
+        """Release the lock. Raise `LockLost` if the block has not held it until the end."""
+        held = self._held_lock
         renewer = self._renewer
         self._renewer = None
         self._held_lock = None
+        assert held is not None
         assert renewer is not None
-        renewer.stop_and_release()
+        has_committed = fences.leave(held)
+        if has_committed:
+            record_commit()  # The middleware does not see every kind of commit.
+        was_held = renewer.stop_and_release()
+        if not was_held:
+            # The block has outlasted a lease, so it has probably been waiting for another service.
+            record_possible_side_effect()
+        if exc_value is None and not was_held:
+            raise LockLost(
+                f"The block of the lock {self.name!r} has run to its end, but the lock may have "
+                "been lost before then, so another process may have done the same work. Whatever "
+                "the block has committed remains saved. Check the result of the work, and do not "
+                "simply repeat it."
+            )
+        if has_committed and isinstance(exc_value, ReplicationError):
+            self._withdraw_advice_to_retry(exc_value)
+
+    def _withdraw_advice_to_retry(self, error: ReplicationError) -> None:
+        message = str(error).replace(RETRY_ADVICE, "This transaction has written nothing.")
+        error.args = (
+            f"{message} The block of the lock {self.name!r} may already have committed other "
+            "writes, so running it again could repeat them.",
+            *error.args[1:],
+        )
 
     def _join(self, held: HeldLock) -> None:
         try:
@@ -359,9 +413,11 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
     def _wait(self, held: HeldLock) -> None:
         deadline = math.inf if self.timeout is None else time.monotonic() + self.timeout
         yielded: list[Any] = []
+        grace = _GracePeriods(held)
         with waiting(held.using):
-            while not held.is_first():
-                remaining_s = deadline - time.monotonic()
+            while not held.is_first(grace):
+                # Otherwise, callers with a short timeout could never replace a dead holder.
+                remaining_s = math.inf if grace.have_all_expired else deadline - time.monotonic()
                 if remaining_s <= 0:
                     raise self._not_acquired_error()
                 # The caller may be in a transaction on another database.
@@ -453,44 +509,61 @@ class _LeaseRenewer:
         self._held_lock = held
         self._pid = os.getpid()
         self._stopped = threading.Event()
+        self._renewed_at = time.monotonic()
         self._thread: threading.Thread | None = None
         # Don't start the thread inside a transaction, which would block the thread's renewals.
         if not connections[held.using].in_atomic_block:
             self._thread = threading.Thread(target=self._run, name="raftdjango-lock", daemon=True)
             self._thread.start()
 
-    def stop_and_release(self) -> None:
-        """Stop renewing the lease and leave the queue. If leaving fails, the lease will expire."""
+    def stop_and_release(self) -> bool:
+        """Stop renewing the lease and leave the queue. Return False if the lock may have been lost.
+
+        If leaving fails, the lease will expire.
+        """
         if os.getpid() != self._pid:
-            return  # A forked child is leaving the block, but its parent still holds the lock.
+            return True  # A forked child is leaving the block, but its parent still holds the lock.
+        held = self._held_lock
+        ended_at = time.monotonic()
         self._stopped.set()
         if self._thread is not None:
             self._thread.join()
+        was_lost = held.lost
         try:
-            self._held_lock.leave()
+            return held.leave()
         except Error as error:
             logger.warning(
                 "The lock %r could not be released and will remain held for up to %g seconds: %s",
-                self._held_lock.name,
-                self._held_lock.lease_s,
+                held.name,
+                held.lease_s,
                 error,
             )
+        return not was_lost and ended_at - self._renewed_at < held.lease_s
 
     @untraced()
     def _run(self) -> None:
         held = self._held_lock
         interval_s = held.lease_s / RENEWALS_PER_LEASE
+        due_at = self._renewed_at + interval_s
+        has_failed = False
         try:
-            last_attempt_at = time.monotonic()
-            while not self._stopped.wait(last_attempt_at + interval_s - time.monotonic()):
-                last_attempt_at = time.monotonic()
+            while not self._stopped.wait(due_at - time.monotonic()):
+                started_at = time.monotonic()
                 try:
                     held.renew()
                 except LockLost as error:
                     logger.error("%s", error)
                     return
                 except Error as error:
-                    logger.warning("The lock %r could not be renewed: %s", held.name, error)
+                    if not has_failed:
+                        logger.warning("The lock %r could not be renewed: %s", held.name, error)
+                    has_failed = True
+                    # After an outage, the renewal must arrive within a waiter's grace period.
+                    due_at = time.monotonic() + min(interval_s, GRACE_S_MAX) / GRACE_PROBES_MIN
+                else:
+                    has_failed = False
+                    self._renewed_at = started_at
+                    due_at = started_at + interval_s
         finally:
             connections[held.using].close()
 
@@ -543,7 +616,7 @@ def _is_still_taken(held: HeldLock) -> bool:
     return seems_taken and held.is_taken()
 
 
-def _is_lease_valid(renewed_ms: int, lease_ms: int, now_ms: int) -> bool:
+def _is_lease_valid(renewed_ms: int, lease_ms: float, now_ms: int) -> bool:
     # Treat a renewal time far in the future as expired. Such a time comes from a backup of another
     # cluster, and this cluster's clock may never reach it.
     return abs(now_ms - renewed_ms) <= lease_ms

@@ -18,6 +18,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.db import DatabaseError
 from django.utils.functional import cached_property
 
+from raftdjango.backends.sqlite3.fences import unfenced
 from raftdjango.cache import loading, refills, tables
 from raftdjango.cache.database import CacheDatabase
 from raftdjango.cache.failures import VIEW_KEY_PREFIX, FailurePolicy, is_page_key
@@ -331,12 +332,14 @@ class ReplicatedCache(RedisMethods):
         full_key = self.make_and_validate_key(key, version)
         return self._database.write(lambda writer: writer.touch(full_key, self._expiry(timeout)))
 
+    @unfenced()  # A lost lock must not leave outdated values in the cache.
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete an entry. Return whether the entry existed."""
         full_key = self.make_and_validate_key(key, version)
         self._failures.cancel_pending_pages()
         return self._database.write(lambda writer: writer.remove(full_key))
 
+    @unfenced()
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete several entries in one transaction."""
         full_keys = [self.make_and_validate_key(key, version) for key in keys]
@@ -349,6 +352,7 @@ class ReplicatedCache(RedisMethods):
             self._failures.cancel_pending_pages()
             self._database.write(discard_all)
 
+    @unfenced()
     def clear(self) -> None:
         """Delete all entries in this cache's namespace, regardless of their key prefix."""
         self._failures.cancel_pending_pages()

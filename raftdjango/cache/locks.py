@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Self
 from django.db import Error
 from django.db.transaction import TransactionManagementError
 
+from raftdjango.backends.sqlite3.fences import unfenced
 from raftdjango.cache import tables
 from raftdjango.cache.event_loop import call_on_transaction_thread
 from raftdjango.cache.failures import FailurePolicy
@@ -186,6 +187,7 @@ class CacheLock:
         if self.local.token == token:
             self.local.token = None
 
+    @unfenced()
     def do_release(self, expected_token: str | bytes) -> None:
         """Release a lock that was acquired with this token, possibly by another process."""
         self._change(expected_token, lambda writer, entry: writer.discard(self.name))

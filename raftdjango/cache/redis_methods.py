@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.utils.module_loading import import_string
 
+from raftdjango.backends.sqlite3.fences import unfenced
 from raftdjango.cache import patterns, tables
 from raftdjango.cache.locks import CacheLock
 from raftdjango.client.consistency_scopes import unchecked
@@ -141,6 +142,7 @@ class RedisMethods(BaseCache):
             if value is not None:
                 yield reverse(full_key)
 
+    @unfenced()
     def delete_pattern(
         self,
         pattern: str,

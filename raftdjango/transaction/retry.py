@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar, overload
 from asgiref.sync import iscoroutinefunction
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
-from raftdjango.backends.sqlite3 import modes
+from raftdjango.backends.sqlite3 import fences, modes
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction.waiting import wait_applied
 
@@ -120,6 +120,7 @@ class Retry:
         _check_outermost(function, connection)
         committed: list[bool] = []
         policy = RetryPolicy(self.attempts, self.exclusive_after)
+        committed_blocks = fences.committed_blocks.get()
         while True:
             try:
                 with (
@@ -134,6 +135,12 @@ class Retry:
                 if committed:
                     # The conflict came from an `on_commit()` hook. The transaction itself has
                     # committed and must not be repeated.
+                    raise
+                if fences.committed_blocks.get() != committed_blocks:
+                    conflict.add_note(
+                        "atomic_retry did not retry, because the function has committed to another "
+                        "database in the block of a named lock."
+                    )
                     raise
                 if not policy.allows_retry(conflict):
                     conflict.add_note(f"atomic_retry gave up after {policy.attempt} attempts.")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 import time
-from contextlib import nullcontext
 from typing import Any
 from unittest import mock
 
@@ -110,7 +109,7 @@ class TestQueue(TransactionTestCase):
             wait_until(lambda: renew.call_count == 3, "three renewals")
 
     def test_slot_from_another_clusters_backup_is_removed(self) -> None:
-        join_queue()
+        join_queue(lease_s=0.1)
         LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
         with lock("report", timeout=0):
             assert LockPlace.objects.count() == 1
@@ -134,29 +133,26 @@ class TestQueue(TransactionTestCase):
         assert not second.is_first()
         assert first.is_first()
 
-    def test_holder_gets_one_more_lease_after_all_writes_were_paused(self) -> None:
-        """The holder's machine may take longer to apply a migration than the waiter's machine."""
+    def test_a_waiter_that_arrives_after_a_pause_lets_the_holder_renew(self) -> None:
+        holder = join_queue(lease_s=900)
+        LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
+        clock = mock.Mock(monotonic=time.monotonic, sleep=lambda seconds: holder.renew())
+        with mock.patch.object(locks, "time", clock), pytest.raises(LockNotAcquired):
+            lock("report", timeout=0).__enter__()
+        holder.renew()
+
+    def test_a_pause_of_any_length_uses_up_only_part_of_the_grace_period(self) -> None:
         clock = mock.Mock(return_value=0.0)
-        now_ms = HeldLock._now_ms_under_write_lock
-
-        def after_a_pause(held: HeldLock) -> int:
-            clock.return_value += 60
-            return now_ms(held)
-
-        pause = mock.patch.object(HeldLock, "_now_ms_under_write_lock", after_a_pause)
         self.enterContext(mock.patch.object(locks, "time", mock.Mock(monotonic=clock)))
-        for joins_in_the_pause in (False, True):
-            holder = join_queue()
+        for pause_s, probes in [(60, locks.GRACE_PROBES_MIN), (locks.GRACE_S_MAX / 10, 10)]:
+            join_queue()
             LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
-            with pause if joins_in_the_pause else nullcontext():
-                waiter = join_queue()
-            with nullcontext() if joins_in_the_pause else pause:
-                assert not waiter.is_first()
-            clock.return_value += holder.lease_s - 1
-            assert not waiter.is_first()
-            clock.return_value += 2
-            with pause:
-                assert waiter.is_first()
+            waiter = join_queue()
+            grace = locks._GracePeriods(waiter)
+            for _ in range(probes):
+                assert not waiter.is_first(grace)
+                clock.return_value += pause_s
+            assert waiter.is_first(grace)
             waiter.leave()
 
     def test_the_decorator_takes_the_lock_for_each_call(self) -> None:

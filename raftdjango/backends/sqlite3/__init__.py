@@ -30,6 +30,7 @@ lock_hold.py          the phase and time limits of a granted write lock
 watchdog.py           the thread that makes an idle or slow lock holder yield
 voluntary_yields.py   releases the lock for `yield_lock()`, `authenticate()` and raftdjango's waits
 idle/                 finds and reports the line at which a lock holder waits
+fences.py             checks before each commit that the caller's named locks are still held
 lookups.py            confirms under the write lock that `get_or_create()` still finds nothing
 row_locks.py          `select_for_update()`
 row_requests.py       splits large requests for row locks, and explains why a request failed

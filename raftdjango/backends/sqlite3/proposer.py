@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.sqlite3 import fences
 from raftdjango.backends.sqlite3.capture.packing import check_memory, translating_memory_errors
 from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
-from raftdjango.client import proposal_ids, retirement, waits
+from raftdjango.client import LockedOut, proposal_ids, retirement, waits
 from raftdjango.client.migration_wait import wait_for_members
-from raftdjango.client.own_writes import proposing, record_commit, record_write
+from raftdjango.client.own_writes import proposing, record_commit, record_write, recording
 from raftdjango.conf import get_settings
-from raftdjango.entries import ApplyResultKind, Command, WriteSet, encode_command
+from raftdjango.entries import ApplyResultKind, Command, Reads, WriteSet, encode_command
 from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.machine.transaction_memory import SENDING_COPIES, UNCHECKED_BYTES, bytes_needed
 
@@ -82,6 +84,40 @@ class Proposer:
             # A retirement that this check misses is newer than the write-set, and so voids it.
             self._django.wrapper.ensure_connection()
             retirement.check_can_write(release, self._django.wrapper.connection.rows)
+        send = partial(
+            self._send, proposal_id=proposal_id, fail_if_locked=fail_if_locked, timeout_s=timeout_s
+        )
+        if isinstance(body, WriteSet) and fences.active():
+            return self._send_fenced(body, send, may_queue=fail_if_locked and not proposal_id)
+        return send(body)
+
+    def _send_fenced(
+        self, write_set: WriteSet, send: Callable[[Body], Outcome], *, may_queue: bool
+    ) -> Outcome:
+        """Propose a write-set from the block of a named lock. See `fences.py`.
+
+        `may_queue` means that the caller handles `LockedOut` by acquiring the write lock.
+        """
+        self._django.wrapper.ensure_connection()
+        held_index = fences.check(self._django.wrapper)
+        is_conditional = False
+        if held_index is not None and write_set.reads is None:
+            write_set = replace(write_set, reads=Reads(held_index, (fences.SLOTS_TABLE,), ()))
+            is_conditional = True
+        with recording() as writes:
+            try:
+                outcome = send(write_set)
+            finally:
+                if writes.may_have_written:
+                    fences.record_commit()
+        # Any other lock's slot may have changed. Under the write lock, that cannot happen again.
+        if is_conditional and may_queue and outcome.apply_result.kind is ApplyResultKind.CONFLICT:
+            raise LockedOut
+        return outcome
+
+    def _send(
+        self, body: Body, *, proposal_id: bytes, fail_if_locked: bool, timeout_s: float | None
+    ) -> Outcome:
         proposal_id = proposal_id or proposal_ids.next()
         command = self.encode(body, proposal_id)
         if len(command) > UNCHECKED_BYTES:

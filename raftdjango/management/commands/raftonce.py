@@ -13,16 +13,20 @@ from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 from django.utils import timezone
 
+from raftdjango.backends.sqlite3.fences import job_environment
 from raftdjango.client import retirement, worker_pause
 from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.locks import lock_database_alias
+from raftdjango.machine.wall_clock import wall_time
 from raftdjango.messages.advice import command
 from raftdjango.models import JobRun
 from raftdjango.ops.cron.job_process import run_program
-from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, Job, JobNotRun
+from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, Job, JobNotRun, OverlapGuard
 from raftdjango.ops.cron.schedule import Schedule
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from django.core.management.base import CommandParser
 
 UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
@@ -78,12 +82,19 @@ class Command(BaseCommand):
                 "a deploy."
             )
             return
+        zone = timezone.get_default_timezone()
         if schedule := options["schedule"]:
-            started_at = schedule.last_due(started_at, timezone.get_default_timezone())
+            started_at = schedule.last_due(started_at, zone)
             every = UNIT_SECONDS["m"]
+
+        def is_next_run_due() -> bool:
+            if schedule:
+                return bool(schedule.last_due(wall_time(), zone) > started_at)
+            return wall_time() >= started_at + every
+
         job = Job(name, every, warn=self.stderr.write)
         try:
-            status = job.run_once(started_at, lambda: self._run(command))
+            status = job.run_once(started_at, lambda: self._run(command, job, is_next_run_due))
         except JobNotRun as error:
             raise CommandError(str(error), returncode=NOT_RUN_EXIT_STATUS) from None
         if status is None and options["verbosity"] > 1:
@@ -91,9 +102,21 @@ class Command(BaseCommand):
         if status:
             sys.exit(status)
 
-    def _run(self, command: list[str]) -> int:
+    def _run(self, command: list[str], job: Job, is_next_run_due: Callable[[], bool]) -> int:
+        assert job.held_lock is not None
+        guard = OverlapGuard(job.held_lock, is_next_run_due)
+
+        def should_stop() -> bool:
+            if not guard.should_stop():
+                return False
+            self.stderr.write(
+                f"The program {command[0]!r} is being stopped, because its next run is due and "
+                "this machine cannot confirm that it still holds the job's lock."
+            )
+            return True
+
         try:
-            return run_program(command)
+            return run_program(command, job_environment(job.held_lock), should_stop)
         except OSError as error:
             self.stderr.write(f"The program {command[0]!r} could not be started: {error}")
             return EXIT_CANNOT_EXECUTE

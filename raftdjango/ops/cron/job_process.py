@@ -9,9 +9,12 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+POLL_INTERVAL_S = 1.0
+KILL_DELAY_S = 2.0
+"""How long a program gets to exit after SIGTERM. Its next run may already be waiting."""
 WATCHDOG_SCRIPT = "trap '' HUP INT TERM; echo; read line || kill -s KILL 0"
 """A shell script that kills its process group if it reaches EOF on stdin before reading a line.
 
@@ -19,8 +22,13 @@ This happens when the parent process dies.
 """
 
 
-def run_program(command: Sequence[str]) -> int:
+def run_program(
+    command: Sequence[str], variables: Mapping[str, str], should_stop: Callable[[], bool]
+) -> int:
     """Run a program with this process's output streams, and return its exit status.
+
+    `variables` are added to its environment. The program and its children are stopped as soon as
+    `should_stop` returns True.
 
     As in a shell, the status is 128 + N if the program is killed by signal N. Raise `OSError` if
     the program cannot be started.
@@ -28,8 +36,23 @@ def run_program(command: Sequence[str]) -> int:
     # The program runs in a background process group, so reading from a terminal would suspend it.
     stdin = subprocess.DEVNULL if os.isatty(0) else None
     with _watched_process_group() as process_group_id, _forwarding_signals(process_group_id):
-        status = subprocess.call(command, stdin=stdin, process_group=process_group_id)  # noqa: S603
+        process = subprocess.Popen(  # noqa: S603
+            command, stdin=stdin, process_group=process_group_id, env={**os.environ, **variables}
+        )
+        while not _has_exited(process, POLL_INTERVAL_S):
+            if should_stop():
+                os.killpg(process_group_id, signal.SIGTERM)
+                _has_exited(process, KILL_DELAY_S)
+                os.killpg(process_group_id, signal.SIGKILL)
+                break
+        status = process.wait()
     return status if status >= 0 else 128 - status
+
+
+def _has_exited(process: subprocess.Popen[bytes], timeout_s: float) -> bool:
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(timeout_s)
+    return process.returncode is not None
 
 
 @contextmanager

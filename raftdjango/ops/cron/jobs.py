@@ -11,16 +11,22 @@ This requires two separate mechanisms:
 
 The claim is committed before the job starts and is never withdrawn. Each scheduled run is therefore
 executed at most once, even if the machine that claimed it crashes.
+
+A job that has lost its lock commits nothing more (see `backends/sqlite3/fences.py`). Its program
+can have other effects too, so `OverlapGuard` stops it when another run may start.
 """
 
 from __future__ import annotations
 
+import time
 from contextlib import ExitStack
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from django.db import Error
+from django.db import Error, connections
 
+from raftdjango.backends.sqlite3 import fences
+from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import CommitUncertain, LockLost, LockNotAcquired, ReplicationError
@@ -38,6 +44,13 @@ NOT_RUN_EXIT_STATUS = 75
 """The exit status for a job that could not be started (`EX_TEMPFAIL` in sysexits.h)."""
 LOCK_TIMEOUT_S = LEASE_S + 5
 """Timeout for acquiring the job's lock, long enough for a crashed machine's lease to expire."""
+PROOF_TIMEOUT_S = 1.0
+UNPROVEN_S_MAX = 5.0
+"""How long a job continues without proof that it holds its lock, if its next run is due.
+
+This outlasts an election. With the time to stop the program, it is less than what remains of a
+lease just before its renewal.
+"""
 RETAINED_RUNS_MAX = 100
 """Number of claimed runs to keep for each job.
 
@@ -59,6 +72,33 @@ class JobNotRun(Exception):
     """The job was due, but could not be started on this machine."""
 
 
+class OverlapGuard:
+    """Decides when a job's program must be stopped, so that it does not overlap with the next run.
+
+    An outage alone is no reason, because a nightly job may well finish after it. A migration or a
+    long transaction is no reason either, because it does not count against the lease.
+    """
+
+    def __init__(self, held_lock: HeldLock, is_next_run_due: Callable[[], bool]) -> None:
+        self._held_lock = held_lock
+        self._is_next_run_due = is_next_run_due
+        self._proven_at = time.monotonic()
+
+    def should_stop(self) -> bool:
+        """Return whether another run may start. Call this about once a second."""
+        asked_at = time.monotonic()
+        client = replication_of(connections[self._held_lock.using]).client
+        try:
+            # No proof can arrive while this machine applies a large write, perhaps the job's own.
+            if not client.status(timeout_s=PROOF_TIMEOUT_S).get("long_entry"):
+                fences.verify(self._held_lock, PROOF_TIMEOUT_S)
+        except Error:
+            is_overdue = time.monotonic() - self._proven_at >= UNPROVEN_S_MAX
+            return (self._held_lock.lost or is_overdue) and self._is_next_run_due()
+        self._proven_at = asked_at
+        return False
+
+
 class Job:
     """A job that is scheduled at most once every `interval_s` seconds.
 
@@ -70,6 +110,8 @@ class Job:
         self._tolerance_ms = int(interval_s * 1000 / 2)
         self._warn = warn
         self._alias = lock_database_alias()
+        self.held_lock: HeldLock | None = None
+        """The job's lock, once `run_once()` has acquired it."""
 
     def run_once(self, started_at: float, work: Callable[[], int]) -> int | None:
         """Call `work` and return its exit status, or return None if the run is already claimed."""
@@ -78,7 +120,8 @@ class Job:
             return None
         with ExitStack() as stack:
             try:
-                held_lock = stack.enter_context(lock(lock_name(self._name), timeout=LOCK_TIMEOUT_S))
+                job_lock = lock(lock_name(self._name), timeout=LOCK_TIMEOUT_S)
+                self.held_lock = stack.enter_context(job_lock)
             except LockNotAcquired:
                 self._record_exit_status(run, NOT_RUN_EXIT_STATUS)
                 raise JobNotRun(
@@ -93,7 +136,13 @@ class Job:
             self._report_unfinished_run(run)
             status = work()
             self._record_exit_status(run, status)
-            self._report_lost_lock(held_lock)
+            try:
+                stack.close()
+            except LockLost:
+                self._warn(
+                    f"The job {self._name!r} may have lost its lock while it was running. Without "
+                    "the lock, it could commit nothing more."
+                )
         return status
 
     @unchecked()
@@ -153,17 +202,7 @@ class Job:
                 "incomplete."
             )
 
-    def _report_lost_lock(self, held_lock: HeldLock) -> None:
-        try:
-            held_lock.renew()
-        except LockLost:
-            self._warn(
-                f"The job {self._name!r} lost its lock while it was running, so a later run may "
-                "have overlapped with it."
-            )
-        except Error:
-            pass  # Without a majority, there is no way to find out whether the lock was lost.
-
+    @fences.unfenced()
     def _record_exit_status(self, run: JobRun, status: int) -> None:
         try:
             self._runs().filter(pk=run.pk, started_ms=run.started_ms).update(exit_status=status)

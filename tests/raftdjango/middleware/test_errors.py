@@ -88,14 +88,25 @@ def test_waiting_for_a_lock_does_not_count_as_saving(client):
     assert outcome(response) == (503, "unavailable", "5")
 
 
-def test_a_lost_lock_is_503(client):
+def test_a_lost_lock_does_not_invite_a_retry(client):
     def lose_lock(request):
-        with lock("report") as held:
+        with lock("report"):
             elsewhere(lambda: LockPlace.objects.all().delete())
-            with transaction.atomic():
-                held.confirm()
+            write(request)
 
-    assert outcome(client.get("/", action=lose_lock, headers=JSON)) == (503, "unavailable", "5")
+    assert outcome(client.get("/", action=lose_lock, headers=JSON)) == (503, "interrupted", None)
+
+
+@pytest.mark.django_db(transaction=True, databases="__all__")
+def test_a_view_is_not_retried_after_a_locks_block_has_committed_anywhere(client, settings):
+    def write_twice(request):
+        with lock("report"):
+            Tag.objects.using("plain").create(slug="first")
+            with inject(conflict):
+                write(request)
+
+    settings.MIDDLEWARE = [*settings.MIDDLEWARE, "raftdjango.middleware.RetryMiddleware"]
+    assert outcome(client.get("/", action=write_twice, headers=JSON)) == (503, "partly_saved", None)
 
 
 def test_an_error_that_would_recur_is_500():

@@ -5,8 +5,11 @@ from types import SimpleNamespace
 import pytest
 from django.core.management import CommandError, call_command
 
+from raftdjango.backends.sqlite3 import fences
+from raftdjango.exceptions import LockLost
 from raftdjango.management.commands import raftonce as command_module
-from raftdjango.models import JobRun
+from raftdjango.models import JobRun, LockPlace
+from raftdjango.ops.cron import job_process
 from raftdjango.testing.faults import inject, unavailable
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -30,6 +33,34 @@ def test_a_signal_is_forwarded_to_the_program():
     with pytest.raises(SystemExit) as caught:
         raftonce("sh", "-c", "kill -s TERM $PPID; exec sleep 600")
     assert caught.value.code == 128 + 15
+
+
+def test_a_program_that_ignores_sigterm_is_stopped_before_its_next_run(monkeypatch, capfd):
+    def lose_the_lock(*args):
+        with fences.unfenced():
+            LockPlace.objects.all().delete()
+        verify(*args)
+
+    monkeypatch.setattr(job_process, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(job_process, "KILL_DELAY_S", 0.01)
+    verify = fences.verify
+    monkeypatch.setattr(command_module, "wall_time", lambda: float("inf"))
+    monkeypatch.setattr(fences, "verify", lose_the_lock)
+    with pytest.raises(SystemExit) as caught:
+        raftonce("sh", "-c", "trap '' TERM; sleep 600")
+    assert JobRun.objects.get().exit_status == caught.value.code > 128
+    assert "is being stopped" in capfd.readouterr().err
+
+
+def test_a_program_commits_nothing_without_the_jobs_lock(monkeypatch, capfd, request):
+    raftonce("printenv", fences.JOB_LOCK_VARIABLE)
+    request.addfinalizer(fences._job_fences.cache_clear)
+    fences._job_fences.cache_clear()
+    with monkeypatch.context() as program:
+        program.setenv(fences.JOB_LOCK_VARIABLE, capfd.readouterr().out)
+        with pytest.raises(LockLost, match="raftonce report"):
+            JobRun.objects.all().delete()
+    assert JobRun.objects.exists()
 
 
 def test_a_missing_program_leaves_the_due_time_to_other_machines():

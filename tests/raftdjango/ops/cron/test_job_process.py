@@ -6,7 +6,8 @@ import sys
 from tests.support.waiting import TIMEOUT_S
 
 RUN = (
-    "import sys; from raftdjango.ops.cron.job_process import run_program; run_program(sys.argv[1:])"
+    "import sys; from raftdjango.ops.cron.job_process import run_program; "
+    "run_program(sys.argv[1:], {}, lambda: False)"
 )
 
 

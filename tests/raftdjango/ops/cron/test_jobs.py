@@ -1,12 +1,16 @@
 """A job runs once per due time, and never overlaps itself."""
 
+from unittest.mock import Mock
+
 import pytest
 from django.db.models import F
 
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.locks import HeldLock
 from raftdjango.models import JobRun, LockPlace
 from raftdjango.ops.cron import jobs
-from raftdjango.ops.cron.jobs import Job, JobNotRun
+from raftdjango.ops.cron.jobs import Job, JobNotRun, OverlapGuard
+from raftdjango.testing.cluster import InProcessClient
 from raftdjango.testing.faults import inject, unavailable, uncertain
 from tests.support.backend.helpers import elsewhere, together
 
@@ -110,11 +114,25 @@ def test_the_status_is_returned_if_the_majority_is_lost_during_the_run(start, wa
 
 def test_a_lost_lock_is_reported(start, warnings):
     def work():
-        LockPlace.objects.update(id=F("id") + 1000)
+        LockPlace.objects.update(token=F("token") + 1000)
         return 0
 
     assert start(0, work) == 0
     assert "lost its lock" in warnings[0]
+    assert JobRun.objects.get().exit_status == 0
+
+
+def test_an_outage_stops_a_job_only_if_it_lasts_and_the_next_run_is_due(monkeypatch):
+    held = HeldLock("raftonce report", using="default", lease_s=900)
+    held.join()
+    answers = [False, True]
+    guard = OverlapGuard(held, is_next_run_due=lambda: answers.pop(0))
+    assert not guard.should_stop()
+    monkeypatch.setattr(InProcessClient, "refresh", Mock(side_effect=ClusterUnavailable("away")))
+    monkeypatch.setattr(jobs, "UNPROVEN_S_MAX", 900)
+    assert not guard.should_stop()
+    monkeypatch.setattr(jobs, "UNPROVEN_S_MAX", 0)
+    assert [guard.should_stop(), guard.should_stop()] == [False, True]
 
 
 def test_old_runs_are_deleted(start, monkeypatch):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -18,6 +18,7 @@ from raftdjango.admission.lanes import Kind, Lane
 from raftdjango.admission.priorities import kind_of
 from raftdjango.admission.rejections import rejection_response, report_rejection
 from raftdjango.admission.turnstile import Turnstile
+from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
 from raftdjango.client.waits import NO_OBSERVER, current_observer
 from raftdjango.conf import replicated_aliases
@@ -66,7 +67,8 @@ async def respond_when_admitted(
 ) -> HttpResponseBase:
     """Return the response to an ASGI request, or a rejection.
 
-    If the visitor leaves in the meantime, Django cancels this coroutine.
+    If the visitor leaves in the meantime, Django cancels this coroutine. An unsafe request keeps
+    its place in the queue, because the sender of a webhook may not wait for the response.
     """
     method = request.method or ""
     if _is_exempt(method, request.path_info):
@@ -83,7 +85,8 @@ async def respond_when_admitted(
     try:
         with _entered(ticket):
             while (delay_s := gate.poll(ticket)) is not None:
-                await _sleep(woken, delay_s)
+                with _ignoring_cancellation() if method not in SAFE_METHODS else nullcontext():
+                    await _sleep(woken, delay_s)
             with gate.measuring(ticket):
                 return await get_response(request)
     except Overloaded:
@@ -125,6 +128,15 @@ async def _sleep(woken: asyncio.Event, delay_s: float) -> None:
         for _ in range(HANDOVER_ITERATIONS):
             await asyncio.sleep(0)
     woken.clear()
+
+
+@contextmanager
+def _ignoring_cancellation() -> Iterator[None]:
+    try:
+        yield
+    except asyncio.CancelledError:
+        if task := asyncio.current_task():
+            task.uncancel()  # Otherwise, the next timeout would be reported as a cancellation.
 
 
 @contextmanager

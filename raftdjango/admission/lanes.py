@@ -1,7 +1,7 @@
 """A queue of similar requests, which decides whether its next view may start and when it is full.
 
 Only a few views of a lane wait for the cluster at once. The other requests stay in the lane, where
-they need no database connection, and where nothing has happened yet if their visitors leave.
+they need no database connection, and where they can still be rejected without any effect.
 
 The gate's mutex protects all lanes, and all times are monotonic.
 """

@@ -1,7 +1,7 @@
 """Make Django's ASGI handler wait at the gate before it runs any middleware or view.
 
 The gate is inside the handler instead of around the project's application. At that point, Django
-has received the whole body, and cancels the request if its visitor leaves. WebSockets and other
+has received the whole body, and cancels a safe request if its visitor leaves. WebSockets and other
 frameworks that share the application are not affected.
 """
 
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 SLOT_COUNT = 2
 """A request alternates between its thread and the event loop, so a single slot would leave gaps."""
+ADMITTED_KEY = "raftdjango.admitted"
+"""Marks a request that has passed the gate. It is in `state`, which all copies of a scope share."""
 
 
 class GatedApplication:
@@ -77,9 +79,13 @@ def _patch_handler(gate: RequestGate) -> None:
     get_response = BaseHandler.get_response_async
     make_view_atomic = BaseHandler.make_view_atomic
 
+    async def start(self: BaseHandler, request: HttpRequest) -> HttpResponseBase:
+        getattr(request, "scope", {}).get("state", {})[ADMITTED_KEY] = True
+        return await get_response(self, request)
+
     @wraps(get_response)
     async def wait_at_gate(self: BaseHandler, request: HttpRequest) -> HttpResponseBase:
-        return await respond_when_admitted(gate, request, partial(get_response, self))
+        return await respond_when_admitted(gate, request, partial(start, self))
 
     @wraps(make_view_atomic)
     def report_view(self: BaseHandler, view: Any) -> Any:

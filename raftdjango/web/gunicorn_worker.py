@@ -30,7 +30,7 @@ from raftdjango.admission.slots import SWITCH_INTERVAL_S
 from raftdjango.machine.allocator import PeriodicRelease, use_one_arena
 from raftdjango.web.early_rejection import reject_early
 from raftdjango.web.threads import ThreadPool
-from raftdjango.web.visitors import has_left
+from raftdjango.web.visitors import is_abandoned
 from raftdjango.web.wsgi import ProxiedApplication
 
 if TYPE_CHECKING:
@@ -129,7 +129,9 @@ class Worker(SyncWorker):  # type: ignore[misc]
         # flood fill the socket's queue, where health checks and reads cannot overtake it.
         self._is_catching_up = self._pool.is_crowded
         # Thousands of abandoned health checks collect in the socket while no server is running.
-        if has_left(connection) or (self._pool.is_crowded and reject_early(connection, self._gate)):
+        if is_abandoned(connection) or (
+            self._pool.is_crowded and reject_early(connection, self._gate)
+        ):
             connection.close()
             return
         connection.settimeout(SILENCE_S)

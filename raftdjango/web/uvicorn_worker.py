@@ -1,8 +1,8 @@
 """A uvicorn server that shares its listening socket with earlier and later servers.
 
 This class accepts connections itself, for three reasons. The event loop may delete a Unix socket
-when it stops listening. uvicorn would run requests that were abandoned while no server was running.
-And when it stops, uvicorn closes the connections whose requests it has not read yet.
+when it stops listening. uvicorn would run safe requests that were abandoned while no server was
+running. And when it stops, uvicorn closes the connections whose requests it has not read yet.
 """
 
 from __future__ import annotations
@@ -12,18 +12,35 @@ import faulthandler
 import os
 import signal
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import uvicorn
 
+from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.machine.allocator import PeriodicRelease
-from raftdjango.web.visitors import has_left
+from raftdjango.web.asgi_gate import ADMITTED_KEY
+from raftdjango.web.visitors import is_abandoned
 
 if TYPE_CHECKING:
     import socket
 
 REQUEST_WAIT_S = 5.0
 """How long a stopping server waits for the request on a connection that it has accepted."""
+
+
+class _KeepsQueuedWrites:
+    """Extends uvicorn's protocol, so that an unsafe request survives its sender while it is queued.
+
+    On a disconnect, uvicorn drops the body that it has received, and Django cancels the request.
+    """
+
+    def eof_received(self) -> bool:
+        """Return whether to keep the connection open."""
+        cycle = getattr(self, "cycle", None)
+        if cycle is None or cycle.more_body or cycle.response_started:
+            return False
+        scope = cycle.scope
+        return scope["method"] not in SAFE_METHODS and ADMITTED_KEY not in scope["state"]
 
 
 class Worker(uvicorn.Server):
@@ -36,6 +53,9 @@ class Worker(uvicorn.Server):
         self._parent_pid = os.getppid()
         self._memory = PeriodicRelease()
         self._connecting: set[asyncio.Task[object]] = set()
+        self._protocol_class: Any = type(
+            "Protocol", (_KeepsQueuedWrites, config.http_protocol_class), {}
+        )
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Start the application, and then accept connections."""
@@ -66,7 +86,7 @@ class Worker(uvicorn.Server):
             connection, _ = self._listener.accept()
         except (BlockingIOError, ConnectionAbortedError):
             return
-        if has_left(connection):
+        if is_abandoned(connection):
             connection.close()
             return
         loop = asyncio.get_running_loop()
@@ -75,7 +95,7 @@ class Worker(uvicorn.Server):
         task.add_done_callback(self._connecting.discard)
 
     def _create_protocol(self) -> asyncio.Protocol:
-        return self.config.http_protocol_class(  # type: ignore[call-arg]
+        return self._protocol_class(  # type: ignore[no-any-return]
             config=self.config, server_state=self.server_state, app_state=self.lifespan.state
         )
 

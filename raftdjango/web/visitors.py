@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from django.http.request import split_domain_port
 
+from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
@@ -106,12 +107,24 @@ def server_address(host: str, *, is_secure: bool) -> tuple[str, int]:
 
 
 def has_left(connection: socket.socket) -> bool:
-    """Return whether the proxy has closed a connection, even if its request is still readable.
-
-    Such a request must not run, because its visitor has seen an error and may have repeated it.
-    """
+    """Return whether the proxy has closed a connection, even if its request is still readable."""
     poll = select.poll()
     # Over TCP, a closed connection looks half-closed until something is sent on it.
     is_tcp = connection.family != socket.AF_UNIX
     poll.register(connection, getattr(select, "POLLRDHUP", 0) if is_tcp else select.POLLHUP)
     return bool(poll.poll(0))
+
+
+def is_abandoned(connection: socket.socket) -> bool:
+    """Return whether a new connection is closed, and has either a safe request or no request.
+
+    Nobody would receive the response to a safe request. Any other request must still run, because
+    its sender may not wait for the response, as is common with webhooks.
+    """
+    if not has_left(connection):
+        return False
+    try:
+        start = connection.recv(len(b"OPTIONS "), socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError:
+        return True
+    return not start or start.partition(b" ")[0].decode("latin-1") in SAFE_METHODS

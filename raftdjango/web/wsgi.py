@@ -15,6 +15,7 @@ from django.core.handlers.wsgi import get_path_info
 from raftdjango.admission.entering import admit
 from raftdjango.admission.gate import Overloaded
 from raftdjango.admission.rejections import rejection
+from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.fileio.body_budget import MEMORY_BYTES, BodyTooLarge, BudgetedBody
 from raftdjango.fileio.temporary import DiskFull
 from raftdjango.web import full_disk
@@ -103,8 +104,9 @@ class ProxiedApplication:
     ) -> Iterable[bytes]:
         length = int(environ.get("CONTENT_LENGTH", 0))
         buffered_bytes = length if length <= MEMORY_BYTES else 0
-        with admit(self._gate, environ["REQUEST_METHOD"], get_path_info(environ), buffered_bytes):
-            if has_left(environ["gunicorn.socket"]):
+        method = environ["REQUEST_METHOD"]
+        with admit(self._gate, method, get_path_info(environ), buffered_bytes):
+            if method in SAFE_METHODS and has_left(environ["gunicorn.socket"]):
                 raise IncompleteRequest
             return self._application(environ, start_response)
 

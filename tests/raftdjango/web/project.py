@@ -56,9 +56,6 @@ async def asgi(scope, receive, send):
     elif scope["type"] == "lifespan" and Path("break_startup").exists():
         await receive()
         await send({"type": "lifespan.startup.failed", "message": "The project is broken."})
-    elif scope.get("path") == "/record":
-        record(None)  # Django may or may not notice a disconnect before it calls the view.
-        await django_asgi(scope, receive, send)
     else:
         await django_asgi(scope, receive, send)
 
@@ -70,7 +67,7 @@ def visitor(request):
 
 
 def record(request):
-    Path("recorded").touch()
+    Path(f"recorded-{request.method}-{len(request.body)}").touch()
     return HttpResponse()
 
 

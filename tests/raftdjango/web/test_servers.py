@@ -37,6 +37,10 @@ PARTIAL_UPLOAD = b"POST /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 4\r\n\r\nab
 PARTIAL_CHUNKS = b"POST /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n"
 
 
+def webhook(size):
+    return b"POST /record HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size + b"x" * size
+
+
 class Site(WebServer):
     def __init__(self, directory, cleanup):
         environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.raftdjango.web.settings"}
@@ -80,6 +84,9 @@ class Site(WebServer):
 
     def send_get(self, path):
         return self.send(f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+
+    def recorded(self):
+        return {path.name for path in self.directory.glob("recorded-*")}
 
     def response(self, connection):
         response = self._cleanup.enter_context(http.client.HTTPResponse(connection))
@@ -231,15 +238,39 @@ def test_large_bodies_chunked_bodies_and_files_arrive_intact(site):
 
 
 @both_servers
-def test_abandoned_and_truncated_requests_never_reach_a_view(site, interface):
-    site.send(b"POST /record HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nab").close()
+def test_only_complete_unsafe_requests_run_after_their_senders_have_left(site, interface):
+    site.send(webhook(2)).close()
+    site.send(webhook(100_000)).close()
+    site.send_get("/record").close()
     site.send(PARTIAL_UPLOAD).shutdown(socket.SHUT_WR)
     site.send(PARTIAL_CHUNKS).shutdown(socket.SHUT_WR)
     site.serve(interface)
     site.fetch("/pid")
+    wait_until(lambda: len(site.recorded()) >= 2, "the webhooks")
     assert site.stop() == 0
-    assert not (site.directory / "recorded").exists()
+    assert site.recorded() == {"recorded-POST-2", "recorded-POST-100000"}
     assert not (site.directory / "echoed").exists()
+    assert "Traceback" not in site.log.read_text()
+
+
+@both_servers
+def test_queued_request_is_discarded_only_if_it_is_safe(site, interface):
+    site.run_at_startup(
+        "from pathlib import Path",
+        "from raftdjango.admission.gate import RequestGate",
+        "def hold(gate, ticket, poll=RequestGate.poll):",
+        "    Path(f'queued-{ticket.kind.name}').touch()",
+        "    return poll(gate, ticket) if Path('open').exists() else 0.01",
+        "RequestGate.poll = hold",
+    )
+    site.serve(interface)
+    with site.send(webhook(2)), site.send_get("/record"):
+        wait_until(lambda: len(list(site.directory.glob("queued-*"))) == 2, "both to be queued")
+    site.fetch(HEALTH_PATH)  # The server has now had a chance to notice the closed connections.
+    (site.directory / "open").touch()
+    wait_until(site.recorded, "the webhook")
+    assert site.stop() == 0
+    assert site.recorded() == {"recorded-POST-2"}
     assert "Traceback" not in site.log.read_text()
 
 
@@ -295,7 +326,7 @@ def test_health_checks_are_answered_while_other_requests_wait(site):
     site.hang()
     waiting = site.send_get("/record")
     assert site.fetch(HEALTH_PATH) == site.fetch(WRITABLE_PATH) == b"ok"
-    assert not (site.directory / "recorded").exists()
+    assert not site.recorded()
     (site.directory / "resume").touch()
     assert site.response(waiting).status == 200
 

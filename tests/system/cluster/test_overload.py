@@ -86,16 +86,15 @@ def test_excess_writes_are_rejected_and_reported(running, shop, server):
     assert json.loads(shop.fetch("/raft/health")) == {"status": "ok"}
     assert shop.response(shop.post("/admin/raftdjango/cluster/")).status == 403  # No CSRF token.
 
-    if server != "gthread":  # WSGI itself does not reveal that a visitor has left.
-        buyers.pop("impatient").close()
-    if server in {"asgi", "uvicorn"}:
-        shop.await_writes(4)
-        assert shop.fetch("/async-writes", b"") == b"4"  # The coroutine itself does not count.
+    everyone = set(buyers)
+    buyers.pop("impatient").close()
     (shop.directory / "resume").touch()
     assert {shop.response(buyer).status for buyer in buyers.values()} == {200}
     shop.await_writes(0)
-    assert shop.started() == set(buyers)
-    assert int(shop.fetch("/count")) == len(buyers)
+    if server in {"asgi", "uvicorn"}:
+        assert shop.fetch("/async-writes", b"") == b"0"  # The coroutine itself does not count.
+    assert shop.started() == everyone
+    assert int(shop.fetch("/count")) == len(everyone)
     assert shop.response(shop.post("/buy/call")).status == 200
 
     shop.fetch("/overload")

@@ -86,6 +86,10 @@ class RaftDjangoConfig(AppConfig):
             from raftdjango.patches.reset_db import advise_on_reset_db
 
             advise_on_reset_db()
+        if sys.modules.get("huey"):
+            from raftdjango.ops.cron.huey import claim_periodic_tasks
+
+            claim_periodic_tasks()
         _set_up_worker()
         if sys.argv[1:3] in (["check", "--deploy"], ["raftctl", "alerts"]):
             from raftdjango.machine.allocator import skip_final_collection
@@ -119,7 +123,8 @@ def _redirect_aliases() -> None:
 def _import_write_path() -> None:
     """Import the modules that Django would load on first use, possibly under the write lock.
 
-    The cache must also connect its signal receivers before the first request starts.
+    The cache must also connect its signal receivers before the first request starts, and make REST
+    framework's throttles exact.
     """
     from raftdjango.checks.backend_classes import entries, extends
 
@@ -127,6 +132,8 @@ def _import_write_path() -> None:
     backends = [config.get("BACKEND") for config in entries("CACHES").values()]
     if any(extends(backend, "raftdjango.cache.", DATABASE_CACHE) for backend in backends):
         import_module("raftdjango.cache")
+        if apps.is_installed("rest_framework") or hasattr(settings, "REST_FRAMEWORK"):
+            import_module("raftdjango.cache.throttling")
     # Unlike `extends()`, a comparison does not import other storages, some of which are large.
     if any(config.get("BACKEND") == STORAGE_BACKEND for config in entries("STORAGES").values()):
         import_module("raftdjango.storage")

@@ -2,7 +2,7 @@
 
 * `backend.py` implements Django's cache API.
 * `redis_methods.py` adds django-redis's methods, with the help of `locks.py` and `patterns.py`.
-* `throttling.py` has exact throttles for Django REST framework.
+* `throttling.py` makes Django REST framework's throttles exact.
 * `cachalot.py` corrects the timing of django-cachalot's invalidations.
 * `failures.py` decides which failures are hidden from the caller.
 * `known_outages.py` keeps calls from waiting for the same outage again.

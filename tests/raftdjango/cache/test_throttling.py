@@ -1,14 +1,11 @@
-"""The exact throttles for REST framework, and the check that recommends them."""
+"""REST framework's own throttles are exact with the replicated cache."""
 
 from types import SimpleNamespace
 
 import pytest
-from django.urls import include, path
 from rest_framework import throttling as stock
-from rest_framework.views import APIView
 
 from raftdjango.cache import throttling
-from raftdjango.checks import check_throttles
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.testing.faults import inject, unavailable
 
@@ -17,7 +14,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.django_db(databases=["default", 
 
 @pytest.fixture(params=["AnonRateThrottle", "UserRateThrottle", "ScopedRateThrottle"])
 def is_allowed(request, rf, clock):
-    class Throttle(getattr(throttling, request.param)):
+    class Throttle(getattr(stock, request.param)):
         THROTTLE_RATES = dict.fromkeys(["anon", "user", "search"], "2/min")
         timer = clock.time
 
@@ -47,14 +44,14 @@ def test_another_cache_backend_works(is_allowed):
     assert [is_allowed() for _ in range(3)] == [True, True, False]
 
 
-def test_the_check_names_each_inexact_throttle(cache, settings):
-    class View(APIView):
-        throttle_classes = [stock.AnonRateThrottle, stock.BaseThrottle, throttling.UserRateThrottle]
+def test_a_subclass_can_allow_a_request_above_the_limit(cache, rf):
+    class Lenient(throttling.SimpleRateThrottle):
+        rate = "1/min"
 
-    nested = [path("", View.as_view(throttle_classes=[stock.ScopedRateThrottle]))]
-    settings.ROOT_URLCONF = (path("a", View.as_view()), path("b", include(nested)))
-    first, second = check_throttles()
-    assert "rest_framework.throttling.AnonRateThrottle" in first.msg
-    assert "rest_framework.throttling.ScopedRateThrottle" in second.msg
-    settings.CACHES = {"default": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}}
-    assert check_throttles() == []
+        def get_cache_key(self, request, view):
+            return "lenient"
+
+        def throttle_failure(self):
+            return self.throttle_success()
+
+    assert [Lenient().allow_request(rf.get("/"), None) for _ in range(3)] == [True] * 3

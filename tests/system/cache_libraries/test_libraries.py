@@ -97,7 +97,7 @@ def check_rolling_upgrade(site):
 
 
 def check_advice(site):
-    warnings = {"raftdjango.W064", "raftdjango.W065", "raftdjango.W066"}
+    warnings = {"raftdjango.W065", "raftdjango.W066"}
     worker = site.cluster.worker("n1", IGNORE_ADVICE="1")
     assert warnings <= set(worker.call("check_ids"))
     assert worker.call("check_ids").count("raftdjango.W065") == 3

@@ -52,7 +52,6 @@ CACHALOT_UNCACHABLE_APPS = ["constance", "sessions", "thumbnail", "waffle"]
 CONSTANCE_BACKEND = "constance.backends.database.DatabaseBackend"
 CONSTANCE_CONFIG = {"PRICE": (0, "The price")}
 SILENCED_SYSTEM_CHECKS = ["cachalot.W001"]
-THROTTLING_MODULE = "rest_framework.throttling"
 CONSTANCE_DATABASE_CACHE_BACKEND = "default"
 
 if "IGNORE_ADVICE" not in os.environ:
@@ -60,4 +59,3 @@ if "IGNORE_ADVICE" not in os.environ:
     CACHALOT_UNCACHABLE_APPS += ["raftdjango"]
     CONSTANCE_DATABASE_CACHE_BACKEND = "fill_only"
     WAFFLE_CACHE_NAME = "fill_only"
-    THROTTLING_MODULE = "raftdjango.cache.throttling"

@@ -2,17 +2,16 @@
 
 import secrets
 from contextlib import nullcontext
-from importlib import import_module
 
 import waffle
 from constance import config
-from django.conf import settings
 from django.contrib.auth import alogin
 from django.contrib.auth.models import User
 from django.http import HttpResponse
 from django.template import Context, Template
 from django.urls import include, path
 from django.views.decorators.cache import cache_page
+from rest_framework.throttling import AnonRateThrottle
 from rest_framework.views import APIView
 from sorl.thumbnail import default, get_thumbnail
 from sorl.thumbnail.images import ImageFile
@@ -73,7 +72,7 @@ async def async_login(request):
     return HttpResponse()
 
 
-class Throttle(import_module(settings.THROTTLING_MODULE).AnonRateThrottle):
+class Throttle(AnonRateThrottle):
     rate = "20/hour"
 
 

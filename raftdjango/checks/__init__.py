@@ -7,8 +7,13 @@ which raises on the first error.
 Every process imports this package, so a check imports an optional feature only after it has found
 that feature in the settings.
 
-Every check id is documented in docs/ref/checks.md and is never reused. The ids are grouped by
-topic, with the same ranges for errors and warnings:
+A check that predicts a wrong result, a loss or a leak on this site is an error. A check that only
+guesses is a warning of `check --deploy`. The tags `NODE_CHECKS` and `SERVER_CHECKS` select the
+errors that also stop the raftnode or a web server.
+
+Every check id is documented in docs/ref/checks.md and is never reused. A warning that becomes an
+error keeps its id, because sites list ids in `SILENCED_SYSTEM_CHECKS`. The ids are grouped by
+topic:
 
 * 001-019: settings
 * 021-039: databases
@@ -23,14 +28,14 @@ from __future__ import annotations
 from raftdjango.checks.aliases import check_aliases
 from raftdjango.checks.archive import check_archive
 from raftdjango.checks.atomic_requests import check_atomic_requests
-from raftdjango.checks.backups import check_backups
-from raftdjango.checks.cache_libraries import check_cachalot, check_filling_apps, check_throttles
+from raftdjango.checks.backups import check_backup_backends, check_backups
+from raftdjango.checks.cache_libraries import check_cachalot, check_filling_apps
 from raftdjango.checks.caches import check_caches
 from raftdjango.checks.channel_layers import check_channel_layers
 from raftdjango.checks.commands import check_commands
 from raftdjango.checks.compressor import check_compressor
 from raftdjango.checks.cookies import check_cookie_domains
-from raftdjango.checks.databases import check_databases, check_unadopted_files
+from raftdjango.checks.databases import check_databases, check_models, check_unadopted_files
 from raftdjango.checks.development_values import check_development_values
 from raftdjango.checks.directories import check_directories
 from raftdjango.checks.django_internals import check_django
@@ -46,7 +51,7 @@ from raftdjango.checks.queue_workers import check_queue_workers
 from raftdjango.checks.replaced_database import check_replaced_database
 from raftdjango.checks.security import check_deployment, check_secret
 from raftdjango.checks.servers import check_servers
-from raftdjango.checks.settings import check_settings
+from raftdjango.checks.settings import check_deploy_settings, check_settings
 from raftdjango.checks.sharded_admin import check_sharded_admin
 from raftdjango.checks.shards import check_leftover_tables, check_shards
 from raftdjango.checks.stock_engine import check_stock_engine
@@ -58,6 +63,7 @@ __all__ = [
     "check_aliases",
     "check_archive",
     "check_atomic_requests",
+    "check_backup_backends",
     "check_backups",
     "check_cachalot",
     "check_caches",
@@ -67,6 +73,7 @@ __all__ = [
     "check_cookie_domains",
     "check_daily_backups",
     "check_databases",
+    "check_deploy_settings",
     "check_deployment",
     "check_development_values",
     "check_directories",
@@ -77,6 +84,7 @@ __all__ = [
     "check_leftover_tables",
     "check_local_state",
     "check_middleware",
+    "check_models",
     "check_one_machine",
     "check_other_apps",
     "check_other_apps_on_several_machines",
@@ -95,6 +103,5 @@ __all__ = [
     "check_stock_engine",
     "check_storages",
     "check_task_queues",
-    "check_throttles",
     "check_unadopted_files",
 ]

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.conf import settings
-from django.core.checks import Tags, register
+from django.core.checks import Tags
 from django.db import router
 
 from raftdjango.checks.backend_classes import entries
-from raftdjango.checks.messages import warning
-from raftdjango.conf import FOLLOWS, replicated_aliases
+from raftdjango.checks.messages import error, warning
+from raftdjango.checks.registration import register_by_level
+from raftdjango.conf import FOLLOWS, SERVER_CHECKS, replicated_aliases
 from raftdjango.settings.aliases import UNCONFIRMED, Aliases, Doubt
 
 if TYPE_CHECKING:
@@ -21,13 +22,15 @@ if TYPE_CHECKING:
     from django.core.checks import CheckMessage
 
 
-@register(Tags.models)
+@register_by_level(Tags.models, SERVER_CHECKS)
 def check_aliases(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about aliases that may serve the data of a replaced database (W038, W039)."""
+    """Report aliases that serve the data of a replaced database, or that may (W038, W039)."""
     aliases = Aliases.of_settings(settings)
-    doubts = {doubt.alias: doubt for doubt in [*_find_routed_reads(aliases), *aliases.doubts()]}
+    routed = {doubt.alias: doubt for doubt in _find_routed_reads(aliases)}
+    guesses = [doubt for doubt in aliases.doubts() if doubt.alias not in routed]
     return [
-        *(warning("W038", doubt.message, doubt.hint) for doubt in doubts.values()),
+        *(error("W038", doubt.message, doubt.hint) for doubt in routed.values()),
+        *(warning("W038", doubt.message, doubt.hint) for doubt in guesses),
         *_check_unconfirmed(),
         *_check_references(aliases),
     ]
@@ -68,7 +71,7 @@ def _check_references(aliases: Aliases) -> Iterator[CheckMessage]:
         # Other settings modules may replicate a database that these settings do not.
         other = databases.get(str(followed))
         if other is None or other.get(FOLLOWS) or alias == "default":
-            yield warning(
+            yield error(
                 "W039",
                 f"DATABASES[{alias!r}] cannot follow {followed!r}, so its key {FOLLOWS!r} has no "
                 "effect.",

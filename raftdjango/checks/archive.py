@@ -11,14 +11,12 @@ from django.core.files.storage import FileSystemStorage
 
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
-from raftdjango.conf import group_of, replicated_aliases
+from raftdjango.conf import NODE_CHECKS, group_of, replicated_aliases
 from raftdjango.fileio.locations import (
-    SAFE_LOCATION_ADVICE,
     DirectoryLocation,
     LocationError,
     get_storage,
     is_alias,
-    unsafe_backend_reason,
 )
 from raftdjango.fileio.privacy import (
     PUBLIC_STORAGES,
@@ -33,9 +31,9 @@ if TYPE_CHECKING:
     from raftdjango.fileio.locations import Location
 
 
-@register(Tags.compatibility)
+@register(Tags.compatibility, NODE_CHECKS)
 def check_archive(**kwargs: Any) -> list[CheckMessage]:
-    """Check that the archive location is private and usable (E018, W005, W006).
+    """Check that the archive location is private and usable (E018, W005).
 
     This check does not access remote storage.
     """
@@ -53,7 +51,7 @@ def check_archive(**kwargs: Any) -> list[CheckMessage]:
         location = open_private_location(archive)
     except LocationError as exc:
         return [error("E018", f"RAFTDJANGO['ARCHIVE'] cannot be used. {exc}", hint)]
-    return _check_group_directories(storage) or _check_usable(storage, location)
+    return _check_group_directories(storage) or _check_usable(location)
 
 
 def _check_group_directories(storage: Storage) -> list[CheckMessage]:
@@ -71,11 +69,11 @@ def _check_group_directories(storage: Storage) -> list[CheckMessage]:
     return []
 
 
-def _check_usable(storage: Storage, location: Location) -> list[CheckMessage]:
-    """Warn about an unsafe storage backend, or a directory that is missing or not writable."""
-    if reason := unsafe_backend_reason(storage):
-        message = f"RAFTDJANGO['ARCHIVE'] uses an unsafe storage backend. {reason}"
-        return [warning("W006", message, SAFE_LOCATION_ADVICE)]
+def _check_usable(location: Location) -> list[CheckMessage]:
+    """Warn about a directory that is missing or not writable.
+
+    This is not an error, because the site must keep running while a network file system is down.
+    """
     if isinstance(location, DirectoryLocation) and not (
         os.path.isdir(location.root) and os.access(location.root, os.W_OK)  # noqa: PTH112
     ):

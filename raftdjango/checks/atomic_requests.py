@@ -17,7 +17,7 @@ from django.utils.module_loading import import_string
 
 from raftdjango import conf
 from raftdjango.checks.backend_classes import entries, extends
-from raftdjango.checks.messages import warning
+from raftdjango.checks.messages import error
 from raftdjango.shards.databases import is_sharded
 
 if TYPE_CHECKING:
@@ -30,9 +30,9 @@ SERVICE_APPS = ("raftdjango", "django_celery_beat", "django_celery_results")
 PURPOSE_BY_RESERVATION = {"cache": "the cache", "files": "uploads"}
 
 
-@register(Tags.compatibility)
+@register(Tags.compatibility, conf.SERVER_CHECKS)
 def check_atomic_requests(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about `ATOMIC_REQUESTS` on a service's database without the project's models (W028)."""
+    """Report `ATOMIC_REQUESTS` on a service's database without the project's models (W028)."""
     aliases = [
         alias
         for alias in conf.replicated_aliases()
@@ -46,12 +46,12 @@ def check_atomic_requests(**kwargs: Any) -> list[CheckMessage]:
     for alias in aliases:
         purposes = dict.fromkeys(purpose for database, purpose in uses if database == alias)
         if purposes and alias not in model_aliases:
-            messages.append(_warn(alias, " and ".join(purposes)))
+            messages.append(_error(alias, " and ".join(purposes)))
     return messages
 
 
-def _warn(alias: str, purposes: str) -> CheckMessage:
-    return warning(
+def _error(alias: str, purposes: str) -> CheckMessage:
+    return error(
         "W028",
         f"ATOMIC_REQUESTS is enabled for the database {alias!r}, which is used for {purposes}. "
         "Requests would block each other in that database, and could fail after they have "

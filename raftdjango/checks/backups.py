@@ -1,8 +1,9 @@
-"""System checks for the `BACKUPS` setting."""
+"""System checks for the `BACKUPS` setting, and for the storage backends that hold backups."""
 
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,6 @@ from django.core.files.storage import FileSystemStorage
 
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
-from raftdjango.client.in_raftnode import is_raftnode_main_thread
 from raftdjango.fileio.locations import (
     SAFE_LOCATION_ADVICE,
     DirectoryLocation,
@@ -31,7 +31,7 @@ LOCATION_HINT = (
 
 @register(Tags.compatibility)
 def check_backups(**kwargs: Any) -> list[CheckMessage]:
-    """Check that the backup location is private and usable (E019, W007, W008).
+    """Check that the backup location is private and usable (E019, W007).
 
     This check does not access remote storage.
     """
@@ -49,11 +49,26 @@ def check_backups(**kwargs: Any) -> list[CheckMessage]:
     if reason := exposure_reason(storage):
         reason = f"Backups contain passwords and sessions, so they must be private. {reason}"
         return [_unusable(reason, privacy_advice(storage))]
-    if reason := unsafe_backend_reason(storage):
-        message = f"RAFTDJANGO['BACKUPS'] uses an unsafe storage backend. {reason}"
-        return [warning("W008", message, SAFE_LOCATION_ADVICE)]
-    # The raftnode makes no daily backups, and its systemd unit may not write to their directory.
-    return [] if is_raftnode_main_thread() else _check_directory(backups)
+    return _check_directory(backups)
+
+
+@register(Tags.compatibility)
+def check_backup_backends(**kwargs: Any) -> list[CheckMessage]:
+    """Report a storage backend that can corrupt the archive (W006) or the backups (W008)."""
+    messages = []
+    if problem := _describe_unsafe_backend("ARCHIVE"):
+        messages.append(error("W006", problem, SAFE_LOCATION_ADVICE))
+    if problem := _describe_unsafe_backend("BACKUPS"):
+        messages.append(error("W008", problem, SAFE_LOCATION_ADVICE))
+    return messages
+
+
+def _describe_unsafe_backend(key: str) -> str | None:
+    location = LenientSettings().valid.get(key, "")
+    with suppress(LocationError):  # This is reported as E018 or E019.
+        if is_alias(location) and (reason := unsafe_backend_reason(get_storage(location))):
+            return f"RAFTDJANGO[{key!r}] uses an unsafe storage backend. {reason}"
+    return None
 
 
 def _check_directory(backups: str | Path) -> list[CheckMessage]:

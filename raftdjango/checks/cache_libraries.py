@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -11,14 +10,12 @@ from django.conf import settings
 from django.core.checks import Tags, register
 
 from raftdjango.checks.caches import BACKEND
-from raftdjango.checks.messages import warning
-from raftdjango.checks.urlconf import all_views
+from raftdjango.checks.messages import error, warning
+from raftdjango.checks.registration import register_by_level
 from raftdjango.conf import replicated_aliases
 from raftdjango.settings.features import FILLING_APPS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from django.core.checks import CheckMessage
 
 _FAILS_IN_OUTAGE = (
@@ -33,47 +30,7 @@ def _replicated_caches() -> dict[str, Any]:
     return {alias: config for alias, config in caches.items() if config.get("BACKEND") == BACKEND}
 
 
-@register(Tags.urls)
-def check_throttles(**kwargs: Any) -> list[CheckMessage]:
-    """Report REST framework throttles that would miss concurrent requests (W064)."""
-    names: set[str] = set()
-    if _replicated_caches():
-        with suppress(Exception):  # Django's own checks report a broken URLconf.
-            for throttle in filter(_is_inexact, _throttle_classes()):
-                names.add(f"{throttle.__module__}.{throttle.__qualname__}")
-    return [
-        warning(
-            "W064",
-            f"The throttle {name} lets concurrent requests exceed its limit many times over with "
-            "ReplicatedCache.",
-            "Replace 'rest_framework.throttling' with 'raftdjango.cache.throttling' in your "
-            "settings and imports. That module has exact versions of AnonRateThrottle, "
-            "UserRateThrottle, ScopedRateThrottle and SimpleRateThrottle.",
-        )
-        for name in sorted(names)
-    ]
-
-
-def _throttle_classes() -> Iterator[Any]:
-    for view in all_views():
-        default = getattr(getattr(view, "cls", None), "throttle_classes", ())
-        classes = getattr(view, "initkwargs", {}).get("throttle_classes", default)
-        if isinstance(classes, list | tuple):
-            yield from classes
-
-
-def _is_inexact(throttle: Any) -> bool:
-    # Don't import REST framework into a project that doesn't use it.
-    stock = sys.modules.get("rest_framework.throttling")
-    exact = sys.modules.get("raftdjango.cache.throttling")
-    bases = getattr(throttle, "__mro__", ())
-    if stock is None or stock.SimpleRateThrottle not in bases:
-        return False
-    is_exact = exact is not None and exact.SimpleRateThrottle in bases
-    return not is_exact and hasattr(throttle.cache, "_update_atomically")
-
-
-@register(Tags.caches, deploy=True)
+@register_by_level(Tags.caches)
 def check_filling_apps(**kwargs: Any) -> list[CheckMessage]:
     """Report apps that need a cache with the `FILL_ONLY` option (W065)."""
     messages = []
@@ -82,17 +39,17 @@ def check_filling_apps(**kwargs: Any) -> list[CheckMessage]:
         if config is None or not apps.is_installed(app):
             continue
         options = config.get("OPTIONS", {})
-        if isinstance(options, dict) and not options.get("FILL_ONLY"):
-            message = _CACHES_OLD_ROWS if app == "cachalot" else _FAILS_IN_OUTAGE
-            messages.append(
-                warning(
-                    "W065",
-                    message.format(app=app),
-                    "If the app uses the default cache, pass cache=True to configure(). Otherwise, "
-                    "add a copy of that cache to CACHES with OPTIONS['FILL_ONLY'] = True, and set "
-                    f"{setting} to the alias of the copy.",
-                )
-            )
+        if not isinstance(options, dict) or options.get("FILL_ONLY"):
+            continue
+        hint = (
+            "If the app uses the default cache, pass cache=True to configure(). Otherwise, add a "
+            f"copy of that cache to CACHES with OPTIONS['FILL_ONLY'] = True, and set {setting} to "
+            "the alias of the copy."
+        )
+        if app == "cachalot":
+            messages.append(error("W065", _CACHES_OLD_ROWS.format(app=app), hint))
+        else:
+            messages.append(warning("W065", _FAILS_IN_OUTAGE.format(app=app), hint))
     return messages
 
 
@@ -106,7 +63,7 @@ def check_cachalot(**kwargs: Any) -> list[CheckMessage]:
     if not labels:
         return []
     return [
-        warning(
+        error(
             "W066",
             "django-cachalot caches raftdjango's own tables, so locks and task queues may act on "
             "outdated rows.",

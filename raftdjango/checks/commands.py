@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.core.checks import register
 
-from raftdjango.checks.messages import warning
+from raftdjango.checks.messages import error, warning
 from raftdjango.conf import OPERATOR_COMMANDS, replicated_aliases
 from raftdjango.patches.commands import (
     EXTENDED_COMMANDS,
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @register("raftdjango")
 def check_commands(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about other apps' commands that conflict with raftdjango's commands (W095, W096)."""
+    """Report other apps' commands that conflict with raftdjango's commands (W095, W096)."""
     if not replicated_aliases():
         return []
     messages = []
@@ -43,16 +43,16 @@ def check_commands(**kwargs: Any) -> list[CheckMessage]:
 
 
 def _check_override(name: str, other_app: str) -> CheckMessage | None:
-    """Return a warning if an app's command cannot be combined with raftdjango's command `name`."""
+    """Return a message if an app's command cannot be combined with raftdjango's command `name`."""
     try:
         other_class = command_class(other_app, name)
         if not extends_django(other_class, name):
-            return _not_a_subclass_warning(name, other_app)
+            return _not_a_subclass(name, other_app)
         parser = other_class().create_parser("manage.py", name)
-    except Exception as error:  # One broken command must not prevent other commands from running.
+    except Exception as reason:  # One broken command must not prevent other commands from running.
         return warning(
             "W095",
-            f"The {name} command in {other_app!r} could not be loaded: {error!r}.",
+            f"The {name} command in {other_app!r} could not be loaded: {reason!r}.",
             f"'manage.py {name}' will fail until this error is fixed.",
         )
     if name == "flush" and parser.get_default("all_databases") is None:
@@ -65,8 +65,8 @@ def _check_override(name: str, other_app: str) -> CheckMessage | None:
     return None
 
 
-def _not_a_subclass_warning(name: str, other_app: str) -> CheckMessage:
-    """Return the warning for an app's command that does not subclass the built-in command."""
+def _not_a_subclass(name: str, other_app: str) -> CheckMessage:
+    """Return the message for an app's command that does not subclass the built-in command."""
     own_app = EXTENDED_COMMANDS[name]
     app_names = [config.name for config in apps.get_app_configs()]
     base_class = f"django.core.management.commands.{name}.Command"
@@ -86,7 +86,7 @@ def _not_a_subclass_warning(name: str, other_app: str) -> CheckMessage:
             " If several machines run the command at the same time, a migration may be applied "
             "twice."
         )
-    return warning(
+    return error(
         "W095",
         message,
         f"Make the command a subclass of {base_class}, or list {own_app!r} before {other_app!r} "

@@ -15,6 +15,7 @@ from django.db import connections, router
 from raftdjango import conf
 from raftdjango.checks.lenient_settings import database_name_setting
 from raftdjango.checks.messages import error, warning
+from raftdjango.checks.registration import register_by_level
 from raftdjango.client.local_database import adoption_problem, how_to_adopt
 from raftdjango.fileio.permissions import first_inaccessible
 from raftdjango.messages.advice import command, instruction
@@ -31,51 +32,56 @@ if TYPE_CHECKING:
     from django.db.models import Model
 
 SQLITE_VERSION_MIN = (3, 34)
+"""The oldest SQLite version that raftdjango is tested with."""
 MEMORY_JOURNAL_BUG_SINCE = (3, 35, 0)
 MEMORY_JOURNAL_BUG_FIXED = (3, 37, 2)
 """The versions in between mishandle savepoints with `temp_store = MEMORY`, which the backend sets.
 
 See docs/internals/sqlite.md.
 """
-"""The oldest SQLite version that raftdjango is tested with."""
+UPGRADE_HINT = (
+    "Upgrade the system's SQLite library, or use a Python build that includes a newer version."
+)
 RUNTIME_ONLY_HINT = (
     "You can ignore this warning on a machine that runs neither a raftnode nor the application."
 )
 
 
-@register(Tags.models)
+@register(Tags.models, conf.NODE_CHECKS)
 def check_databases(**kwargs: Any) -> list[CheckMessage]:
-    """Check the SQLite version, the database files and the models.
+    """Check the SQLite version (E035) and the database files (E021-E023, W021, W022)."""
+    return [*_check_sqlite_version(), *_check_files()]
 
-    This covers E021-E025, E033, E035, E036, W021, W022 and W034-W036.
-    """
+
+@register_by_level(Tags.models, conf.SERVER_CHECKS)
+def check_models(**kwargs: Any) -> list[CheckMessage]:
+    """Check how the project uses its databases (E024, E025, E033, E036, W034-W036, W040)."""
     # Routing a sharded model requires a current shard. All shards have the same models, so it is
     # enough to check the first shard.
     with using_shard(next(iter(all_shards()), None)):
-        return [*_check_sqlite_version(), *_check_files(), *_check_reset_db(), *_check_models()]
+        return [*_check_savepoints(), *_check_reset_db(), *_check_models()]
 
 
 def _check_sqlite_version() -> Iterator[CheckMessage]:
-    if not conf.replicated_aliases():
-        return
-    hint = (
-        "Upgrade the system's SQLite library, or use a Python build that includes a newer version."
-    )
-    if sqlite3.sqlite_version_info < SQLITE_VERSION_MIN:
+    if conf.replicated_aliases() and sqlite3.sqlite_version_info < SQLITE_VERSION_MIN:
         minimum = ".".join(map(str, SQLITE_VERSION_MIN))
         yield error(
             "E035",
             f"Replicated databases require SQLite {minimum} or later (found "
             f"{sqlite3.sqlite_version}).",
-            hint,
+            UPGRADE_HINT,
         )
-    elif MEMORY_JOURNAL_BUG_SINCE <= sqlite3.sqlite_version_info < MEMORY_JOURNAL_BUG_FIXED:
-        yield warning(
+
+
+def _check_savepoints() -> Iterator[CheckMessage]:
+    has_bug = MEMORY_JOURNAL_BUG_SINCE <= sqlite3.sqlite_version_info < MEMORY_JOURNAL_BUG_FIXED
+    if has_bug and conf.replicated_aliases():
+        yield error(
             "W040",
             f"SQLite {sqlite3.sqlite_version} has a bug that can make a large transaction write "
             "incorrect data after a nested atomic() block was rolled back. It is fixed in "
             f"SQLite {'.'.join(map(str, MEMORY_JOURNAL_BUG_FIXED))}.",
-            hint,
+            UPGRADE_HINT,
         )
 
 
@@ -126,13 +132,13 @@ def _check_file_access(alias: str, path: Path) -> Iterator[CheckMessage]:
 
 
 def _check_reset_db() -> Iterator[CheckMessage]:
-    """Warn if django-extensions is configured to run `reset_db` on replicated databases.
+    """Report that django-extensions is configured to run `reset_db` on replicated databases.
 
     By default, `reset_db` rejects raftdjango's backend as an unknown engine.
     """
     setting = "DJANGO_EXTENSIONS_RESET_DB_SQLITE_ENGINES"
     if conf.ENGINE in getattr(settings, setting, ()) and conf.replicated_aliases():
-        yield warning(
+        yield error(
             "W035",
             "The reset_db command from django-extensions cannot reset a replicated database. It "
             "deletes the database file, but not the Raft log, which must match that file.",
@@ -190,7 +196,7 @@ def _check_models() -> Iterator[CheckMessage]:
 def _check_not_meant_to_be_replicated(model: type[Model], alias: str) -> Iterator[CheckMessage]:
     # The services have their own checks for where their tables are.
     if issubclass(model, ReplicatedModel) and not issubclass(model, InternalModel):
-        yield warning(
+        yield error(
             "W034",
             f"{model._meta.label} is a ReplicatedModel, but it is routed to the database "
             f"{alias!r}, which is not replicated. Each machine will have its own rows.",

@@ -23,7 +23,7 @@ OPTION_KEYS = {"group"}
 """Valid keys in a database's `OPTIONS["raft"]` dictionary."""
 
 
-@register(Tags.compatibility)
+@register(Tags.compatibility, conf.NODE_CHECKS)
 def check_directories(**kwargs: Any) -> list[CheckMessage]:
     """Check `OPTIONS["raft"]`, the group names and `DATA_DIR` (E013-E015, E017)."""
     return [*_check_groups(), *_check_data_dir(LenientSettings())]

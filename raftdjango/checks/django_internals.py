@@ -5,16 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import django
-from django.core.checks import Tags, register
+from django.core.checks import Tags
 
 from raftdjango.checks.messages import error, warning
+from raftdjango.checks.registration import register_by_level
+from raftdjango.conf import SERVER_CHECKS
 from raftdjango.patches.table import FEATURES, NEWEST_TESTED
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage
 
 
-@register(Tags.compatibility)
+@register_by_level(Tags.compatibility, SERVER_CHECKS)
 def check_django(**kwargs: Any) -> list[CheckMessage]:
     """Report missing Django internals (E091, W091) and untested Django versions (W092)."""
     major, minor = NEWEST_TESTED

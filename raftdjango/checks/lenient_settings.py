@@ -14,6 +14,8 @@ from raftdjango.checks.validators import (
     listen_problem,
     url_problem,
 )
+from raftdjango.data_dir.replica_marker import is_replica
+from raftdjango.testing.creation import has_test_databases
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -61,6 +63,18 @@ class LenientSettings:
                 yield f"NODES[{node_id!r}]", url
         if self.listen and not listen_problem(self.listen):
             yield "LISTEN", f"//{self.listen}"
+
+
+def has_several_machines() -> bool:
+    """Return whether other machines serve the same data as this one.
+
+    A test run is alone, even if it inherits `NODES` from the production settings.
+    """
+    if not conf.replicated_aliases() or has_test_databases():
+        return False
+    settings = LenientSettings()
+    data_dir = settings.data_dir()
+    return len(settings.nodes) > 1 or (data_dir is not None and is_replica(data_dir))
 
 
 def database_name_setting(alias: str) -> str:

@@ -16,10 +16,18 @@ def replacement_hint(setting: str, alias: str) -> str:
     """Return advice on how to move an entry of a setting such as `CACHES` into the cluster."""
     argument, backend = REPLACEMENTS[setting]
     if alias == "default":
-        return f"Pass {argument}=True to configure(), after any line that sets {setting}."
+        return configure_hint(f"{argument}=True")
     return (
         f"Replace the entry with one that uses {backend!r}. The argument {argument!r} of "
         "configure() replaces only the default entry."
+    )
+
+
+def configure_hint(arguments: str) -> str:
+    """Return advice on how to enable a feature, also in a project that has no such call yet."""
+    return (
+        f"Pass {arguments} to configure(). If your settings don't call that function, end them "
+        f"with: from raftdjango.settings import configure; configure(globals(), {arguments})."
     )
 
 

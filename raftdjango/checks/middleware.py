@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from django.conf import settings as django_settings
-from django.core.checks import CheckMessage, Tags, register
+from django.core.checks import CheckMessage, Tags
 
 from raftdjango.checks.backend_classes import class_paths
-from raftdjango.checks.messages import warning
+from raftdjango.checks.messages import error, warning
+from raftdjango.checks.registration import register_by_level
+from raftdjango.conf import SERVER_CHECKS
 
 DATABASE_MIDDLEWARE = frozenset(
     {
@@ -31,7 +33,7 @@ Third-party middleware is not checked.
 CSRF_MIDDLEWARE = "django.middleware.csrf.CsrfViewMiddleware"
 
 
-@register(Tags.compatibility)
+@register_by_level(Tags.compatibility, SERVER_CHECKS)
 def check_middleware(**kwargs: Any) -> list[CheckMessage]:
     """Check the positions of `RetryMiddleware` (W061) and `ReadYourWritesMiddleware` (W062)."""
     paths = list(django_settings.MIDDLEWARE or ())
@@ -46,7 +48,7 @@ def _check_retry_position(paths: list[str]) -> list[CheckMessage]:
     if not later_paths:
         return []
     return [
-        warning(
+        error(
             "W061",
             f"{paths[position]} is not the last entry in MIDDLEWARE. The middleware listed after "
             f"it ({', '.join(later_paths)}) runs again on every retry, and may turn a conflict "

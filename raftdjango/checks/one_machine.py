@@ -1,15 +1,16 @@
-"""Deployment checks for a site of one machine, whose backups are its only other copy."""
+"""System checks for a site of one machine, whose backups are its only other copy."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from django.core.checks import CheckMessage, Tags, register
+from django.core.checks import CheckMessage, Tags
 
 from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import warning
-from raftdjango.checks.production import fields_with_local_files
+from raftdjango.checks.local_state import fields_with_local_files
+from raftdjango.checks.messages import error, warning
+from raftdjango.checks.registration import register_by_level
 from raftdjango.manual import help_command, see_help
 from raftdjango.settings.deploy import deploy_settings
 
@@ -17,13 +18,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-@register(Tags.compatibility, deploy=True)
+@register_by_level(Tags.compatibility)
 def check_one_machine(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about backups (W112) and uploads (W113) that would be lost with the only machine."""
+    """Report backups (W112) and uploads (W113) that would be lost with the only machine."""
     settings = LenientSettings()
     if len(settings.nodes) > 1 or not deploy_settings().is_set:
         return []
-    return [*_check_backup_locations(settings), *_check_uploads()]
+    return [*_check_backup_locations(settings), *_check_uploads(settings)]
 
 
 def _check_backup_locations(settings: LenientSettings) -> Iterator[CheckMessage]:
@@ -53,9 +54,10 @@ def _device_of(path: str | Path) -> int | None:
     return None
 
 
-def _check_uploads() -> Iterator[CheckMessage]:
-    if field_names := fields_with_local_files():
-        yield warning(
+def _check_uploads(settings: LenientSettings) -> Iterator[CheckMessage]:
+    has_backups = settings.raw.get("ARCHIVE") or settings.raw.get("BACKUPS")
+    if has_backups and (field_names := fields_with_local_files()):
+        yield error(
             "W113",
             f"Files uploaded to {', '.join(field_names)} are stored in a local directory, which "
             "the backups don't include. They would be lost with the site's only machine.",

@@ -18,8 +18,9 @@ from django.core.checks import Tags, register
 from django.core.files.storage import FileSystemStorage
 
 from raftdjango.checks.backend_classes import entries, extends
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import warning
+from raftdjango.checks.lenient_settings import has_several_machines
+from raftdjango.checks.messages import configure_hint, error, warning
+from raftdjango.checks.registration import register_by_level
 from raftdjango.checks.urlconf import all_views
 from raftdjango.conf import ENGINE, database_path, replicated_aliases
 from raftdjango.manual import see_help
@@ -63,7 +64,9 @@ class Rule(NamedTuple):
     message: str
     hint: str
     needs_several_machines: bool = True
-    """Whether this is a deployment check that is irrelevant to a site with one machine."""
+    """Whether the rule is irrelevant to a site with one machine."""
+    is_guess: bool = False
+    """Whether the site may well be right, so that `check --deploy` only warns."""
 
 
 def _is_replicated(setting: str, alias: str = "default") -> bool:
@@ -219,21 +222,22 @@ RULES = (
         "Remove them from any URL that a load balancer or a container's probe uses. A load "
         "balancer can use /raft/health instead. If you use these checks only for alerts, you can "
         "silence this warning.",
+        is_guess=True,
     ),
     Rule(
         "W118",
         _find_local_import_files,
         "django-import-export keeps a previewed upload in a local file, so its confirmation fails "
         "on another machine. The storage is selected by: {}.",
-        "Remove your own value, if there is one, and pass uploads=True or cache=True to "
-        "configure(), after any line that sets INSTALLED_APPS.",
+        f"Remove your own value, if there is one. {configure_hint('uploads=True')}",
     ),
     Rule(
         "W118",
         _find_local_redirect_files,
         "Wagtail keeps an imported list of redirects in a local file, so its confirmation fails "
         "on another machine. The storage is selected by: {}.",
-        'Set it to "cache", and use a cache that all machines share.',
+        f"Remove your own value, if there is one. {configure_hint('cache=True')} If all machines "
+        'already share the default cache, set the value to "cache" instead.',
     ),
     Rule(
         "W118",
@@ -278,14 +282,14 @@ RULES = (
 
 @register("raftdjango", Tags.compatibility)
 def check_other_apps(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about apps and tools that fail or cause harm even on one machine."""
+    """Report apps and tools that fail or cause harm even on one machine."""
     return _apply(rule for rule in RULES if not rule.needs_several_machines)
 
 
-@register(Tags.compatibility, deploy=True)
+@register_by_level(Tags.compatibility)
 def check_other_apps_on_several_machines(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about apps that assume that the site has only one machine."""
-    if len(LenientSettings().nodes) == 1:
+    """Report apps that assume that the site has only one machine."""
+    if not has_several_machines():
         return []
     return _apply(rule for rule in RULES if rule.needs_several_machines)
 
@@ -298,5 +302,6 @@ def _apply(rules: Iterable[Rule]) -> list[CheckMessage]:
             names.extend(rule.find())
         if names:
             message = rule.message.format(", ".join(dict.fromkeys(names)))
-            messages.append(warning(rule.code, message, rule.hint))
+            report = warning if rule.is_guess else error
+            messages.append(report(rule.code, message, rule.hint))
     return messages

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from django.apps import apps
 from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags, register
-from django.core.files.storage import FileSystemStorage
-from django.db.models import FileField
 
 from raftdjango.checks.email_settings import (
     DEVELOPMENT_BACKENDS,
@@ -29,7 +26,7 @@ if TYPE_CHECKING:
 
 @register(Tags.compatibility, deploy=True)
 def check_production(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about recommended production settings that are missing (W051-W055)."""
+    """Warn about recommended production settings that are missing (W051-W054)."""
     return list(_check_recommendations(LenientSettings(), list(django_settings.MIDDLEWARE or ())))
 
 
@@ -132,34 +129,3 @@ def _check_recommendations(
             "HealthCheckMiddleware. If your site uses neither replicas nor those levels, you can "
             "silence this check.",
         )
-    if field_names := fields_with_local_files():
-        yield warning(
-            "W055",
-            f"Files uploaded to {', '.join(field_names)} are stored in a local directory, which "
-            "is not replicated. Each file will be available only on the machine that received it.",
-            "Pass uploads=True to configure() and import the existing files, or use an object "
-            f"store (see '{help_command('guides/files')}'). If a field has its own storage, change "
-            "that storage too. If all machines share the directory, you can silence this check.",
-        )
-
-
-def fields_with_local_files() -> list[str]:
-    return list(map(str, local_file_fields()))
-
-
-def local_file_fields() -> list[FileField]:
-    return [
-        field
-        for model in apps.get_models()
-        for field in model._meta.local_fields
-        if isinstance(field, FileField) and _uses_file_system(field)
-    ]
-
-
-def _uses_file_system(field: FileField) -> bool:
-    try:
-        return isinstance(field.storage, FileSystemStorage)
-    except Exception:
-        # `isinstance()` loads the lazy default storage, which fails if it is misconfigured. Django
-        # raises the same error when the project first uses the storage.
-        return False

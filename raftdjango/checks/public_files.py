@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from django.conf import settings
-from django.core.checks import Tags, register
+from django.core.checks import Tags
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.checks.messages import error, warning
 from raftdjango.checks.middleware import find_middleware
+from raftdjango.checks.registration import register_by_level
 from raftdjango.conf import PUBLIC_PREFIXES_OPTION, aliases_with_public_prefixes
 
 if TYPE_CHECKING:
@@ -21,9 +22,9 @@ if TYPE_CHECKING:
 MIDDLEWARE = "raftdjango.middleware.PublicFilesMiddleware"
 
 
-@register(Tags.compatibility)
+@register_by_level(Tags.compatibility)
 def check_public_files(**kwargs: Any) -> list[CheckMessage]:
-    """Check that public files are configured correctly (E071, E072, W071, W072)."""
+    """Check that public files are configured correctly (E071, E072, W071)."""
     aliases = aliases_with_public_prefixes()
     messages = [message for alias in aliases for message in _check_storage(alias)]
     middleware = list(settings.MIDDLEWARE or ())
@@ -36,16 +37,6 @@ def check_public_files(**kwargs: Any) -> list[CheckMessage]:
                 "PublicFilesMiddleware is not installed to serve the public files.",
                 f"Add {MIDDLEWARE!r} to MIDDLEWARE. For the default storage, you can instead list "
                 "the directories in the argument 'public_uploads' of configure().",
-            )
-        )
-    if has_middleware and not aliases:
-        messages.append(
-            warning(
-                "W072",
-                "PublicFilesMiddleware has no files to serve because no storage sets "
-                f"{PUBLIC_PREFIXES_OPTION}.",
-                "List the public directories in a ReplicatedStorage's "
-                f"OPTIONS[{PUBLIC_PREFIXES_OPTION!r}].",
             )
         )
     return messages

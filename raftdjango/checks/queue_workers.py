@@ -1,4 +1,4 @@
-"""Deployment checks for django-tasks-db, django-q2 and huey."""
+"""System checks for django-tasks-db, django-q2 and huey."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
-from django.core.checks import CheckMessage, Tags, register
-from django.utils.module_loading import autodiscover_modules, import_string
+from django.core.checks import CheckMessage, Tags
+from django.utils.module_loading import import_string
 
 from raftdjango.checks.backend_classes import extends
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import warning
+from raftdjango.checks.lenient_settings import has_several_machines
+from raftdjango.checks.messages import error, warning
+from raftdjango.checks.registration import register_by_level
 from raftdjango.manual import help_command
 from raftdjango.settings import queue_workers
 from raftdjango.settings.deploy import deploy_settings
@@ -25,19 +26,12 @@ HUEY = f"{queue_workers.HUEY_APP}.HUEY"
 LOCAL_HUEY_STORAGES = ("huey.storage.Sqlite", "huey.storage.CySqlite", "huey.storage.File")
 
 
-@register(Tags.compatibility, deploy=True)
+@register_by_level(Tags.compatibility)
 def check_queue_workers(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about tasks that would never run (W114), be lost (W115, W125) or repeat (W116)."""
-    if not deploy_settings().is_set:
-        return []
+    """Report tasks that would never run (W114), or that would be lost (W115, W125)."""
     values = {name: getattr(settings, name, {}) for name in queue_workers.SETTINGS}
     messages: list[CheckMessage] = []
-    for check in (
-        _check_workers,
-        _check_database_backends,
-        _check_huey_storage,
-        _check_periodic_huey_tasks,
-    ):
+    for check in (_check_workers, _check_database_backends, _check_huey_storage):
         # The deploy or the worker reports invalid settings. huey does so by exiting.
         with suppress(Exception, SystemExit):
             messages += check(values)
@@ -45,8 +39,10 @@ def check_queue_workers(**kwargs: Any) -> list[CheckMessage]:
 
 
 def _check_workers(values: Namespace) -> Iterator[CheckMessage]:
+    if not deploy_settings().is_set:
+        return
     for worker in queue_workers.missing_workers(values):
-        yield warning(
+        yield error(
             "W114",
             f"{worker.setting} has a queue without a worker, so its tasks would never run.",
             f"Add {worker.name!r}: {worker.command!r} to the argument 'processes' of "
@@ -69,38 +65,15 @@ def _check_database_backends(values: Namespace) -> Iterator[CheckMessage]:
 
 
 def _check_huey_storage(values: Namespace) -> Iterator[CheckMessage]:
-    if not queue_workers.queues_huey_tasks(values):
+    if not (has_several_machines() and queue_workers.queues_huey_tasks(values)):
         return
     if extends(type(import_string(HUEY).storage), *LOCAL_HUEY_STORAGES):
-        yield warning(
+        yield error(
             "W115",
             "huey keeps its queue in a local file, which is neither replicated nor backed up. "
             "Tasks, results and locks exist only on the machine that created them, and are lost "
             "with that machine.",
-            "To queue tasks in the cluster, use django.tasks or Celery (see "
-            f"'{help_command('guides/task-queues')}'). If you accept the risk, you can silence "
-            "this check.",
+            "Use RedisHuey with a server that all machines share, or queue tasks in the cluster "
+            f"with django.tasks or Celery (see '{help_command('guides/task-queues')}'). If you use "
+            "neither results nor locks, and may lose a waiting task, you can silence this check.",
         )
-
-
-def _check_periodic_huey_tasks(values: Namespace) -> Iterator[CheckMessage]:
-    if not queue_workers.huey_consumer_options(values["HUEY"]).get("periodic", True):
-        return
-    commands = queue_workers.declared_commands(values, "run_huey")
-    schedulers = [command for command in commands if not _disables_periodic_tasks(command)]
-    count = len(schedulers) * len(LenientSettings().nodes)
-    if count < 2:
-        return
-    autodiscover_modules("tasks")  # The consumer imports the same modules.
-    if names := sorted(task.name for task in import_string(HUEY)._registry.periodic_tasks):
-        yield warning(
-            "W116",
-            f"Each of the site's {count} huey consumers would run these periodic tasks: "
-            f"{', '.join(names)}.",
-            "Add --no-periodic to the run_huey command, and schedule the tasks as jobs, which run "
-            f"once per cluster (see '{help_command('guides/cron')}').",
-        )
-
-
-def _disables_periodic_tasks(command: str) -> bool:
-    return any(word.strip("'\"") in {"-n", "--no-periodic"} for word in command.split())

@@ -1,4 +1,4 @@
-"""Deployment checks for servers, such as Redis, whose job the cluster can do.
+"""System checks for servers, such as Redis, that each machine would have for itself.
 
 The messages name the setting but never its value, because a server's URL may contain a password.
 """
@@ -6,7 +6,7 @@ The messages name the setting but never its value, because a server's URL may co
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -14,8 +14,10 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Tags, register
 
 from raftdjango.checks.backend_classes import class_paths, entries
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import replacement_hint, warning
+from raftdjango.checks.lenient_settings import LenientSettings, has_several_machines
+from raftdjango.checks.messages import error, replacement_hint
+from raftdjango.checks.validators import is_loopback
+from raftdjango.conf import SERVER_CHECKS
 from raftdjango.manual import help_command, see_help
 
 if TYPE_CHECKING:
@@ -43,31 +45,33 @@ Q_CLUSTER_KEYS = ("orm", "django_redis", "broker_class", "iron_mq", "mongo", "sq
 class Server:
     setting: str
     product: str
-    is_local: bool
+    address: object = field(repr=False)
     hint: str
 
-    def warn(self) -> CheckMessage:
+    @property
+    def is_local(self) -> bool:
+        """Whether the address leads to a different server on each machine."""
+        # Nodes that all have loopback addresses run on one computer, and so share its servers.
+        urls = [url for name, url in LenientSettings().addresses() if name != "LISTEN"]
+        is_one_computer = len(urls) > 1 and all(map(is_loopback, urls))
+        return _is_local(self.address) and not is_one_computer
+
+    def check(self) -> Iterator[CheckMessage]:
         if self.is_local:
-            return warning(
+            yield error(
                 "W107",
                 f"{self.setting} uses {self.product} on localhost. Each machine would need its "
                 "own server, and those servers would not share their data.",
-                f"{self.hint} If the address is a proxy for a shared server, you can silence "
-                "this check.",
+                f"{self.hint} A server that all machines share works too. If the address is a "
+                "proxy for such a server, you can silence this check.",
             )
-        return warning(
-            "W108",
-            f"{self.setting} uses {self.product}, so the site depends on a server outside the "
-            "cluster.",
-            f"{self.hint} If you want to keep the server, you can silence this check.",
-        )
 
 
 def find_server(setting: str, names: list[str], address: object, hint: str) -> Server | None:
     """Return the server that a setting uses, given its backend's paths or its URL's scheme."""
     for word, product in PRODUCTS.items():
         if any(word in name.lower() for name in names):
-            return Server(setting, product, _is_local(address), hint)
+            return Server(setting, product, address, hint)
     return None
 
 
@@ -95,12 +99,12 @@ def _server_of_entry(setting: str, alias: str, config: dict[str, Any], key: str)
     return find_server(f"{setting}[{alias!r}]", paths, config.get(key), hint)
 
 
-@register(Tags.compatibility, deploy=True)
+@register(Tags.compatibility, SERVER_CHECKS)
 def check_servers(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about servers on localhost (W107) or elsewhere (W108). Celery has its own check."""
-    if len(LenientSettings().nodes) == 1:
+    """Report servers on localhost (W107). Celery has its own check."""
+    if not has_several_machines():
         return []
-    return [server.warn() for server in _find_servers() if server]
+    return [message for server in _find_servers() if server for message in server.check()]
 
 
 def _find_servers() -> Iterator[Server | None]:
@@ -113,7 +117,7 @@ def _find_servers() -> Iterator[Server | None]:
             hint = (
                 f"To queue tasks in the cluster, move them to Celery. {see_help('guides/celery')}"
             )
-            yield Server(f"RQ_QUEUES[{alias!r}]", "Redis", _is_local(config), hint)
+            yield Server(f"RQ_QUEUES[{alias!r}]", "Redis", config, hint)
     yield from _queue_servers()
     if apps.is_installed("constance"):
         yield find_server(
@@ -129,7 +133,7 @@ def _queue_servers() -> Iterator[Server | None]:
     config = getattr(settings, "Q_CLUSTER", None)
     if isinstance(config, dict) and not any(map(config.get, Q_CLUSTER_KEYS)):
         hint = "To queue tasks in the cluster, set Q_CLUSTER['orm'] = 'default'."
-        yield Server("Q_CLUSTER", "Redis", _is_local(config.get("redis")), hint)
+        yield Server("Q_CLUSTER", "Redis", config.get("redis"), hint)
     config = getattr(settings, "HUEY", None)
     if isinstance(config, dict) and not config.get("immediate"):
         hint = f"To queue tasks in the cluster, see '{help_command('guides/task-queues')}'."

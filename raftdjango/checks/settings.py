@@ -10,6 +10,7 @@ from django.core.checks import CheckMessage, Tags, register
 from raftdjango import conf
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
+from raftdjango.checks.registration import register_by_level
 from raftdjango.checks.validators import (
     NAME_PATTERN,
     NAME_RULE,
@@ -32,16 +33,15 @@ REMOVED_KEYS = frozenset({"LOCK_YIELD_MS", "MAINTENANCE"})
 TIMER_HINT = "Set ELECTION_TIMEOUT_MS to between five and ten times HEARTBEAT_MS."
 
 
-@register(Tags.compatibility)
+@register_by_level(Tags.compatibility, conf.NODE_CHECKS)
 def check_settings(**kwargs: Any) -> list[CheckMessage]:
-    """Check the `RAFTDJANGO` setting and its prerequisites (E001-E008, W001-W004, W056)."""
+    """Check the `RAFTDJANGO` setting and its prerequisites (E001-E008, W001-W004)."""
     settings = LenientSettings()
     if not settings.is_dictionary:
         message = "RAFTDJANGO must be a dictionary."
         return [error("E001", message, 'Use the form RAFTDJANGO = {"NODE_ID": "n1", ...}.')]
     return [
         *_check_keys(settings),
-        *_check_deploy_keys(),
         *_check_listen(settings),
         *_check_node_id(settings),
         *_check_nodes(settings),
@@ -72,13 +72,16 @@ def _check_keys(settings: LenientSettings) -> Iterator[CheckMessage]:
             yield error("E003", message, VALIDATORS[key].hint)
 
 
-def _check_deploy_keys() -> Iterator[CheckMessage]:
-    hint = "Correct the setting. Until then, the site ignores that key, and a deploy rejects it."
-    for key, message in deploy_settings().errors.items():
-        if key in REMOVED_DEPLOY_KEYS:
-            yield _removed_key(f"DEPLOY[{key!r}]")
-        else:
-            yield warning("W056", message, hint)
+@register(Tags.compatibility)
+def check_deploy_settings(**kwargs: Any) -> list[CheckMessage]:
+    """Report keys of `DEPLOY` that are invalid (W056) or have been removed (E002)."""
+    hint = "Correct the setting. The site would otherwise ignore that key."
+    return [
+        _removed_key(f"DEPLOY[{key!r}]")
+        if key in REMOVED_DEPLOY_KEYS
+        else error("W056", message, hint)
+        for key, message in deploy_settings().errors.items()
+    ]
 
 
 def _removed_key(name: str) -> CheckMessage:

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, Warning, register  # noqa: A004
-from django.db import DEFAULT_DB_ALIAS, router
+from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.db.models import DO_NOTHING, AutoField, ForeignKey, UUIDField
 
 from raftdjango.checks.lenient_settings import database_name_setting
 from raftdjango.checks.messages import error, warning
+from raftdjango.checks.registration import register_by_level
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.conf import is_shard, replicated_aliases
+from raftdjango.conf import SERVER_CHECKS, is_shard, replicated_aliases
 from raftdjango.manual import help_command
 from raftdjango.shards.databases import (
     KEYS_ALIAS,
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
 
-@register(Tags.models)
+@register_by_level(Tags.models, SERVER_CHECKS)
 def check_shards(**kwargs: Any) -> list[CheckMessage]:
     """Check the configuration of a project that has shards (E026-E029, W024, W026, W029)."""
     if not all_shards():
@@ -46,64 +47,64 @@ def check_shards(**kwargs: Any) -> list[CheckMessage]:
 
 @register("raftdjango")
 def check_leftover_tables(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about tables left behind after an app was moved into or out of the shards (W025)."""
-    shards = all_shards()
-    if not shards:
+    """Report rows left behind after an app was moved into or out of the shards (W025)."""
+    if not all_shards():
         return []
-    messages: list[CheckMessage] = []
-    for alias in dict.fromkeys([DEFAULT_DB_ALIAS, *replicated_aliases()]):
-        # Only the first shard is checked. It is the oldest, so it has the tables of every app that
-        # has ever been sharded.
-        if alias in shards[1:]:
-            continue
-        labels = sorted(_apps_with_leftover_tables(alias))
-        messages.extend(_leftover_tables_warning(alias, label) for label in labels)
-    return messages
+    labels = {
+        (is_shard(alias), label): alias
+        for alias in dict.fromkeys([DEFAULT_DB_ALIAS, *replicated_aliases()])
+        for label in sorted(_apps_with_leftover_rows(alias))
+    }
+    return [_leftover_rows_error(alias, label) for (_, label), alias in labels.items()]
 
 
-def _apps_with_leftover_tables(alias: str) -> set[str]:
-    """Return the labels of apps that have tables in a database they are no longer routed to."""
-    tables = _table_names(alias)
-    return {
-        model._meta.app_label
+def _apps_with_leftover_rows(alias: str) -> set[str]:
+    """Return the labels of apps that have rows in a database they are no longer routed to."""
+    label_by_table = {
+        model._meta.db_table: model._meta.app_label
         for model in apps.get_models()
         if model._meta.managed
         and not model._meta.proxy
-        and model._meta.db_table in tables
         and (is_sharded(model) or is_shard(alias))
         and not router.allow_migrate_model(alias, model)
     }
+    return {label_by_table[table] for table in _tables_with_rows(alias, label_by_table)}
 
 
-def _leftover_tables_warning(alias: str, label: str) -> CheckMessage:
+def _leftover_rows_error(alias: str, label: str) -> CheckMessage:
     if is_shard(alias):
-        return warning(
+        return error(
             "W025",
-            f"The app {label!r} is not sharded, but the shards still contain its tables. The rows "
-            "in those tables are not visible to the app.",
+            f"The app {label!r} is not sharded, but the shards still contain its rows, which are "
+            "not visible to the app.",
             "Add the app back to the apps argument of shard_databases().",
         )
-    return warning(
+    return error(
         "W025",
-        f"The app {label!r} is sharded, but database {alias!r} still contains its tables. The "
-        "rows in those tables are not visible to the app.",
-        "Copy the rows to the shards and drop the old tables (see "
-        f"'{help_command('guides/shards/shard-an-app-that-has-rows')}'), or remove the app from "
-        "shard_databases().",
+        f"The app {label!r} is sharded, but database {alias!r} still contains its rows, which are "
+        "not visible to the app.",
+        "Remove the app from shard_databases(). Alternatively, silence this check while you copy "
+        "the rows to the shards and drop the old tables (see "
+        f"'{help_command('guides/shards/shard-an-app-that-has-rows')}').",
     )
 
 
-def _table_names(alias: str) -> Collection[str]:
-    """Return the names of a database's tables and views.
+def _tables_with_rows(alias: str, tables: Collection[str]) -> list[str]:
+    """Return those of the tables that exist in a database and are not empty.
 
     Read the SQLite file directly because system checks must not wait for a raftnode.
     """
+    quote = connections[alias].ops.quote_name
     with (
         suppress(sqlite3.Error),
         closing(connect_read_only(Path(database_name_setting(alias)))) as connection,
     ):
-        return project_tables_and_views(connection)
-    return ()
+        return [
+            table
+            for table in project_tables_and_views(connection)
+            if table in tables and connection.execute(f"SELECT 1 FROM {quote(table)}").fetchone()  # noqa: S608
+        ]
+    return []
 
 
 def _check_settings() -> Iterator[CheckMessage]:
@@ -162,7 +163,7 @@ def _check_generic_relations() -> Iterator[CheckMessage]:
     for model in apps.get_models():
         for field in model._meta.private_fields:
             if field.one_to_many and crosses_shard_boundary(field):
-                yield Warning(
+                yield Error(
                     f"{field} is a generic relation between a sharded model and an unsharded "
                     f"model, so deleting {model._meta.label} objects will fail.",
                     hint="Shard both apps, or remove the GenericRelation. A GenericForeignKey "

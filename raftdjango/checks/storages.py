@@ -10,6 +10,7 @@ from django.core.checks import Tags, register
 from raftdjango.checks.messages import error
 from raftdjango.conf import (
     RESERVED_FOR,
+    SERVER_CHECKS,
     STORAGE_BACKEND,
     describe_cache_only,
     how_to_add_database,
@@ -25,7 +26,7 @@ __all__ = ["BACKEND", "check_storages", "storage_databases"]
 BACKEND = STORAGE_BACKEND
 
 
-@register(Tags.compatibility)
+@register(Tags.compatibility, SERVER_CHECKS)
 def check_storages(**kwargs: Any) -> list[CheckMessage]:
     """Report storages whose database is missing, not replicated (E031) or not backed up (E032)."""
     messages = []

@@ -1,4 +1,4 @@
-"""Deployment checks for background tasks, which also run without the app `raftdjango.celery`."""
+"""System checks for Celery, which also run without the app `raftdjango.celery`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.conf import settings
-from django.core.checks import CheckMessage, Tags, register
+from django.core.checks import CheckMessage, Tags
 
-from raftdjango.checks.backend_classes import entries, extends
-from raftdjango.checks.lenient_settings import LenientSettings
-from raftdjango.checks.messages import warning
+from raftdjango.checks.backend_classes import extends
+from raftdjango.checks.lenient_settings import has_several_machines
+from raftdjango.checks.messages import configure_hint, error, warning
+from raftdjango.checks.registration import register_by_level
 from raftdjango.checks.servers import find_server
+from raftdjango.conf import SERVER_CHECKS
 from raftdjango.manual import see_help
 
 if TYPE_CHECKING:
@@ -24,16 +26,16 @@ CONNECTIONS = ("broker_url", "broker_read_url", "broker_write_url", "result_back
 OPTIONS = (*CONNECTIONS, "beat_schedule", "beat_scheduler", "task_always_eager")
 LOCAL_SCHEMES = ("memory", "file", "filesystem", "sqlite")
 DEFAULT_SCHEDULER = "celery.beat:PersistentScheduler"
-HINT = f"Pass celery=True to configure(). {see_help('guides/celery')}"
+HINT = f"{configure_hint('celery=True')} {see_help('guides/celery')}"
 
 
-@register(Tags.compatibility, deploy=True)
+@register_by_level(Tags.compatibility, SERVER_CHECKS)
 def check_task_queues(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about tasks that depend on another server or on one machine (W107-W111)."""
-    if len(LenientSettings().nodes) == 1:
+    """Report tasks that depend on one machine (W107, W109, W110)."""
+    if not has_several_machines():
         return []
     options = _celery_options()
-    return [*_check_connections(options), *_check_scheduler(options), *_check_django_tasks()]
+    return [*_check_connections(options), *_check_scheduler(options)]
 
 
 def _celery_options() -> dict[str, Any]:
@@ -62,9 +64,9 @@ def _check_connections(options: dict[str, Any]) -> Iterator[CheckMessage]:
             continue
         scheme = str(url).partition("://")[0]
         if server := find_server(f"Celery's {name}", [scheme], url, HINT):
-            yield server.warn()
+            yield from server.check()
         elif scheme.rpartition("+")[2] in LOCAL_SCHEMES:
-            yield warning(
+            yield error(
                 "W109",
                 f"Celery's {name} stores its data in memory or in local files, which the other "
                 "machines cannot read.",
@@ -87,14 +89,3 @@ def _check_scheduler(options: dict[str, Any]) -> Iterator[CheckMessage]:
             "be sent several times.",
             f"{HINT} To keep your broker, set its URL after that call.",
         )
-
-
-def _check_django_tasks() -> Iterator[CheckMessage]:
-    # The immediate backend stores nothing, and a database backend is replicated.
-    for alias, config in entries("TASKS").items():
-        if str(config.get("BACKEND")).endswith("tasks.backends.dummy.DummyBackend"):
-            yield warning(
-                "W111",
-                f"TASKS[{alias!r}] keeps tasks in the memory of one process, and never runs them.",
-                "Use ImmediateBackend, or a backend that stores tasks in a replicated database.",
-            )

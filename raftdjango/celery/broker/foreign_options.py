@@ -32,10 +32,10 @@ IGNORED_SETTINGS = {
     "task_default_queue_type": (None, "classic"),
     "worker_disable_prefetch": (None, False),
 }
-"""Maps each Celery setting that this broker ignores to the values that don't trigger a warning."""
+"""Maps each Celery setting that this broker ignores to the values that aren't reported."""
 IGNORED_QUEUE_OPTIONS = ("expires", "max_length", "max_length_bytes", "message_ttl")
 HARMLESS_QUEUE_ARGUMENTS = frozenset({"x-max-priority"})
-"""Queue arguments that don't trigger a warning. Every queue supports RabbitMQ-style priorities."""
+"""Queue arguments that aren't reported. Every queue supports RabbitMQ-style priorities."""
 
 
 def redis_priority_options(conf: Any) -> list[str]:
@@ -44,13 +44,17 @@ def redis_priority_options(conf: Any) -> list[str]:
 
 
 def ignored_options(conf: Any) -> Iterator[str]:
-    """Yield a description of each ignored option, except for the Redis priority options."""
+    """Yield a description of each ignored setting, except for the Redis priority options."""
     for name in conf.broker_transport_options or ():
         if name not in GENERAL_OPTIONS | PRIORITY_OPTIONS:
             yield f"{name} in broker_transport_options"
     for name, neutral_values in IGNORED_SETTINGS.items():
         if conf.get(name) not in neutral_values:
             yield name
+
+
+def ignored_queue_options(conf: Any) -> Iterator[str]:
+    """Yield a description of each ignored option of a queue, such as a limit or an expiry."""
     for queue, options in _iter_queues(conf.task_queues or ()):
         for name in _ignored_queue_options(options):
             yield f"{name} on queue {queue!r}"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.conf import settings as django_settings
 from django.db import connections
 
-from raftdjango.checks.production import local_file_fields
+from raftdjango.checks.local_state import local_file_fields
 from raftdjango.conf import database_path, get_settings, replicated_aliases
 from raftdjango.data_dir import layout
 from raftdjango.fileio import durable

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
-from celery import current_app
 from django.contrib import admin
 from django.contrib.auth.models import Permission, User
 from django.test import Client, RequestFactory, TestCase
 
-from raftdjango.celery.checks import check_broker
 from raftdjango.celery.models import Message
 from raftdjango.locks import HeldLock
 from raftdjango.models import LockPlace
@@ -63,26 +59,3 @@ class TestAdmin(TestCase):
         page = self.client.post("/admin/raftdjango_celery/message/", form, follow=True)
         self.assertContains(page, "will try to send 1 task again")
         assert [message.error for message in Message.objects.all()] == ["", "other"]
-
-
-@pytest.mark.parametrize(
-    ("url", "debug", "warned"),
-    [
-        ("filesystem://", False, True),
-        ("memory://", False, True),
-        ("sqla+sqlite:///tasks", False, True),
-        ("memory://", True, False),
-        ("redis://localhost", False, False),
-        ("amqp://localhost", False, False),
-    ],
-)
-def test_check_warns_about_lossy_brokers_unless_debug(
-    url: str, debug: bool, warned: bool, settings: Any
-) -> None:
-    settings.DEBUG = debug
-    before = current_app.conf.broker_url
-    current_app.conf.broker_url = url
-    try:
-        assert [message.id for message in check_broker()] == ["raftdjango.W081"] * warned
-    finally:
-        current_app.conf.broker_url = before

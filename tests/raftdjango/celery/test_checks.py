@@ -22,7 +22,7 @@ from raftdjango.celery.checks import check_broker_options
         ("task_queues", {"a": {"queue_arguments": {"x-max-length": 9}}}, "W084", "x-max-length"),
     ],
 )
-def test_check_warns_about_an_option_of_another_broker(
+def test_check_reports_an_option_of_another_broker(
     app: Celery, setting, value, number, name
 ) -> None:
     before = app.conf[setting]
@@ -30,6 +30,7 @@ def test_check_warns_about_an_option_of_another_broker(
     (message,) = check_broker_options()
     assert message.id == f"raftdjango.{number}"
     assert name in message.msg
+    assert message.is_serious() == (number == "W083" or setting == "task_queues")
     app.conf[setting] = before
     assert not check_broker_options()
     app.conf.update({setting: value, "broker_url": "memory://"})

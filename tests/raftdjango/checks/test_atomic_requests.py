@@ -39,7 +39,7 @@ def _atomic_requests(monkeypatch):
         monkeypatch.setitem(django_settings.DATABASES[alias], "ATOMIC_REQUESTS", value=True)
 
 
-def warnings():
+def errors():
     messages = run_checks(tags=["compatibility"])
     return [message for message in messages if message.id == "raftdjango.W028"]
 
@@ -56,32 +56,32 @@ def warnings():
 )
 def test_a_database_that_was_added_by_hand_is_reported(settings, setting, value, purpose):
     setattr(settings, setting, value)
-    (message,) = warnings()
+    (message,) = errors()
     assert f"'other', which is used for {purpose}" in message.msg
-    assert not message.is_serious()
+    assert message.is_serious()
 
 
 def test_the_database_of_the_broker_is_reported(monkeypatch):
     monkeypatch.setenv("CELERY_BROKER_WRITE_URL", "raftdjango://other")
-    (message,) = warnings()
+    (message,) = errors()
     assert "the Celery broker" in message.msg
 
 
 def test_a_reserved_database_is_reported_once(settings, monkeypatch):
     monkeypatch.setitem(django_settings.DATABASES["other"], RESERVED_FOR, "cache")
-    assert len(warnings()) == 1
+    assert len(errors()) == 1
     settings.CACHES = CACHES
-    (message,) = warnings()
+    (message,) = errors()
     assert "is used for the cache. " in message.msg
 
 
 def test_databases_that_may_contain_models_are_not_reported(settings):
-    assert not warnings()
+    assert not errors()
     settings.CACHES = {"default": {"BACKEND": "raftdjango.cache.ReplicatedCache"}}
-    assert not warnings()
+    assert not errors()
     settings.CACHES = CACHES
     settings.DATABASE_ROUTERS = [Router("backend")]
-    assert not warnings()
+    assert not errors()
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -94,9 +94,9 @@ def test_the_hint_takes_the_cache_out_of_the_requests_transaction(settings, monk
     settings.CACHES = CACHES
     with pytest.raises(TransactionManagementError):
         BaseHandler().make_view_atomic(view)(rf.post("/"))
-    (message,) = warnings()
+    (message,) = errors()
     assert message.hint.startswith("Remove ATOMIC_REQUESTS from DATABASES['other'].")
 
     monkeypatch.setitem(django_settings.DATABASES["other"], "ATOMIC_REQUESTS", value=False)
-    assert not warnings()
+    assert not errors()
     assert BaseHandler().make_view_atomic(view)(rf.post("/")) == "done"

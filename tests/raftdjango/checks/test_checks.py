@@ -8,14 +8,14 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from django.core.checks import CheckMessage, Error
+from django.core.checks import CheckMessage
 from django.core.exceptions import ImproperlyConfigured
 from django.db import models
 from django.test import override_settings
 from django.test.utils import isolate_apps
 
 from raftdjango import checks, conf
-from raftdjango.checks import production
+from raftdjango.checks import local_state
 from raftdjango.fileio import permissions
 from raftdjango.middleware import RetryMiddleware
 from raftdjango.models import ReplicatedModel
@@ -54,6 +54,7 @@ def found(
             *checks.check_settings(),
             *checks.check_directories(),
             *checks.check_databases(),
+            *checks.check_models(),
             *checks.check_unadopted_files(),
             *checks.check_secret(),
             *(checks.check_deployment() if deploy else []),
@@ -302,7 +303,7 @@ class TestDatabases:
         with override_settings(DATABASES={"default": replicated()}):
             assert [m.id for m in self.messages_about([])] == ids
 
-    def test_reset_db_setting_gets_a_warning(self, settings: Any) -> None:
+    def test_reset_db_setting_is_reported(self, settings: Any) -> None:
         settings.DJANGO_EXTENSIONS_RESET_DB_SQLITE_ENGINES = [conf.ENGINE]
         with override_settings(DATABASES={"default": replicated()}):
             assert [m.id for m in self.messages_about([])] == ["raftdjango.W035"]
@@ -310,7 +311,7 @@ class TestDatabases:
     @staticmethod
     def messages_about(shown: list[Any]) -> list[CheckMessage]:
         with mock.patch("raftdjango.checks.databases.apps.get_models", return_value=shown):
-            return checks.check_databases()
+            return [*checks.check_databases(), *checks.check_models()]
 
 
 class TestDeployment:
@@ -345,20 +346,20 @@ class TestDeployment:
         self, raft: Any, middleware: list[str], expected: str, settings: Any
     ) -> None:
         settings.MIDDLEWARE = [f"raftdjango.middleware.{name}" for name in middleware]
-        with override_settings(RAFTDJANGO=raft), mock.patch.object(production, "apps"):
+        with override_settings(RAFTDJANGO=raft):
             assert (
                 " ".join(str(message.id)[-4:] for message in checks.check_production()) == expected
             )
 
     @pytest.mark.parametrize(
-        ("backend", "warns"),
+        ("backend", "fails"),
         [("FileSystemStorage", True), ("InMemoryStorage", False), ("Missing", False)],
     )
-    def test_uploads_on_a_local_file_system_get_a_warning(
-        self, backend: str, warns: bool, settings: Any
+    def test_uploads_on_a_local_file_system_are_an_error(
+        self, backend: str, fails: bool, settings: Any
     ) -> None:
         settings.STORAGES = {"default": {"BACKEND": f"django.core.files.storage.{backend}"}}
-        with isolate_apps("raftdjango") as apps, mock.patch.object(production, "apps", apps):
+        with isolate_apps("raftdjango") as apps, mock.patch.object(local_state, "apps", apps):
 
             class Invoice(models.Model):
                 pdf = models.FileField()
@@ -366,9 +367,11 @@ class TestDeployment:
                 class Meta:
                     app_label = "raftdjango"
 
-            with override_settings(RAFTDJANGO={"NODES": PEERS}):
-                last = checks.check_production()[-1]
-        assert ("Files uploaded to raftdjango.Invoice.pdf are" in last.msg) == warns
+            with override_settings(
+                RAFTDJANGO={"NODES": PEERS}, DATABASES={"default": replicated()}
+            ):
+                errors = [item.msg for item in checks.check_local_state() if item.is_serious()]
+        assert ("Files uploaded to raftdjango.Invoice.pdf are" in "".join(errors)) == fails
 
     def test_deploy_checks_warn_of_debug(self, settings: Any) -> None:
         settings.DEBUG = True
@@ -412,13 +415,10 @@ def test_advice_to_adopt_includes_the_uploads(tmp_path: Path, settings) -> None:
 
 def test_every_id_is_documented_and_no_other() -> None:
     used = set(re.findall(r'"raftdjango\.([EW]\d{3})"', "".join(p.read_text() for p in SOURCES)))
-    used |= set(
-        re.findall(
-            r'\b(?:error|warning|Rule)\(\s*"([EW]\d{3})"', "".join(p.read_text() for p in SOURCES)
-        )
-    )
+    calls = r'\b(?:error|warning|report|Rule)\(\s*"([EW]\d{3})"'
+    used |= set(re.findall(calls, "".join(p.read_text() for p in SOURCES)))
     assert len(used) > 20
-    documented = re.findall(r"^\| `raftdjango\.([EW]\d{3})`†? \|", DOCS.read_text(), re.MULTILINE)
+    documented = re.findall(r"^\| `raftdjango\.([EW]\d{3})` \|", DOCS.read_text(), re.MULTILINE)
     assert sorted(documented) == sorted(used)
 
 
@@ -478,10 +478,3 @@ class TestMiddleware:
         with override_settings(MIDDLEWARE=[CSRF, FIRST], CSRF_USE_SESSIONS=True):
             (message,) = checks.check_middleware()
         assert CSRF in message.msg
-
-
-def test_levels_match_ids() -> None:
-    messages = found({"NODES": PEERS, "HEARTBEAT_MS": 400}, deploy=True)
-    assert {number[0] for number in messages} == {"E", "W"}
-    for message in messages.values():
-        assert isinstance(message, Error) == str(message.id).startswith("raftdjango.E")

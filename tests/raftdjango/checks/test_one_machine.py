@@ -1,4 +1,4 @@
-"""`check --deploy` reports what a site would lose with its only machine."""
+"""The checks report what a site would lose with its only machine."""
 
 import pytest
 
@@ -16,7 +16,8 @@ SITE = {"NODES": {"n1": "https://a:1"}, "DEPLOY": {"NAME": "shop"}, "DATA_DIR": 
         ({"ARCHIVE": "bucket", "BACKUPS": "bucket"}, [], []),
         ({"ARCHIVE": "/not-mounted/archive", "BACKUPS": "/srv/shop/backups"}, [], ["W112"] * 2),
         ({"ARCHIVE": "/dev/another-file-system"}, [], []),
-        ({}, ["shop.Product.photo"], ["W113"]),
+        ({"BACKUPS": "bucket"}, ["shop.Product.photo"], ["W113"]),
+        ({}, ["shop.Product.photo"], []),
         ({"NODES": {"n1": "https://a:1", "n2": "https://b:1"}, "ARCHIVE": "/a"}, ["photo"], []),
     ],
 )

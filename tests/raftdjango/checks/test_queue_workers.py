@@ -1,4 +1,4 @@
-"""`check --deploy` reports tasks of other queues that would not run exactly once."""
+"""The checks report tasks of other queues that would not run exactly once."""
 
 from types import SimpleNamespace
 
@@ -60,22 +60,21 @@ def test_database_backend_is_reported_despite_its_worker(settings, monkeypatch, 
 @pytest.mark.parametrize(
     ("nodes", "storage", "deploy", "expected"),
     [
-        ("a", "Sqlite", {}, ["W114", "W115"]),
+        ("a", "Sqlite", {"NAME": "shop"}, ["W114"]),
         ("abc", "Redis", {"EXTERNAL": ["worker"]}, []),
-        ("a", "Redis", {"PROCESSES": {"huey": "manage.py run_huey"}}, []),
-        ("abc", "Redis", {"PROCESSES": {"huey": "manage.py run_huey"}}, ["W116"]),
-        ("abc", "File", {"PROCESSES": {"huey": "manage.py run_huey --no-periodic"}}, ["W115"]),
+        ("abc", "Redis", {"PROCESSES": {"huey": "manage.py run_huey"}}, []),
+        ("abc", "File", {"PROCESSES": {"huey": "manage.py run_huey"}}, ["W115"]),
         ("abc", "Redis", {"PROCESSES": ["invalid"]}, []),
     ],
 )
 def test_huey(settings, monkeypatch, nodes, storage, deploy, expected):
     huey = SimpleNamespace(
         storage=type(f"{storage}Storage", (), {"__module__": "huey.storage"})(),
-        _registry=SimpleNamespace(periodic_tasks=[SimpleNamespace(name="report")]),
     )
     settings.RAFTDJANGO = {"NODES": {node: f"http://{node}:1" for node in nodes}, "DEPLOY": deploy}
     values = SimpleNamespace(RAFTDJANGO=settings.RAFTDJANGO, **HUEY)
     monkeypatch.setattr(queue_workers, "settings", values)
+    monkeypatch.setattr(queue_workers, "has_several_machines", lambda: len(nodes) > 1)
     monkeypatch.setattr(queue_workers, "import_string", lambda path: huey)
-    monkeypatch.setattr(queue_workers, "autodiscover_modules", lambda name: None)
-    assert [message.id[-4:] for message in queue_workers.check_queue_workers()] == expected
+    messages = queue_workers.check_queue_workers()
+    assert [message.id[-4:] for message in messages if message.is_serious()] == expected

@@ -1,4 +1,4 @@
-"""`check --deploy` reports anything that depends on a single machine or on another server."""
+"""The checks report anything that depends on a single machine."""
 
 import os
 import re
@@ -43,7 +43,7 @@ def sessions(name):
 
 def site(**overrides):
     return {
-        "RAFTDJANGO": {"NODES": {f"n{n}": f"http://127.0.0.1:700{n}" for n in (1, 2, 3)}},
+        "RAFTDJANGO": {"NODES": {f"n{n}": f"https://10.0.0.{n}:7001" for n in (1, 2, 3)}},
         "DATABASES": {"default": {"ENGINE": ENGINE, "NAME": "/srv/db.sqlite3"}},
         "STORAGES": {"default": FILES, "staticfiles": FILES},
         "MEDIA_ROOT": "",
@@ -57,7 +57,7 @@ def site(**overrides):
 
 @pytest.fixture
 def check(settings, monkeypatch):
-    monkeypatch.setattr(local_state, "fields_with_local_files", list)
+    monkeypatch.setattr(local_state, "local_file_fields", list)
     monkeypatch.setattr(
         celery, "current_app", celery.Celery("default", set_as_current=False, fixups=[])
     )
@@ -82,17 +82,13 @@ def ids(messages):
         (cache("locmem.LocMemCache") | sessions("cached_db"), "W101 W102"),
         (cache("filebased.FileBasedCache") | sessions("cache"), "W101 W102"),
         (cache("redis.RedisCache", "redis://:hunter2@localhost") | sessions("cache"), "W102 W107"),
-        (cache("redis.RedisCache", "redis://:hunter2@cache.test") | sessions("cache"), "W108"),
         (cache("redis.RedisCache", "unix:///run/redis?password=hunter2"), "W107"),
         (cache("memcached.PyMemcacheCache", ["127.0.0.1:11211"]), "W107"),
-        (cache("memcached.PyMemcacheCache", "localhost.example.com:11211"), "W108"),
         (layer("channels.layers.InMemoryChannelLayer"), "W103"),
         (layer(), "W107"),
         (layer(hosts=[("localhost", 6379)]), "W107"),
-        (layer(hosts=[{"address": "rediss://:hunter2@cache.test"}]), "W108"),
         ({"MEDIA_ROOT": "/srv/media"}, "W105"),
         ({"CELERY_BROKER_URL": "amqp://me:hunter2@[::1]//"}, "W107"),
-        ({"CELERY_BROKER_URL": ["redis://:hunter2@a.test", "redis://b.test"]}, "W108"),
         ({"CELERY_RESULT_BACKEND": "redis://"}, "W107"),
         ({"CELERY_RESULT_BACKEND": "db+sqlite:///results.db"}, "W109"),
         ({"CELERY_BROKER_URL": "filesystem://"}, "W109"),
@@ -100,7 +96,7 @@ def ids(messages):
         ({"CELERY_BEAT_SCHEDULER": None, "CELERY_BEAT_SCHEDULE": {"daily": {}}}, "W110"),
     ],
 )
-def test_argument_in_the_hint_resolves_the_warning(check, overrides, expected):
+def test_argument_in_the_hint_resolves_the_message(check, overrides, expected):
     values = site(INSTALLED_APPS=[], **overrides)
     assert not check(values | {"RAFTDJANGO": {}})
     messages = check(values)
@@ -130,12 +126,6 @@ def test_argument_in_the_hint_resolves_the_warning(check, overrides, expected):
         ),
         ("HAYSTACK_CONNECTIONS", {"PATH": "/index"}, {"URL": "http://search.test"}, "W106"),
         ("RQ_QUEUES", {"HOST": "localhost"}, None, "W107"),
-        (
-            "TASKS",
-            {"BACKEND": "django.tasks.backends.dummy.DummyBackend"},
-            {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"},
-            "W111",
-        ),
     ],
 )
 def test_entry_that_configure_does_not_replace(check, setting, before, after, expected):
@@ -143,7 +133,40 @@ def test_entry_that_configure_does_not_replace(check, setting, before, after, ex
     messages = check(site(**{setting: entries | {"other": before}}))
     assert ids(messages) == expected
     assert f"{setting}['other']" in messages[0].msg
+    assert messages[0].is_serious()
     assert not check({setting: entries | {"other": after}})
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        cache("redis.RedisCache", "redis://:hunter2@cache.test") | sessions("cache"),
+        cache("memcached.PyMemcacheCache", "localhost.example.com:11211"),
+        layer(hosts=[{"address": "rediss://:hunter2@cache.test"}]),
+        {"CELERY_BROKER_URL": ["redis://:hunter2@a.test", "redis://b.test"]},
+        layer() | {"RAFTDJANGO": {"NODES": {"n1": "http://[::1]:1", "n2": "http://[::1]:2"}}},
+    ],
+)
+def test_a_server_that_all_nodes_share_is_accepted(check, overrides):
+    assert not check(site(**overrides))
+
+
+@pytest.mark.parametrize(
+    ("overrides", "is_error"),
+    [
+        (cache("locmem.LocMemCache"), False),
+        ({"MEDIA_ROOT": "/srv/media"}, False),
+        ({"CELERY_BEAT_SCHEDULER": "redbeat.RedBeatScheduler"}, False),
+        (cache("filebased.FileBasedCache"), True),
+        (cache("redis.RedisCache", "redis://localhost"), True),
+        (sessions("file"), True),
+        (layer("channels.layers.InMemoryChannelLayer"), True),
+        ({"CELERY_BROKER_URL": "filesystem://"}, True),
+    ],
+)
+def test_only_a_guess_is_a_warning(check, overrides, is_error):
+    (message,) = check(site(**overrides))
+    assert message.is_serious() == is_error
 
 
 def test_file_sessions(check):
@@ -158,7 +181,8 @@ def test_options_of_the_celery_app_are_used(check, monkeypatch):
     (message,) = check(site())
     assert "broker_url uses RabbitMQ on localhost" in message.msg
     app.conf.broker_url = "redis://cache.test"
-    assert ids(check({})) == "W108"
+    assert not check({})
+    app.conf.broker_url = "redis://localhost"
     app.conf.task_always_eager = True
     assert not check({})
 
@@ -225,7 +249,7 @@ def test_settings_helpers_resolve_every_message(tmp_path_factory):
         assert "Traceback" not in result.stderr, result.stderr
         return result.returncode, " ".join(re.findall(r"\(raftdjango\.(\w+)\)", result.stderr))
 
-    expected = "E042 W047 W048 W049 W051 W101 W102 W103 W105 W107"
+    expected = "E042 W102 W103 W047 W048 W049 W051 W101 W105"
     assert run("", "backups=None, alerts=None", "") == (1, expected)
     assert run(
         "cache=True, uploads=True, public_uploads=['images/'], celery=True, channels=True",
@@ -235,5 +259,5 @@ def test_settings_helpers_resolve_every_message(tmp_path_factory):
 
 
 def test_other_task_queues_use_redis_by_default(check):
-    assert ids(check(site(Q_CLUSTER={}, HUEY={"connection": {"host": "a.test"}}))) == "W107 W108"
+    assert ids(check(site(Q_CLUSTER={}, HUEY={"connection": {"host": "a.test"}}))) == "W107"
     assert not check(site(Q_CLUSTER={"orm": "default"}, HUEY={"huey_class": "huey.SqliteHuey"}))

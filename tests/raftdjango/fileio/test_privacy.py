@@ -10,7 +10,7 @@ from django.apps import apps
 from django.core.management import CommandError
 from storages.backends.s3 import S3Storage
 
-from raftdjango.checks import check_archive
+from raftdjango.checks import check_archive, check_backup_backends
 from raftdjango.ops.backups.storage import find_private_storage, find_storage
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.commands import raftctl
@@ -201,7 +201,7 @@ def test_other_backends_get_a_warning(
 ) -> None:
     assert privacy_error(settings, ftp("media/backups"), default=ftp("media"))
     assert not privacy_error(settings, ftp("backups"))
-    assert [message.id for message in check_archive()] == ["raftdjango.W006"]
+    assert [item.id for item in check_backup_backends() if item.is_serious()] == ["raftdjango.W006"]
     monkeypatch.setattr("storages.backends.ftp.FTPStorage.exists", lambda self, name: True)
     with pytest.raises(CommandError, match="already exists in the storage"):
         raftctl("backup", "--storage", "new", "a")

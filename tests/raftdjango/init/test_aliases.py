@@ -202,7 +202,9 @@ def test_router_reveals_an_alias_that_does_not_follow(site):
         'DATABASES["second"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "old"}',
         'DATABASES["typo"] = {"FOLLOWS": "defualt"}',
     )
-    output = manage(site, "check")
+    result = run_python_text(["manage.py", "check"], cwd=site.root)
+    assert result.returncode == 1
+    output = result.stderr
     assert "W038) DATABASES['second'] may be another alias" in output
     assert "W039) DATABASES['typo'] cannot follow 'defualt'" in output
 

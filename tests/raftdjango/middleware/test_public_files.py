@@ -132,4 +132,4 @@ def test_an_incomplete_setup_is_reported(settings):
     assert check_ids() == ["W071"]
     settings.MIDDLEWARE = [MIDDLEWARE]
     settings.STORAGES = {"default": config()}
-    assert check_ids() == ["W072"]
+    assert check_ids() == []

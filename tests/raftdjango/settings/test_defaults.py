@@ -3,7 +3,7 @@
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango.checks.settings import check_settings
+from raftdjango.checks.settings import check_deploy_settings, check_settings
 from raftdjango.conf import Settings
 from raftdjango.hosting.deploy.config import validated_deploy_settings
 from raftdjango.ops.errors import OperationAborted
@@ -63,7 +63,7 @@ def test_a_site_in_containers_stays_small(container, maximum):
 )
 def test_a_removed_key_is_an_error_that_points_to_the_changelog(settings, options):
     settings.RAFTDJANGO = options
-    [message] = check_settings()
+    [message] = [*check_settings(), *check_deploy_settings()]
     assert message.id == "raftdjango.E002"
     assert "has been removed" in message.msg
     assert "changelog" in message.hint

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from django.core.checks import run_checks
 
-from raftdjango.checks import check_settings
+from raftdjango.checks import check_deploy_settings
 from raftdjango.fileio.body_budget import BodyBudget
 from raftdjango.settings.deploy import DEFAULTS, RULES, parse_deploy
 from raftdjango.web.full_disk import create_budget
@@ -64,10 +64,10 @@ def test_checks_and_web_processes_survive_invalid_values(settings):
 
 
 def test_a_value_that_is_ignored_is_reported_until_it_is_corrected(settings):
-    def warnings(balancer):
+    def errors(balancer):
         settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"BALANCER": balancer}}
-        return [message.msg for message in check_settings() if message.id == "raftdjango.W056"]
+        return [message.msg for message in check_deploy_settings() if message.is_serious()]
 
-    (warning,) = warnings({"192.0.2.0/24"})
-    assert warning.startswith("DEPLOY['BALANCER'] must be a list")
-    assert warnings(["192.0.2.0/24"]) == []
+    (error,) = errors({"192.0.2.0/24"})
+    assert error.startswith("DEPLOY['BALANCER'] must be a list")
+    assert errors(["192.0.2.0/24"]) == []

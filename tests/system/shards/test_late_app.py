@@ -54,7 +54,8 @@ def test_the_manual_moves_the_rows_of_an_app(tmp_path: Path) -> None:
 
         unsharded.unlink()
         for command in ("check", "migrate"):
-            assert "'shop' is sharded, but database 'default' still contains" in manage(command)
+            output = manage(command, code=1)
+            assert "'shop' is sharded, but database 'default' still contains" in output
         assert "rows of shop.Note are in no shard" in shell(drop, code=1)
         notes = "Note.objects.filter(order__tenant=tenant),"
         for _ in range(2):
@@ -66,7 +67,9 @@ def test_the_manual_moves_the_rows_of_an_app(tmp_path: Path) -> None:
         assert "raftfiles import" in manage("loaddata", "any", "--database=files", code=1)
         assert "The shards still contain data" in manage("flush", "--no-input")
         unsharded.touch()
-        assert "'shop' is not sharded, but the shards still contain its tables" in manage("check")
+        assert "'shop' is not sharded, but the shards still contain its rows" in manage(
+            "check", code=1
+        )
         unsharded.unlink()
         manage("flush", "--all", "--no-input")
         assert manage("dumpdata", "--database=shard_1") == "[]"

@@ -14,7 +14,7 @@ from django.db.migrations.state import ProjectState
 from django.test import TransactionTestCase
 from django.test.utils import isolate_apps
 
-from raftdjango.checks import check_databases
+from raftdjango.checks import check_models
 from raftdjango.entries import Insert, Statement
 from raftdjango.exceptions import NotReplicable, TransactionConflict
 from tests.support.backend.blind_support import overtake
@@ -30,7 +30,7 @@ def test_a_check_warns_if_sqlite_renames_columns_in_the_wrong_table() -> None:
             "ALTER TABLE log RENAME name TO who; INSERT INTO reading VALUES (1, 2)"
         )
         is_corrupt = stock.execute("SELECT doubled FROM reading").fetchall() != [(4,)]
-    warned = [message.msg for message in check_databases() if message.id == "raftdjango.W036"]
+    warned = [message.msg for message in check_models() if message.id == "raftdjango.W036"]
     assert any("Reading.doubled" in message for message in warned) == is_corrupt
 
 

@@ -250,10 +250,3 @@ def test_backup_that_fails_the_restore_check_is_never_selected(monkeypatch, tmp_
         daily.back_up_site(tmp_path, 2, asked_by="", series=SERIES)
     assert list(tmp_path.iterdir()) == [good]
     assert selected_during_check == [good]
-
-
-def test_raftnode_does_not_warn_about_a_backup_directory_that_it_never_uses(settings, tmp_path):
-    settings.RAFTDJANGO = {"BACKUPS": str(tmp_path / "unmounted")}
-    assert [message.id for message in check_backups()] == ["raftdjango.W007"]
-    with mock.patch("sys.argv", ["manage.py", "raftnode"]):
-        assert check_backups() == []

@@ -3,10 +3,11 @@
 Django loads every app before it runs a command, but operators need these commands most when the
 site is broken. The apps must still be loaded, because the commands use the project's storages,
 routers, users and models. A process that runs one of the `OPERATOR_COMMANDS` is therefore protected
-in three ways:
+in four ways:
 
 * If an app raises an exception, exits or hangs while importing its models or in `ready()`, the
   failure is reported and that step is skipped.
+* The threads that the apps start don't run (see `settings/project_threads.py`).
 * After the apps have loaded, the process-wide state that the commands rely on is restored.
 * Output from the apps is redirected to stderr so that it cannot corrupt JSON output or a backup.
 
@@ -36,6 +37,7 @@ from django.db.backends.signals import connection_created
 
 from raftdjango.conf import OPERATOR_COMMANDS
 from raftdjango.fileio.output import release_output, reserve_output
+from raftdjango.settings.project_threads import hold_project_threads
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -72,6 +74,7 @@ class Isolation:
         """Save the process state on the first call, and return whether isolation is active."""
         if self.command is not None:
             return True
+        hold_project_threads()
         name = sys.argv[1] if len(sys.argv) > 1 else ""
         if name not in OPERATOR_COMMANDS or threading.current_thread() != threading.main_thread():
             return False

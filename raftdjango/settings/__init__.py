@@ -14,6 +14,7 @@ once. They run before Django is set up, so they must not read `django.conf.setti
     error_log.py    sends the exceptions of views to the journal
     log_files.py    sets up logging on a computer without the servers' log directories
     mail.py         the mail server and the recipients of alerts
+    project_threads.py  keeps our own processes from running the apps' threads
     arguments.py    errors for invalid arguments
     namespace.py    edits the variables of a settings module
 

@@ -23,6 +23,7 @@ from raftdjango.settings.namespace import (
     editable,
     has_app,
 )
+from raftdjango.settings.project_threads import hold_project_threads
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -67,6 +68,7 @@ def configure(
 
     Call this function at the end of a settings module, and pass `globals()` as `settings`.
     """
+    hold_project_threads()  # Django imports the project's apps before it reaches raftdjango.
     _use_database(settings, database)
     add_apps(settings, "raftdjango")
     add_cluster_middleware(settings)

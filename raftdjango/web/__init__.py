@@ -2,6 +2,7 @@
 
 * `command`: chooses the server and builds its command line.
 * `wsgi_server`: starts gunicorn with as many workers as fit the machine.
+* `preloading`: makes each worker load a project that starts threads.
 * `quick_exit`: shortens the exit of gunicorn's processes.
 * `visitors`: determines a visitor's address and scheme, and whether the visitor has left.
 * `downloads`: measures a streamed download, so that its visitor notices an interruption.

@@ -1,7 +1,8 @@
 """Serve an ASGI application with several uvicorn processes.
 
-The application is imported once, before the workers are forked. If the import or a worker's startup
-fails, the server exits with an error. A worker that exits later is replaced.
+The application is imported once, before the workers are forked, unless it starts a thread. If the
+import or a worker's startup fails, the server exits with an error. A worker that exits later is
+replaced.
 """
 
 from __future__ import annotations
@@ -10,22 +11,25 @@ import argparse
 import gc
 import logging
 import multiprocessing
+import os
 import signal
 import socket
 import sys
 import time
+import traceback
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import uvicorn
 from django.utils.module_loading import import_string
 
 from raftdjango.admission.slots import SWITCH_INTERVAL_S
-from raftdjango.client.foreign_threads import warn_in_web_server
 from raftdjango.machine.allocator import freeze_heap, use_one_arena
 from raftdjango.machine.sizing import AUTO, PROCESSES_MAX, local_size
 from raftdjango.settings import minimums
 from raftdjango.web.asgi import ProxiedApplication
 from raftdjango.web.asgi_gate import GatedApplication
+from raftdjango.web.preloading import restarting_at_first_thread
 from raftdjango.web.uvicorn_worker import Worker
 
 if TYPE_CHECKING:
@@ -47,8 +51,10 @@ An idle connection has no thread, and a stopping worker closes it at once."""
 class Supervisor:
     """Keeps a number of worker processes running until it receives a stop signal."""
 
-    def __init__(self, config: uvicorn.Config, listener: socket.socket, timeout_s: int) -> None:
-        self._config = config
+    def __init__(
+        self, load: Callable[[], uvicorn.Config], listener: socket.socket, timeout_s: int
+    ) -> None:
+        self._load = load
         self._listener = listener
         self._timeout_s = timeout_s
         self._processes: list[BaseProcess] = []
@@ -80,18 +86,26 @@ class Supervisor:
         self._processes.append(process)
 
     def _serve(self) -> None:
+        # Until the worker has loaded the application, it has no requests to finish.
+        for number in STOP_SIGNALS:
+            signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+        try:
+            config = self._load()
+        except (Exception, SystemExit):
+            traceback.print_exc()
+            os._exit(STARTUP_FAILED)  # A normal exit would wait for the application's threads.
         # Collecting the preloaded project's objects would copy their pages, and pause all views.
         gc.freeze()
         use_one_arena()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
-        worker = Worker(self._config, self._listener, self._timeout_s)
+        worker = Worker(config, self._listener, self._timeout_s)
 
         def stop(*_: object) -> None:
             worker.should_exit = True
 
         for number in STOP_SIGNALS:
             signal.signal(number, stop)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
         try:
             worker.run()
         except Exception:
@@ -121,6 +135,22 @@ class Supervisor:
                 process.join()
 
 
+def _load(name: str, *, is_behind_proxy: bool) -> uvicorn.Config:
+    application: Callable[..., Any] = GatedApplication(import_string(name))
+    if is_behind_proxy:
+        application = ProxiedApplication(application)
+    # uvicorn's own logging configuration would close the handlers that Django has just created.
+    config = uvicorn.Config(
+        application,
+        proxy_headers=not is_behind_proxy,
+        timeout_keep_alive=KEEP_ALIVE_S,
+        access_log=False,
+        log_config=None,
+    )
+    config.load()
+    return config
+
+
 def main() -> int:
     """Run the server that the command line describes, and return its exit status."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -134,36 +164,29 @@ def main() -> int:
         "--graceful-timeout", type=int, required=True, help="seconds that a stop may take"
     )
     parser.add_argument("--port", type=int, help="listen here instead of on systemd's socket")
+    parser.add_argument("--no-preload", action="store_true", help="load in each worker")
     options = parser.parse_args()
     pin = f"=={uvicorn.__version__}"
     if minimums.is_broken("uvicorn", pin):
         logger.error("%s", minimums.explain("uvicorn", pin))
         return STARTUP_FAILED
 
-    application: Callable[..., Any] = GatedApplication(import_string(options.application))
+    load = cache(partial(_load, options.application, is_behind_proxy=options.port is None))
+    if not options.no_preload:
+        with restarting_at_first_thread([*sys.orig_argv, "--no-preload"]):
+            load()
     if options.port is None:
-        application = ProxiedApplication(application)
         listener = socket.socket(fileno=SYSTEMD_SOCKET_FD)
         listener.set_inheritable(False)
     else:
         listener = socket.create_server(("0.0.0.0", options.port), backlog=2048)  # noqa: S104
     listener.setblocking(False)  # noqa: FBT003
-    # uvicorn's own logging configuration would close the handlers that Django has just created.
-    config = uvicorn.Config(
-        application,
-        proxy_headers=options.port is not None,
-        timeout_keep_alive=KEEP_ALIVE_S,
-        access_log=False,
-        log_config=None,
-    )
-    config.load()
-    warn_in_web_server()
     if options.workers == AUTO:
         freeze_heap()
         workers = local_size().web_workers(options.max_workers)
     else:
         workers = int(options.workers)
-    supervisor = Supervisor(config, listener, options.timeout)
+    supervisor = Supervisor(load, listener, options.timeout)
     return supervisor.run(workers, options.graceful_timeout)
 
 

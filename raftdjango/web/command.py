@@ -13,6 +13,7 @@ from raftdjango.machine.sizing import AUTO, PROCESSES_MAX
 from raftdjango.settings.deploy import deploy_settings
 
 ASGI_MODULE = "raftdjango.web.asgi_server"
+WSGI_MODULE = "raftdjango.web.wsgi_server"
 WORKER_CLASS = "raftdjango.web.gunicorn_worker.Worker"
 
 
@@ -39,7 +40,6 @@ def _gunicorn_command(
         return None
     # With --preload, gunicorn loads the project before it accepts connections.
     options = ["--preload"]
-    module = "raftdjango.web.wsgi_server" if port is None or workers == AUTO else "gunicorn"
     if workers != AUTO:
         options += ["--workers", str(workers)]
     options += _limit_options(workers)
@@ -48,7 +48,7 @@ def _gunicorn_command(
     else:
         options += ["--bind", f"0.0.0.0:{port}", *_keep_alive_options(directory)]
     options += ["--timeout", str(timeout_s), "--graceful-timeout", str(timeout_s)]
-    return [sys.executable, "-m", module, ":".join(application.rsplit(".", 1)), *options]
+    return [sys.executable, "-m", WSGI_MODULE, ":".join(application.rsplit(".", 1)), *options]
 
 
 def _uvicorn_command(

@@ -11,19 +11,20 @@ import sys
 import gunicorn
 from gunicorn.app.wsgiapp import WSGIApplication
 
-from raftdjango.client.foreign_threads import warn_in_web_server
 from raftdjango.machine.allocator import freeze_heap
 from raftdjango.machine.sizing import PROCESSES_MAX, local_size
+from raftdjango.web.preloading import restarting_at_first_thread
 from raftdjango.web.quick_exit import exit_if_safe
 
 
 class Application(WSGIApplication):  # type: ignore[misc]
-    """Warns about the project's threads, which gunicorn's workers will not have."""
+    """Preloads the project, unless the project starts a thread that the workers would not have."""
 
     def load(self) -> object:
-        application = super().load()
-        warn_in_web_server()
-        return application
+        if "--preload" not in sys.orig_argv:
+            return super().load()
+        with restarting_at_first_thread([word for word in sys.orig_argv if word != "--preload"]):
+            return super().load()
 
 
 class FrozenApplication(Application):

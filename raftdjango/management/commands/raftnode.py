@@ -108,7 +108,6 @@ class Command(OperatorCommand):
             raise CommandError(f"This operating system is not supported. {UNIX_REQUIRED}")
         _validate_options(join=join, observer=observer, follow=follow, url=url)
         # Imported here because these modules are unavailable on Windows and load the HTTP server.
-        from raftdjango.client.foreign_threads import warn_in_raftnode
         from raftdjango.node.interpreter import configure_logging, run_node
         from raftdjango.node.link.http.login_process import find_command
         from raftdjango.node.link.http.staff_logins import StaffLogins
@@ -118,7 +117,6 @@ class Command(OperatorCommand):
 
         configure_logging(cast("TextIO", self.stdout), LOG_LEVELS[options["verbosity"]])
         aliases = _aliases_to_serve(database)
-        warn_in_raftnode()
         _wait_until_exists(wait_for)
         try:
             settings = get_settings()

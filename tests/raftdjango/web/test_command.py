@@ -3,11 +3,11 @@ import pytest
 from raftdjango.web import command
 
 
-def test_a_wsgi_project_on_a_port_gets_plain_gunicorn(settings):
+def test_a_wsgi_project_on_a_port_gets_the_default_worker(settings):
     settings.WSGI_APPLICATION = "shop.wsgi.application"
     assert " ".join(command.server_command(port=8000, workers=4, timeout_s=60)[1:]) == (
-        "-m gunicorn shop.wsgi:application --preload --workers 4 --bind 0.0.0.0:8000 "
-        "--timeout 60 --graceful-timeout 60"
+        "-m raftdjango.web.wsgi_server shop.wsgi:application --preload --workers 4 "
+        "--bind 0.0.0.0:8000 --timeout 60 --graceful-timeout 60"
     )
 
 

@@ -1,7 +1,6 @@
-"""The workers don't have a thread that begins on import, and the manual's remedy works."""
+"""Each worker has the threads that the project starts on import, as under plain gunicorn."""
 
 import os
-import re
 import tempfile
 from contextlib import closing
 from pathlib import Path
@@ -10,26 +9,35 @@ import pytest
 from django.test import override_settings
 
 from raftdjango.web.command import server_command
-from tests import ROOT
 from tests.support.harness.web import WebServer
 
 pytestmark = pytest.mark.cluster
 
-UPDATES = """
-import threading
-
-def refresh_forever():
-    threading.Event().wait()
-"""
 PROJECT = """
-import threading
+import os, threading
+from pathlib import Path
 from django.http import HttpResponse
 from django.urls import path
-from rates.updates import refresh_forever
 from tests.raftdjango.web.project import asgi, urlpatterns, wsgi
 
-threading.Thread(target=refresh_forever, name="on-import", daemon=True).start()
-urlpatterns.append(path("threads", lambda request: HttpResponse(repr(threading.enumerate()))))
+def refresh_forever():
+    Path(f"ran-{os.getpid()}").touch()
+    started.set()
+    threading.Event().wait()
+
+loaded_by = os.getpid()
+started = threading.Event()
+os.environ["LOADS"] = os.environ.get("LOADS", "") + "x"
+threading.Thread(target=refresh_forever, name=NAME, daemon=True).start()
+started.wait()
+if Path("fail").exists():
+    raise ImportError("A package is missing.")
+
+def describe(request):
+    count = [thread.name for thread in threading.enumerate()].count(NAME)
+    return HttpResponse(f"{os.getpid()} {loaded_by} {count} {os.environ['LOADS']}")
+
+urlpatterns.append(path("describe", describe))
 """
 
 
@@ -43,20 +51,31 @@ def server():
         yield server
 
 
-@pytest.mark.parametrize("interface", ["wsgi", "asgi"])
-def test_server_warns_and_its_advice_starts_one_thread_in_the_worker(server, interface):
-    guide = (ROOT / "docs/guides/other-apps.md").read_text()
-    (advice,) = re.findall(r"```python\n(import threading\n.*?)```", guide, re.DOTALL)
-    (server.directory / "rates").mkdir()
-    (server.directory / "rates/updates.py").write_text(UPDATES)
-    (server.directory / "mysite.py").write_text(PROJECT + advice)
+def start(server, interface, thread_name):
+    (server.directory / "mysite.py").write_text(f"NAME = {thread_name!r}{PROJECT}")
     with override_settings(**{f"{interface.upper()}_APPLICATION": f"mysite.{interface}"}):
         server.start(server_command(port=None, workers=1, timeout_s=900))
 
-    for _ in range(2):
-        threads = server.fetch("/threads").decode()
-        assert "on-import" not in threads
-        assert threads.count("refresh_forever") == 1
-    (warning,) = re.findall(r"while the web server loaded it: .*", server.log.read_text())
-    assert ": on-import (from rates.updates). " in warning
-    assert "guides/other-apps" in warning
+
+@pytest.mark.parametrize("interface", ["wsgi", "asgi"])
+def test_thread_runs_in_the_worker_and_never_in_the_main_process(server, interface):
+    start(server, interface, "rates")
+    worker, _, count, loads = server.fetch("/describe").decode().split()
+    assert count == "1"
+    assert loads == "x"
+    assert [file.name for file in server.directory.glob("ran-*")] == [f"ran-{worker}"]
+    assert server.stop() == 0
+
+
+def test_our_own_thread_does_not_prevent_preloading(server):
+    start(server, "wsgi", "raftdjango-readers")
+    _, loaded_by, _, _ = server.fetch("/describe").decode().split()
+    assert int(loaded_by) == server.process.pid
+
+
+@pytest.mark.parametrize("interface", ["wsgi", "asgi"])
+def test_server_exits_if_a_worker_cannot_load_the_project(server, interface):
+    (server.directory / "fail").touch()
+    start(server, interface, "rates")
+    assert server.wait() != 0
+    assert "ImportError: A package is missing." in server.log.read_text()

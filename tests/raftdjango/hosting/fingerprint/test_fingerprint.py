@@ -177,11 +177,18 @@ def test_functions_in_the_settings_count(changes):
     assert changes({"settings.py": "TOOL_FILTER = lambda: 1"}) >= {"TOOL_FILTER", "settings.py"}
 
 
+TIMER = "threading.Timer(999, print).start()"
+
+
+def test_a_thread_that_the_raftnode_does_not_start_is_no_reason_for_a_restart(tmp_path, plain):
+    assert fingerprint(tmp_path, {"shop/on_order.py": f"import threading; {TIMER}"}) == plain
+
+
 @pytest.mark.parametrize(
     ("name", "line", "reason", "changed"),
     [
         ("shop/rules.py", "from importlib import import_module", "shop/rules.py", "shop/rules.py"),
-        ("shop/on_order.py", "import threading; threading.Timer(999, print).start()", "thread", ""),
+        ("settings.py", f"import threading; {TIMER}", "thread", "a call in the settings"),
         ("settings.py", "TOOL_CLIENT = socket.socket()", "CLIENT cannot be", "TOOL_CLIENT"),
         ("profiles/models.py", "import missing", "models of profiles", ""),
     ],

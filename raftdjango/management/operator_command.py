@@ -16,9 +16,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.core.checks.registry import registry
-from django.core.management.base import BaseCommand, CommandParser, SystemCheckError
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError, CommandParser, SystemCheckError
 
 from raftdjango.client.consistency_scopes import unchecked
+from raftdjango.conf import NODE_CHECKS
 from raftdjango.fileio.output import command_output
 from raftdjango.management.isolation import isolation
 
@@ -31,6 +33,10 @@ if TYPE_CHECKING:
 class OperatorCommand(BaseCommand):
     """A command that skips other apps' system checks and does not wait for their threads."""
 
+    requires_system_checks: Any = (NODE_CHECKS,)
+    stops_at_check_errors = False
+    """The operator needs most commands to repair a site, so they only print an error."""
+
     def __init__(self, stdout: Any = None, *args: Any, **kwargs: Any) -> None:
         super().__init__(stdout or command_output(), *args, **kwargs)
 
@@ -40,15 +46,18 @@ class OperatorCommand(BaseCommand):
 
         An operation that requires current data must wait for it explicitly.
         """
-        return super().execute(*args, **options)
+        try:
+            return super().execute(*args, **options)
+        except ImproperlyConfigured as error:
+            raise CommandError(str(error)) from error
 
     def check(self, app_configs: Any = None, tags: Any = None, *args: Any, **kwargs: Any) -> None:
-        """Run only raftdjango's system checks. Other checks are irrelevant to these commands."""
+        """Run only the system checks about the node. The site's checks may need its code."""
         messages = [
             message for message in _run_own_checks(app_configs, tags) if not message.is_silenced()
         ]
         report = "\n".join(["System check identified some issues:", *sorted(map(str, messages))])
-        if any(message.is_serious() for message in messages):
+        if self.stops_at_check_errors and any(message.is_serious() for message in messages):
             raise SystemCheckError(self.style.ERROR(f"SystemCheckError: {report}"))
         if messages:
             self.stderr.write(report, self.style.WARNING)
@@ -111,7 +120,7 @@ def _run_own_checks(app_configs: Any, tags: Any) -> list[CheckMessage]:
         if isolation.command is None:
             run(check)
         else:
-            # The checks import the project's middleware, storages and routers, which may be broken.
+            # The checks import the storage of the archive, which may be broken.
             isolation.attempt(f"The system check {check.__name__}", partial(run, check))
     return messages
 

@@ -10,7 +10,6 @@ from argparse import SUPPRESS, ArgumentTypeError
 from pathlib import Path
 from typing import Any, TextIO, cast
 
-from django.core.checks import Tags
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 
@@ -31,8 +30,7 @@ class Command(OperatorCommand):
         "applies committed entries to the local database. Send SIGTERM or press Ctrl-C once to "
         "shut down gracefully, or twice to exit immediately."
     )
-    # Checks with other tags may query the database, which requires a running raftnode.
-    requires_system_checks = (Tags.compatibility, Tags.models, Tags.security)
+    stops_at_check_errors = True
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(

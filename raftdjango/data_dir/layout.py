@@ -62,6 +62,11 @@ SUPERSEDED = "_superseded"
 MARKED_AT = "_marked-at"
 # Lists the timelines with missing writes despite which a container has served.
 SERVED_WITHOUT = "_served-without"
+# Stores the name of the claim, and the fingerprint of the markers that an empty container has first
+# seen in another cluster's bucket. See hosting/container/keeper.py.
+FIRST_SEEN = "_first-seen"
+# Exists from `raftdjango stop` in a container until `raftdjango start`.
+STOPPED = "_stopped"
 # Exists until a container knows the outcome of a restore. See hosting/container/pause.py.
 RESTORING = "_restoring"
 # Stores a job's last due time that a container has handled, and its schedule. The placeholder is

@@ -32,7 +32,7 @@ from raftdjango.conf import (
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.on_demand_files import FileLock
 from raftdjango.fileio import unsynced
-from raftdjango.hosting.container import maintenance, records
+from raftdjango.hosting.container import bucket, maintenance, records
 from raftdjango.hosting.container.beat import BeatDelegation
 from raftdjango.hosting.container.control import IDLE_VARIABLE, Control, Stop, is_idle
 from raftdjango.hosting.container.coordinator import Coordinator
@@ -85,7 +85,7 @@ def run(*, is_resuming: bool = False) -> None:
     freeze_heap()
     control = Control()
     if not is_resuming:
-        control.open(is_stopped=is_idle())
+        control.open()
     Container(control).run(is_resuming=is_resuming)
 
 
@@ -141,6 +141,10 @@ class Container:
         if is_idle() and not is_resuming:
             log(f"Nothing is running, because {IDLE_VARIABLE} is set. Remove it to start the site.")
             self._is_stop_requested = True
+        elif self._control.is_stopped_by_operator:
+            log(f"Nothing is running. {_describe_stop()}")
+            self._is_stop_requested = True
+            cluster = self._find_bucket_owner()
         else:
             self._serve()
             self._stop()
@@ -184,7 +188,9 @@ class Container:
         """Return this volume's cluster if it has claimed the bucket, or ""."""
         machine = self._machine
         with suppress(sqlite3.Error):  # The repair may be for a corrupt database.
-            if machine.has_archive and machine.files.is_claimed:
+            is_claimed = machine.has_archive and machine.files.is_claimed
+            # A preview gives up the claim of a copied volume only when its services start.
+            if is_claimed and not bucket.is_preview_of_volume(machine):
                 return machine.cluster()
         return ""
 
@@ -368,9 +374,7 @@ class Container:
             is_unconfirmed=coordinator.decision.is_unconfirmed,
         )
         if self._is_stop_requested:
-            start = CONTAINER.instruction("start", node=get_settings().node_id)
-            reason = f"Its services have been stopped. Unless a repair is running, {start}."
-            state = State(Phase.STOPPED, reason, crashing=[], archive_problem="")
+            state = State(Phase.STOPPED, _describe_stop(), crashing=[], archive_problem="")
         if state != self._state:
             state.write()
             self._state = state
@@ -428,6 +432,11 @@ class Container:
 
     def _job_processes(self) -> list[Process]:
         return [timer.process for timer in self._timers.values() if timer.process]
+
+
+def _describe_stop() -> str:
+    start = CONTAINER.instruction("start", node=get_settings().node_id)
+    return f"The container's services have been stopped. Unless a repair is running, {start}."
 
 
 def _repeat(name: str, function: Callable[[], object], interval_s: float) -> None:

@@ -6,6 +6,8 @@ The new process waits until the request has ended, and then starts as a new cont
 therefore decides afresh whether the volume may serve.
 
 The kernel releases the locks of a killed process, so a failed repair never leaves the site stopped.
+By contrast, a stop that lasts until `raftdjango start` is also recorded on the volume, because a
+platform may restart or replace the container at any time.
 """
 
 from __future__ import annotations
@@ -19,9 +21,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
+from raftdjango.conf import get_settings
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.on_demand_files import FileLock, is_locked
-from raftdjango.fileio import unsynced
+from raftdjango.fileio import durable, unsynced
 from raftdjango.hosting.container import maintenance, wakeups
 from raftdjango.hosting.container.process_one import STOP_SIGNALS
 from raftdjango.hosting.container.supervisor import Service, Supervisor, log
@@ -135,6 +138,7 @@ class Control:
 
     def keep_stopped(self) -> None:
         """Keep the services stopped after the `holding()` block, until `start()`."""
+        durable.write_atomically(_stop_record(), "")
         unsynced.touch(self._stop)
 
     def start(self) -> str | None:
@@ -145,6 +149,7 @@ class Control:
         return self.wait_until_serving()
 
     def withdraw_stop(self) -> None:
+        durable.remove(_stop_record())
         unsynced.remove(self._stop)
 
     def wait_until_serving(self) -> str | None:
@@ -165,11 +170,11 @@ class Control:
 
     # -- The supervisor's side ---------------------------------------------------------------------
 
-    def open(self, *, is_stopped: bool) -> None:
-        """Forget the requests to any earlier container, and accept new ones."""
+    def open(self) -> None:
+        """Accept requests. Of those to an earlier container, only the operator's stop remains."""
         unsynced.make_empty_directory(self._directory)
         unsynced.touch(self._hold)  # If root created this file, the supervisor could not read it.
-        if is_stopped:
+        if is_idle() or _stop_record().exists():
             unsynced.touch(self._stop)
         os.set_inheritable(_acquire(self._supervisor).descriptor, True)  # noqa: FBT003
 
@@ -216,6 +221,10 @@ class Control:
             signal.signal(number, signal.SIG_DFL)
         log("Stopped." if signals else "Starting the services.")
         return not signals
+
+
+def _stop_record() -> Path:
+    return get_settings().data_dir / layout.STOPPED
 
 
 def _acquire(path: Path) -> FileLock:

@@ -83,9 +83,15 @@ def test_stop_keeps_the_bucket_and_start_resumes(node):
     assert "site will be unavailable" in node.run("raftdjango stop", status=1)
     markers = node.site.markers()
     assert "run 'raftdjango start'" in node.run("raftdjango stop --yes")
-    # A platform that restarts unhealthy containers would end the stop, or interrupt a repair.
+    # A platform that restarts unhealthy containers would interrupt a repair.
     node.wait_for_health((200, "maintenance"))
     wait_until(lambda: node.site.markers() - markers, "a new marker")
+    node.close()
+    markers = node.site.markers()
+    node.start()
+    node.wait_for_log("Nothing is running")
+    node.wait_for_health((200, "maintenance"))
+    wait_until(lambda: node.site.markers() - markers, "a marker of the restarted container")
     assert "The services are stopped." in node.run("raftdjango vacuum")
     assert "'raftdjango start'" in node.run("raftdjango status", status=2)
     node.run("raftdjango start")

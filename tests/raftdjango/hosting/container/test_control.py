@@ -1,14 +1,18 @@
 """The requests of commands. tests/system/container_repairs sends them to real supervisors."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from raftdjango.data_dir.on_demand_files import FileLock
-from raftdjango.hosting.container.control import Control
+from raftdjango.hosting.container import control
+from raftdjango.hosting.container.control import IDLE_VARIABLE, Control
 from raftdjango.ops.errors import OperationAborted
 
 
 @pytest.fixture
-def running(tmp_path, monkeypatch):
+def running(tmp_path, monkeypatch, settings):
+    settings.RAFTDJANGO = {"DATA_DIR": tmp_path}
     monkeypatch.setattr(Control, "wait_until_serving", lambda self: None)
     return Control(tmp_path)
 
@@ -34,3 +38,23 @@ def test_start_changes_nothing_during_a_repair(running, tmp_path):
         running.start()
     lock.release()
     assert running.is_stopped_by_operator
+
+
+def test_only_the_operators_stop_outlives_the_container(running, tmp_path, monkeypatch):
+    def start_container(name):
+        container = Control(tmp_path / name)
+        container.open()
+        return container
+
+    # A real supervisor keeps its lock until it exits.
+    monkeypatch.setattr(control, "_acquire", lambda path: SimpleNamespace(descriptor=0))
+    monkeypatch.setattr(control.os, "set_inheritable", lambda *_: None)
+    monkeypatch.setenv(IDLE_VARIABLE, "1")
+    assert start_container("idle").is_stop_requested
+    monkeypatch.delenv(IDLE_VARIABLE)
+    assert not start_container("first").is_stop_requested
+    running.keep_stopped()
+    second = start_container("second")
+    assert second.is_stop_requested
+    second.start()
+    assert not start_container("third").is_stop_requested

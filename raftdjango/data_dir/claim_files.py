@@ -70,6 +70,15 @@ class ClaimFiles:
     def claim(self) -> None:
         self._files.write(self.claim_name, "")
         self._files.remove(layout.SUPERSEDED)
+        self._files.remove(layout.FIRST_SEEN)
+
+    def remember_first(self, fingerprint: str) -> str:
+        """Return the first fingerprint that this volume has been given for these locations."""
+        claim_name, _, first = (self._files.read(layout.FIRST_SEEN) or "").partition(" ")
+        if claim_name == self.claim_name:
+            return first
+        self._files.write(layout.FIRST_SEEN, f"{self.claim_name} {fingerprint}")
+        return fingerprint
 
     def give_up_claim(self) -> None:
         self._files.remove(self.claim_name)

@@ -3,8 +3,9 @@
 A site that has lost its volumes looks exactly like a preview environment that has inherited
 production's variables. A running site therefore refreshes a marker in the archive, whose name
 contains the site's domain (see `archive/markers.py`). An empty cluster takes over another cluster's
-archive only if the domain is its own, the marker has stopped changing, and the platform does not
-call it a preview. In any other case, the operator must say so.
+archive only if the domain is its own, it has watched the marker without ever seeing it change, and
+the platform does not call it a preview. In any other case, the operator must say so. A cluster that
+has run beside the site is no replacement for it, however long the site is silent afterward.
 
 The raftnode and the backups write nothing there until this machine has *claimed* the location. The
 claim is a file on the volume. It holds only for one domain, because a staging site may start with a
@@ -66,8 +67,8 @@ class Bucket:
     occupants: list[Occupant] = field(default_factory=list)
     fingerprint: str = ""
     """Changes whenever another cluster refreshes its marker."""
-    is_alive: bool = False
-    """Whether the fingerprint has just changed."""
+    was_alive: bool = False
+    """Whether this volume has ever seen the owner's fingerprint change, while it had no data."""
     is_silent: bool = False
     """Whether the fingerprint has stayed the same for the whole watch."""
     has_restore_failed: bool = False
@@ -205,7 +206,8 @@ def _choose_for_empty_cluster(facts: Facts, bucket: Bucket) -> Action:
 
 def _restores_itself(facts: Facts, bucket: Bucket) -> bool:
     # A daily backup may be a day old, so only the operator can choose it.
-    return bucket.has_own_domain and "ARCHIVE" in bucket.settings_with_data and not facts.preview
+    is_replacement = bucket.has_own_domain and not bucket.was_alive and not facts.preview
+    return is_replacement and "ARCHIVE" in bucket.settings_with_data
 
 
 def _find_obstacle(facts: Facts, bucket: Bucket | None, action: Action) -> Decision | None:
@@ -237,17 +239,22 @@ def _explain_empty(facts: Facts, bucket: Bucket) -> Decision:
         return Decision()  # Another node of this cluster is claiming the bucket.
     sentences = ["This cluster has no data.", bucket.describe_other_site(), facts.preview]
     kind = ProblemKind.WAITING_CONTAINER
-    if bucket.has_restore_failed:
+    if bucket.was_alive:
+        sentences.append(
+            "That site has been running since this container first started, so its data will not "
+            "be restored automatically."
+        )
+    elif bucket.has_restore_failed:
         sentences.append(
             "The automatic restore has failed with the error in the container's log, and will be "
             "repeated."
         )
     elif _restores_itself(facts, bucket):
         sentences.append(
-            "Its data will be restored automatically once that site has shown no sign of life for "
+            "Its data will be restored automatically if that site shows no sign of life for "
             f"{markers.WATCH_S / 60:g} minutes."
         )
-        kind = kind if bucket.is_alive else ProblemKind.STARTING_CONTAINER
+        kind = ProblemKind.STARTING_CONTAINER
     sentences.append(
         "If this is the same site and its volumes are lost, restore it now by running this command "
         f"in the container: {bucket.restore_command}\n{OWN_LOCATION_ADVICE}"

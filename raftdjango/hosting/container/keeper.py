@@ -36,7 +36,6 @@ class Keeper:
         self._machine = machine
         self._fingerprint: str | None = None
         self._changed_at = 0.0
-        self._has_seen_change = False
         self._has_restore_failed = False
 
     def run(self) -> None:
@@ -84,21 +83,26 @@ class Keeper:
         )
 
     def _watch(self, found: Bucket) -> Bucket:
-        """Measure for how long the other cluster's markers have not changed, by the local clock."""
+        """Note whether the other cluster's markers have ever changed, and measure their silence.
+
+        The first fingerprint is on the volume, because a preview may restart while production is
+        down.
+        """
         now = self._machine.monotonic()
         if found.fingerprint != self._fingerprint:
-            self._has_seen_change = self._fingerprint is not None
             self._fingerprint = found.fingerprint
             self._changed_at = now
-        silent_s = now - self._changed_at
-        is_alive = self._has_seen_change and silent_s < markers.WATCH_S / 2
-        if is_alive:
-            self._has_restore_failed = False
+        # This cluster's own takeover changes the fingerprint too, but leaves no other owner.
+        is_watching = bool(found.owner) and not found.has_site
+        was_alive = (
+            is_watching
+            and self._machine.files.remember_first(found.fingerprint) != found.fingerprint
+        )
         return replace(
             found,
-            is_alive=is_alive,
-            is_silent=silent_s >= markers.WATCH_S,
-            has_restore_failed=self._has_restore_failed,
+            was_alive=was_alive,
+            is_silent=now - self._changed_at >= markers.WATCH_S,
+            has_restore_failed=self._has_restore_failed and not was_alive,
         )
 
     def _act(self, found: Bucket) -> float:

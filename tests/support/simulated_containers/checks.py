@@ -64,6 +64,16 @@ def check_restorer(container, *, is_automatic):
     require(not (is_automatic and container.site.is_preview), 1, "a preview has taken the bucket")
 
 
+def check_is_no_witness(container):
+    """A container that has seen a site alive never takes that site's bucket by itself."""
+    has_taken_over = not container.read_published().owner
+    require(
+        has_taken_over or len(container.volume.witnessed) < 2,
+        1,
+        "a container restores a site beside which it has run",
+    )
+
+
 def check_container(container):
     is_wrong = container.site.is_copy and container.files.is_claimed
     require(not is_wrong, 1, "a copy of the volumes has claimed the bucket")

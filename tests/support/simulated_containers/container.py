@@ -158,6 +158,8 @@ class Container(Machine):
         return self.location.request(partial(self.world.find_occupants, self.cluster()))
 
     def publish(self, bucket):
+        if bucket and bucket.owner and not bucket.has_site:
+            self.volume.witnessed |= {bucket.fingerprint}
         if bucket != self._published:
             self._published = bucket
             self.site.has_changed = True
@@ -292,6 +294,8 @@ class Container(Machine):
         was_empty = not self.has_site()
         if is_automatic and not was_empty:
             raise OperationAborted("The site already has data.")
+        if is_automatic:
+            checks.check_is_no_witness(self)
         fingerprint = ""
         if not self.files.is_claimed:
             fingerprint = (self._published if is_automatic else bucket.read(self)).fingerprint

@@ -283,7 +283,8 @@ class History:
     def _check_needs_operator(self, site):
         container = site.running[0]
         # An empty volume may also be a very early snapshot of the cluster that has the bucket.
-        if not container.has_site() and not container.volume.findings:
+        is_witness = any(len(volume.witnessed) > 1 for volume in site.volumes)
+        if not container.has_site() and not container.volume.findings and not is_witness:
             with suppress(OperationAborted):
                 self.world.choose_timeline("", is_automatic=True)
                 raise Violation(3, "a lost site does not restore itself")

@@ -66,6 +66,8 @@ class Volume:
     """When a raftnode last began a successful renewal, while the volume was known to be current."""
     served_without: set[str] = field(default_factory=set)
     """The findings despite which a container on this volume has served."""
+    witnessed: frozenset[str] = frozenset()
+    """The states of another owner's markers that a container on this empty volume has reported."""
 
     def copy(self) -> Volume:
         return replace(self, files=dict(self.files), served_without=set(self.served_without))

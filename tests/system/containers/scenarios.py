@@ -339,7 +339,7 @@ def test_second_site_on_the_same_bucket(site):
     site.write_to(production)
     preview = site.start("first", node="n2", RAFTDJANGO_DOMAIN="preview.mysite.test")
     twin = site.start("first", node="n3")
-    twin.wait_for_log("will be restored automatically")
+    twin.wait_for_log("will not be restored automatically")
     waiting_since = time.monotonic()
     preview.wait_for_log("belongs to the site www.mysite.test")
     assert "--same-site" in preview.run("raftdjango restore latest --yes", status=1)

@@ -345,6 +345,22 @@ class TestCopy:
         assert not has_takeover_by(preview)
         assert "IS_PULL_REQUEST" in decision(preview).reason
 
+    @pytest.mark.parametrize("restarts", [False, True])
+    def test_an_unmarked_preview_that_has_seen_the_site_waits(self, world, site, nodes, restarts):
+        preview = world.add_site(nodes)
+        world.run(90)
+        site.kill()
+        if restarts:
+            preview.kill()
+            preview.start()
+        world.run(900)
+        assert not has_takeover_by(preview)
+        assert decision(preview).awaits_operator
+        # It may have been a replacement that was started too early.
+        follow_advice(preview)
+        run_until(world, lambda: is_serving(preview), 5)
+        assert preview.data.rows == world.acknowledged
+
     def test_a_node_that_joins_a_preview_of_the_volumes_does_not_claim(self, world):
         site = world.add_site(3)
         world.run(60)

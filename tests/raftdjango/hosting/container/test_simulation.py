@@ -5,6 +5,8 @@ from dataclasses import replace
 import pytest
 
 from raftdjango.archive import markers
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.claim_files import ClaimFiles
 from raftdjango.hosting.container import bucket, decision, gate, records
 from raftdjango.node.archiving.claim import Claim
 from raftdjango.system_tables.schema import project_tables_and_views
@@ -36,11 +38,14 @@ def ignore_missing_writes(facts):
 
 
 def has_site_unless_superseded(machine):
+    # A superseded volume has nearly always seen its successor alive, which would hide this bug.
+    machine.volume.files.pop(layout.FIRST_SEEN, None)
     return machine.world.has_site(machine.volume.data.tables) and not machine.files.is_superseded
 
 
 MUTANTS = {
     "the restore does not look again": (1, bucket, "_take_over", take_over_blindly),
+    "a running site is forgotten": (1, ClaimFiles, "remember_first", lambda files, latest: latest),
     "no start waits": (1, markers, "is_recent", lambda marked_at, now: marked_at > 0),
     "takeovers are ignored": (1, markers, "_parse_takeovers", lambda names: []),
     "missing writes do not stop a start": (2, gate, "decide", ignore_missing_writes),

@@ -17,6 +17,7 @@ from raftdjango.hosting.container.decision import CHECKING, Decision
 from raftdjango.hosting.container.pause import Level
 from raftdjango.hosting.container.supervisor import log
 from raftdjango.hosting.container.verdict import OPTION, RUN, Inquiry, Verdict
+from raftdjango.hosting.container.volume import ownership_file
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.ops.health.container import Phase, run_directory
 from raftdjango.ops.health.release_fit import read_site_records
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
     from raftdjango.hosting.container.gate import Gate
 
+ANSWER_INTERVAL_S = 0.25
 RETRY_DELAY_S = 2.0
 RETRY_DELAY_MAX_S = 60.0
 CUTOVER_WAIT_S = 10.0
@@ -95,6 +97,7 @@ class Coordinator:
             if self.phase is Phase.SERVING:
                 self._decide()  # A container that delays its stop may still be superseded.
             self._stop_serving_for_restore()
+            self._follower.answer_cutover(self._running())
             return
         if self._follow_restore() or not self._decide():
             return
@@ -198,6 +201,8 @@ class Coordinator:
         state = read_site_records()
         verdict = self._ask()
         self._inquiry.failure = verdict.failure or self._inquiry.failure
+        if not verdict.refusal and self._follower.find_request():
+            return  # A cutover may have been told that no worker is running here.
         # Meanwhile, the raftnode may have found that the data is outdated.
         if self._decide(misfit=verdict.refusal):
             self.verdict = verdict
@@ -220,7 +225,7 @@ class Coordinator:
         self.child = subprocess.Popen(command, stdin=subprocess.DEVNULL)  # noqa: S603
         if self.is_stopping:  # The stop may have begun before there was a child to terminate.
             self.child.terminate()
-        status = self.child.wait()
+        status = self._wait_for_child(self.child)
         self.child = None
         with suppress(FileNotFoundError):
             return Verdict(**json.loads(file.read_bytes()))
@@ -229,6 +234,15 @@ class Coordinator:
             return Verdict(refusal=KILLED, failure=KILLED, is_temporary=True)
         refusal = "The project could not be loaded. The container's log shows the error."
         return Verdict(refusal=refusal, is_temporary=True)
+
+    def _wait_for_child(self, child: subprocess.Popen[bytes]) -> int:
+        """Keep answering cutovers, because the child may be waiting for one of them to end."""
+        while True:
+            with suppress(subprocess.TimeoutExpired):
+                return child.wait(ANSWER_INTERVAL_S)
+            # An answer counts for the whole node, so a guest would hide a silent container.
+            if ownership_file().exists():
+                self._follower.answer_cutover(self._running())
 
     def _refuse(
         self,

@@ -14,7 +14,7 @@ import os
 import secrets
 import sqlite3
 import traceback
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -55,7 +55,7 @@ from raftdjango.settings.deploy import deploy_settings
 from raftdjango.system_tables.site_tables import DROPS_REVOKED
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from raftdjango.hosting.container.verdict import Inquiry
     from raftdjango.hosting.deploy.remote.cutover_command import CutoverJob, CutoverResult
@@ -321,11 +321,17 @@ def _cut_over(
     }
     log("\n".join(describe_steps(steps)))
     records.create_table()
-    if job["retired"]:
-        _let_tasks_finish()
-    records.write(CUTOVER + job["id"], job)
+    with ExitStack() as paused:
+        if job["retired"]:
+            _let_tasks_finish(paused)
+        records.write(CUTOVER + job["id"], job)
+        # The restore point may need a backup, during which no worker must take another task.
+        _apply(job, on_retired=paused.close)
+
+
+def _apply(job: CutoverJob, on_retired: Callable[[], object]) -> None:
     try:
-        result = cutover.migrate(job)
+        result = cutover.migrate(job, on_retired)
     except SystemExit:
         cutover.conclude(job)
         raise
@@ -339,19 +345,20 @@ def _cut_over(
     log(f"The migrations have been applied. {_describe_return(result)}")
 
 
-def _let_tasks_finish() -> None:
+def _let_tasks_finish(paused: ExitStack) -> None:
     """Stop the other containers' workers, because a task that met the fence would run again."""
     settings = get_settings()
     nodes = settings.nodes.keys() - ({settings.node_id} if ownership_file().exists() else set())
     if not nodes:
         return
-    log("Waiting for the workers and jobs of the other containers to finish.")
+    log(
+        "Waiting for the workers and jobs of the other containers to finish. A container that does "
+        f"not answer counts as stopped after {pause.LEASE_MS // 1000} seconds."
+    )
     requester = pause.Requester(nodes, deploy_settings().stop_timeout_s, is_for_cutover=True)
-    try:
-        requester.stop_workers()
-    finally:
-        # Each container checks its release before it resumes, and by then it finds the fence.
-        requester.end(has_succeeded=True)
+    # Each container checks its release before it resumes, and by then it finds the fence.
+    paused.callback(requester.end, has_succeeded=True)
+    requester.stop_workers()
 
 
 def _describe_fit(result: CutoverResult) -> str:

@@ -7,29 +7,33 @@ Replacing the main database removes the request, possibly before the other datab
 replaced. A container that has stopped its web server therefore resumes only when the databases
 themselves show that the restore has changed either all of them or none (see `restore/outcome.py`).
 
-A cutover uses the same request to let the running tasks finish before it retires their code.
+A cutover uses the same request to let the running tasks finish before it retires their code. It
+cannot insist on every answer, because a node may be down for good. Each container therefore has a
+lease too, which begins with the request, and which the container renews while its tasks run. When
+that lease ends, the cluster has already taken the container's tasks and locks away from it.
 """
 
 from __future__ import annotations
 
 import json
-import math
 import secrets
 import socket
+import sqlite3
 import threading
 import time
 from contextlib import suppress
 from enum import IntEnum
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from django.db import Error, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import get_settings, main_alias
 from raftdjango.data_dir import layout
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.fileio import durable
 from raftdjango.hosting.container import records
-from raftdjango.hosting.container.records import ANSWER, REQUEST
+from raftdjango.hosting.container.records import ANSWER, BUSY, REQUEST
 from raftdjango.node.status.summary import join_names
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import outcome
@@ -43,8 +47,6 @@ LEASE_MS = 1000 * outcome.START_TIMEOUT_S
 RENEW_INTERVAL_S = 5.0
 POLL_INTERVAL_S = 0.2
 ANSWER_TIMEOUT_S = 30.0
-CUTOVER_ANSWER_TIMEOUT_S = 3.0
-"""A container that is stopped or is starting never answers, and the fence makes that harmless."""
 
 
 class Level(IntEnum):
@@ -61,6 +63,7 @@ class Request(TypedDict):
     renewed_ms: int
     versions: dict[str, int]
     """The schema version of each database that is about to be replaced."""
+    is_for_cutover: NotRequired[bool]
 
 
 def _now_ms() -> int:
@@ -85,7 +88,7 @@ class Requester:
         self, nodes: Collection[str], stop_timeout_s: float, *, is_for_cutover: bool = False
     ) -> None:
         self._nodes = nodes
-        self._patience_s = CUTOVER_ANSWER_TIMEOUT_S if is_for_cutover else math.inf
+        self._is_for_cutover = is_for_cutover
         self._stop_timeout_s = stop_timeout_s
         self._request: Request | None = None
         self._may_have_committed = False
@@ -97,7 +100,10 @@ class Requester:
         records.create_table()
         self._request = atomic_retry(using=main_alias())(self._create_request)()
         threading.Thread(target=self._keep_renewing, name="pause", daemon=True).start()
-        self._wait_for(Level.WEB)
+        if self._is_for_cutover:
+            self._wait_for_leases(self._request["renewed_ms"])
+        else:
+            self._wait_for(Level.WEB)
 
     def stop_web_servers(self, versions: dict[str, int]) -> None:
         """Return when no container runs anything but its raftnode."""
@@ -116,13 +122,18 @@ class Requester:
 
     def _create_request(self) -> Request:
         records.delete(ANSWER)  # This comes first, because it acquires the write lock.
+        records.delete(BUSY)
         if current_request():
             raise OperationAborted(
                 "Nothing was changed, because another restore or a migration is running. If it "
                 f"has been interrupted, run this command again in {LEASE_MS // 1000} seconds."
             )
         request = Request(
-            id=secrets.token_hex(8), level=Level.WEB, renewed_ms=_now_ms(), versions={}
+            id=secrets.token_hex(8),
+            level=Level.WEB,
+            renewed_ms=_now_ms(),
+            versions={},
+            is_for_cutover=self._is_for_cutover,
         )
         records.write(REQUEST, request)
         return request
@@ -154,12 +165,39 @@ class Requester:
             answers = [(key.partition(":")[0], item) for key, item in records.read(ANSWER).items()]
             silent = sorted(set(self._nodes) - {node for node, _ in answers})
             busy = sorted({node for node, running in answers if running > level})
-            waited_s = time.monotonic() - started_at
-            if waited_s > self._patience_s:
-                silent = []
             if not silent and not busy:
                 return
-            self._check_timeouts(waited_s, silent, busy)
+            self._check_timeouts(time.monotonic() - started_at, silent, busy)
+
+    def _wait_for_leases(self, started_ms: int) -> None:
+        """Return when each container has stopped its workers, or its lease has ended."""
+        started_at = time.monotonic()
+        while True:
+            time.sleep(POLL_INTERVAL_S)
+            request = self._request
+            assert request is not None
+            if not _is_valid(request):
+                raise ClusterUnavailable(
+                    "Nothing was migrated, because writes were blocked for so long that the other "
+                    "containers have resumed their workers. The migration will be tried again."
+                )
+            # Only a renewal of the request shows that the containers could have written too.
+            busy = self._find_lease_holders(started_ms, request["renewed_ms"])
+            if not busy:
+                return
+            self._check_timeouts(time.monotonic() - started_at - ANSWER_TIMEOUT_S, [], busy)
+
+    def _find_lease_holders(self, started_ms: int, now_ms: int) -> list[str]:
+        """Return the nodes on which a task may still be running."""
+        answers = records.read(ANSWER)
+        renewals = records.read(BUSY)
+        silent = set(self._nodes) - {name.partition(":")[0] for name in answers}
+        holders = silent if now_ms - started_ms < LEASE_MS else set()
+        for name, running in answers.items():
+            # Without a renewal, an answer holds until the container changes it.
+            if running > Level.WEB and now_ms - renewals.get(name, now_ms) < LEASE_MS:
+                holders.add(name.partition(":")[0])
+        return sorted(holders)
 
     def _check_timeouts(self, waited_s: float, silent: list[str], busy: list[str]) -> None:
         if silent and waited_s > ANSWER_TIMEOUT_S:
@@ -181,7 +219,8 @@ class Follower:
 
     def __init__(self) -> None:
         settings = get_settings()
-        self._name = f"{ANSWER}{settings.node_id}:{socket.gethostname()}"
+        self._name = f"{settings.node_id}:{socket.gethostname()}"
+        self._renewed_ms = 0
         self._answer: tuple[str, Level] | None = None
         self._file = settings.data_dir / layout.RESTORING
         self._attempts: dict[str, dict[str, int]] = {}
@@ -207,8 +246,20 @@ class Follower:
         # A restore takes `NOTHING` as a promise to wait for the outcome, which needs the versions.
         answer = request["id"], max(running, Level(request["level"]))
         if answer != self._answer:
-            records.write(self._name, answer[1])
+            records.write(ANSWER + self._name, answer[1])
             self._answer = answer
+        is_busy = running is Level.ALL and request.get("is_for_cutover")
+        if is_busy and self._renewed_ms != request["renewed_ms"]:
+            records.write(BUSY + self._name, request["renewed_ms"])
+            self._renewed_ms = request["renewed_ms"]
+
+    def answer_cutover(self, running: Level) -> None:
+        """Answer only a cutover, because a restore needs more than one answer."""
+        # If this fails, the lease ends, and the cutover proceeds as if the container had died.
+        with suppress(Error, sqlite3.Error, UnicodeDecodeError):
+            request = self.find_request()
+            if request and request.get("is_for_cutover"):
+                self.answer(request, running)
 
     def find_outcome(self) -> Outcome:
         """Return what has become of the data, once no request is in force."""

@@ -12,6 +12,7 @@
     omitted-by-restore    what an automatic restore has omitted because a base backup was missing
     origin                the cluster and the locations with which the data ran outside a preview
     answer:NODE:HOST      how far one container has followed that request
+    busy:NODE:HOST        the last renewal of a cutover's request at which that container had tasks
 
 The table is not a model, because it is needed before any migration has been applied.
 """
@@ -47,6 +48,7 @@ RESTORED_UNTIL = "restored-until"
 RESTORE_OMISSIONS = "omitted-by-restore"
 ORIGIN = "origin"
 ANSWER = "answer:"
+BUSY = "busy:"
 _WRITE = f"INSERT OR REPLACE INTO {CONTAINER_TABLE} (name, value) VALUES (%s, %s)"
 
 

@@ -44,10 +44,13 @@ def reverse(job: CutoverJob) -> None:
         _run(job, job["reversal"]["commands"])
 
 
-def migrate(job: CutoverJob) -> CutoverResult:
-    """Apply the new release's migrations, and conclude the cutover."""
+def migrate(job: CutoverJob, on_retired: Callable[[], object] | None = None) -> CutoverResult:
+    """Apply the new release's migrations, and conclude the cutover.
+
+    `on_retired` is called before the first migration, once the other releases cannot write.
+    """
     with _exclusive():
-        _run(job, job["commands"])
+        _run(job, job["commands"], on_retired)
         result = _decide(job)
         result["indexes"] = {
             alias: replication_of(connections[alias]).refresh() for alias in _aliases(job)
@@ -128,7 +131,11 @@ def _aliases(job: CutoverJob) -> list[str]:
     return [alias for alias in backed_up_aliases() if alias in job["aliases"]]
 
 
-def _run(job: CutoverJob, commands: Sequence[Sequence[str]]) -> None:
+def _run(
+    job: CutoverJob,
+    commands: Sequence[Sequence[str]],
+    on_retired: Callable[[], object] | None = None,
+) -> None:
     result: CutoverResult = records.read_result(job["id"]) or {"fit": None, "restore_points": {}}
     if result["fit"] is not None:
         raise OperationAborted(
@@ -143,6 +150,8 @@ def _run(job: CutoverJob, commands: Sequence[Sequence[str]]) -> None:
     records.write_result(job["id"], result)
     with _writing_as(job["id"]):
         records.retire(_aliases(job), job["retired"], cutover=job["id"])
+        if on_retired:
+            on_retired()
         for command in commands:
             call_command(*command)
 

@@ -1,5 +1,6 @@
-"""What the coordinator does while its container is stopping."""
+"""What the coordinator does while its container is starting or stopping."""
 
+import subprocess
 from types import SimpleNamespace
 from unittest.mock import Mock, call
 
@@ -15,6 +16,7 @@ from raftdjango.ops.health.container import Phase
 @pytest.mark.parametrize("is_stopping", [False, True])
 def test_a_child_that_the_stop_has_missed_is_terminated(is_stopping, tmp_path, monkeypatch):
     state = SimpleNamespace(is_stopping=False, child=None, _inquiry=Inquiry("verdict.json"))
+    state._wait_for_child = lambda child: child.wait()
     child = Mock()
 
     def start_child(*args, **kwargs):
@@ -46,3 +48,27 @@ def test_a_lingering_container_stops_serving_for_a_restore(requested, level, pha
     lingering.step()
     assert (lingering.level, lingering.phase) == (level, phase)
     follower.answer.assert_not_called()
+    follower.answer_cutover.assert_called_once_with(Level.WEB)
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_a_starting_container_answers_a_cutover_and_keeps_its_word(is_guest, tmp_path, monkeypatch):
+    def wait(timeout_s):
+        if not waits:
+            waits.append(timeout_s)
+            raise subprocess.TimeoutExpired("the child", timeout_s)
+        (tmp_path / "verdict.json").write_text("{}")
+        return 0
+
+    waits = []
+    follower = Mock()
+    monkeypatch.setattr(coordinator.pause, "Follower", lambda: follower)
+    monkeypatch.setattr(coordinator, "run_directory", lambda: tmp_path)
+    monkeypatch.setattr(coordinator, "ownership_file", lambda: tmp_path / ("none" * is_guest))
+    monkeypatch.setattr(coordinator, "read_site_records", dict)
+    monkeypatch.setattr(coordinator.subprocess, "Popen", lambda *_, **__: Mock(wait=wait))
+    gate = SimpleNamespace(decide=lambda **state: Decision(may_serve=True))
+    starting = coordinator.Coordinator(gate, running=lambda: Level.NOTHING, wake=lambda: None)
+    starting._start()
+    assert follower.answer_cutover.called != is_guest
+    assert starting.level is Level.NOTHING

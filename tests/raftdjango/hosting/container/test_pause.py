@@ -7,6 +7,7 @@ import pytest
 from django.db import connection
 
 from raftdjango.client import kept_connections
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.hosting.container import pause, records
 from raftdjango.hosting.container.pause import Follower, Level, Requester
 from raftdjango.ops.errors import OperationAborted
@@ -56,17 +57,48 @@ def site(settings, tmp_path, monkeypatch):
         cursor.execute("DROP TABLE IF EXISTS raft_container")
 
 
-def test_a_cutover_waits_for_running_tasks_but_not_for_a_silent_node(site, monkeypatch):
+@pytest.mark.parametrize(
+    ("answers_s", "task_ends_s", "nodes", "expected_s"),
+    [
+        pytest.param((0, 999), 8, ["n1"], 8, id="a running task"),
+        pytest.param((0, 999), 70, ["n1"], 70, id="a task that outlasts a lease"),
+        pytest.param((20, 999), 22, ["n1"], 22, id="a container that is silent at first"),
+        pytest.param((0, 999), 0, ["n1", "n2"], 30, id="a node that is down"),
+        pytest.param((0, 12), 999, ["n1"], 40, id="a container that dies during its task"),
+    ],
+)
+def test_a_cutover_waits_until_each_task_or_lease_has_ended(
+    site, monkeypatch, answers_s, task_ends_s, nodes, expected_s
+):
     def poll(seconds):
-        site.running = Level.ALL if site.polls < 40 else Level.WEB
-        site.poll(seconds)
+        site.polls += 1
+        site.now_ms += 1000
+        if site.polls % pause.RENEW_INTERVAL_S == 0:
+            requester._renew()
+        if answers_s[0] <= site.polls <= answers_s[1]:
+            site.follower.answer_cutover(Level.ALL if site.polls < task_ends_s else Level.WEB)
 
     monkeypatch.setattr(pause.time, "sleep", poll)
-    requester = Requester(["n1", "n2"], stop_timeout_s=10, is_for_cutover=True)
+    requester = Requester(nodes, stop_timeout_s=60, is_for_cutover=True)
     requester.stop_workers()
-    assert site.polls == 41
+    assert site.polls == expected_s
     requester.end(has_succeeded=True)
     assert site.follower.find_request() is None
+
+
+def test_a_cutover_that_cannot_renew_its_request_does_not_take_silence_for_death(site):
+    with pytest.raises(ClusterUnavailable, match="will be tried again"):
+        Requester(["n1", "n2"], stop_timeout_s=60, is_for_cutover=True).stop_workers()
+
+
+def test_a_starting_or_stopping_container_does_not_answer_a_restore(site, monkeypatch):
+    def poll(seconds):
+        site.now_ms += 5000
+        site.follower.answer_cutover(Level.NOTHING)
+
+    monkeypatch.setattr(pause.time, "sleep", poll)
+    with pytest.raises(OperationAborted, match="no container has answered"):
+        Requester(["n1"], stop_timeout_s=10).stop_workers()
 
 
 def test_a_partly_restored_site_stays_stopped_even_in_a_new_container(site):

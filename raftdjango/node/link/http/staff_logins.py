@@ -1,4 +1,8 @@
-"""Checks staff logins in one child process at a time, and briefly remembers the outcomes."""
+"""Checks staff logins in one child process at a time, and briefly remembers the failures.
+
+A success is never remembered, because the raftnode cannot tell when the project changes the user's
+password or deactivates the user.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +29,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.api")
 
-ACCEPTED_S = 300
-"""How long a staff login is remembered. This must exceed the usual intervals between scrapes."""
 FAILED_S = 30
-"""How long any other result is remembered, so that a misconfigured client costs little too."""
+"""How long a failure is remembered, so that a misconfigured client costs little."""
 PENDING_MAX = 4
 """How many logins may be running or waiting for their turn."""
 
@@ -52,7 +54,7 @@ class StaffLogins:
         self._now = now
         self._key = secrets.token_bytes(32)
         self._results: dict[bytes, _Result] = {}
-        """The recent results, by a keyed digest of the address, the username and the password."""
+        """The recent failures, by a keyed digest of the address, the username and the password."""
         self._pending = threading.Semaphore(PENDING_MAX)
         self._turn = threading.Lock()
         self._child: subprocess.Popen[bytes] | None = None
@@ -92,9 +94,10 @@ class StaffLogins:
 
     def _remember(self, digest: bytes, outcome: Outcome | None) -> _Result:
         now = self._now()
-        result = _Result(outcome, now + (ACCEPTED_S if outcome is Outcome.STAFF else FAILED_S))
-        recent = {key: item for key, item in self._results.items() if now < item.expires_at}
-        self._results = recent | {digest: result}
+        result = _Result(outcome, now + FAILED_S)
+        if outcome is not Outcome.STAFF:
+            recent = {key: item for key, item in self._results.items() if now < item.expires_at}
+            self._results = recent | {digest: result}
         return result
 
     def _ask(self, login: Login) -> Outcome | None:

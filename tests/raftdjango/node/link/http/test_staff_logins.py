@@ -14,7 +14,6 @@ from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.node.link.http import login_process, staff_logins
 from raftdjango.node.link.http.login_process import Login, LoginCommand, Outcome, find_command
 from raftdjango.node.link.http.staff_logins import (
-    ACCEPTED_S,
     FAILED_S,
     PENDING_MAX,
     LoginsBusy,
@@ -26,7 +25,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 CHILD = """
 cd "$1"; login=$(cat); echo "$* $(env)" > seen; echo >> starts
 case "$login" in
-    *'"right"'*) exit 91;;
+    *'"right"'*) [ -e changed ] || exit 91;;
     *'"slow'*) exec sleep 999;;
     *'"crash"'*) exit 0;;
 esac
@@ -77,39 +76,38 @@ def checker(tmp_path):
     checker.logins.stop()
 
 
-@pytest.mark.parametrize(
-    ("password", "outcome", "duration_s"),
-    [
-        ("right", Outcome.STAFF, ACCEPTED_S),
-        ("wrong", Outcome.REJECTED, FAILED_S),
-        ("crash", None, FAILED_S),
-    ],
-)
-def test_result_is_remembered_briefly(checker, password, outcome, duration_s):
-    for checker.now, starts in [(0, 1), (duration_s - 1, 1), (duration_s, 2)]:
+def test_a_changed_password_is_rejected_at_once(checker, tmp_path):
+    assert checker.check(login("right")) is Outcome.STAFF
+    (tmp_path / "changed").touch()
+    assert checker.check(login("right")) is Outcome.REJECTED
+
+
+@pytest.mark.parametrize(("password", "outcome"), [("wrong", Outcome.REJECTED), ("crash", None)])
+def test_failure_is_remembered_briefly(checker, password, outcome):
+    for checker.now, starts in [(0, 1), (FAILED_S - 1, 1), (FAILED_S, 2)]:
         assert checker.check(login(password)) is outcome
         assert checker.starts == starts
 
 
 def test_result_applies_only_to_the_same_login_and_reveals_no_password(checker, tmp_path):
-    assert checker.check(login("right")) is Outcome.STAFF
-    assert "right" not in repr(vars(checker.logins)).replace(repr(checker.command), "")
     assert checker.check(login("a-wrong-password")) is Outcome.REJECTED
+    assert "a-wrong-password" not in repr(vars(checker.logins))
+    assert checker.check(login("right")) is Outcome.STAFF
     assert "a-wrong-password" not in (tmp_path / "seen").read_text()
-    checker.check(login("right", username="other"))
-    checker.check(login("right", address="127.0.0.1"))
+    checker.check(login("a-wrong-password", username="other"))
+    checker.check(login("a-wrong-password", address="127.0.0.1"))
     assert checker.starts == 4
 
 
 def test_one_child_runs_at_a_time_and_few_logins_wait(checker):
-    checker.check(login("right"))
+    checker.check(login("wrong"))
     with ThreadPoolExecutor(PENDING_MAX + 1) as pool:
         futures = [pool.submit(checker.check, login(f"slow {n}")) for n in range(PENDING_MAX + 1)]
         try:
             excess = next(as_completed(futures, TIMEOUT_S))
             assert isinstance(excess.exception(), LoginsBusy)
             wait_until(lambda: checker.starts > 1, "the child")
-            assert checker.check(login("right")) is Outcome.STAFF
+            assert checker.check(login("wrong")) is Outcome.REJECTED
         finally:
             checker.logins.stop()
     assert [future.result() for future in futures if future is not excess] == [None] * PENDING_MAX

@@ -26,16 +26,6 @@ PEERS_VARIABLE = "RAFTDJANGO_PEERS"
 DATA_DIRECTORY = "/data"
 SOLE_NODE = "n1"
 """The id of a node without peers. The host name would change with every container."""
-PRIVATE_NETWORKS = (
-    "10.0.0.0/8",
-    "100.64.0.0/10",
-    "127.0.0.0/8",
-    "172.16.0.0/12",
-    "192.168.0.0/16",
-    "::1/128",
-    "fc00::/7",
-)
-"""The networks from which a platform's load balancer connects."""
 DRAIN_S = 5
 """With several nodes, this is the default drain time. Docker kills a container after 10 seconds."""
 MAX_AUTO_WORKERS = 2
@@ -134,7 +124,7 @@ def _first_label(host: str) -> str:
     return host.partition(".")[0].lower()
 
 
-def use_container(settings: Namespace, balancer: object) -> None:
+def use_container(settings: Namespace, balancer: object, *, https: bool) -> None:
     """Complete the settings for `raftdjango run`, once `NODES` has been set."""
     options = settings["RAFTDJANGO"]
     nodes = options["NODES"]
@@ -143,7 +133,8 @@ def use_container(settings: Namespace, balancer: object) -> None:
     if balancer is not None:
         deploy["BALANCER"] = parse_networks("balancer", balancer)
     use_platform_proxy(settings)
-    deploy.setdefault("BALANCER", list(PRIVATE_NETWORKS))
+    if not https:  # Without TLS, there may be no proxy, so whoever connects may be a visitor.
+        deploy.setdefault("BALANCER", [])
     deploy.setdefault("DRAIN_S", DRAIN_S if len(nodes) > 1 else 0)
     deploy.setdefault("MAX_AUTO_WORKERS", MAX_AUTO_WORKERS)
     node = options.setdefault("NODE_ID", _find_node_id(nodes))

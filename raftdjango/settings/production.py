@@ -89,7 +89,7 @@ def configure_production(
     _use_hosts(settings, hosts)
     _use_wagtail_url(settings, hosts[0], https=https)
     if container:
-        containers.use_container(settings, balancer)
+        containers.use_container(settings, balancer, https=https)
     else:
         _use_proxy(settings, hosts, balancer, https=https, proxy=proxy)
     use_cdn(settings, cdn)

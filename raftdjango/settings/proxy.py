@@ -41,6 +41,16 @@ CLOUDFLARE_NETWORKS = (
     "2c0f:f248::/32",
 )
 """Cloudflare publishes this list at https://www.cloudflare.com/ips/."""
+PRIVATE_NETWORKS = (
+    "10.0.0.0/8",
+    "100.64.0.0/10",
+    "127.0.0.0/8",
+    "172.16.0.0/12",
+    "192.168.0.0/16",
+    "::1/128",
+    "fc00::/7",
+)
+"""The networks from which a container's proxy connects, unless `BALANCER` says otherwise."""
 
 
 def use_proxy(settings: Namespace, hosts: list[str], balancer: object, *, https: bool) -> None:
@@ -67,7 +77,8 @@ def use_cdn(settings: Namespace, cdn: object) -> None:
         return
     deploy = settings["RAFTDJANGO"]["DEPLOY"]
     deploy["CDN"] = parse_networks("cdn", CLOUDFLARE_NETWORKS if cdn == "cloudflare" else cdn)
-    if not deploy.get("DOMAINS") and not deploy.get("BALANCER"):
+    has_implied_proxy = deploy.get("CONTAINER") and "BALANCER" not in deploy
+    if not (deploy.get("DOMAINS") or deploy.get("BALANCER") or has_implied_proxy):
         raise ImproperlyConfigured(
             "The argument 'cdn' has no effect, because the site has neither a proxy that serves "
             "HTTPS nor a load balancer. Remove 'cdn', or remove https=False and proxy=False."
@@ -77,18 +88,21 @@ def use_cdn(settings: Namespace, cdn: object) -> None:
 def use_platform_proxy(settings: Namespace) -> None:
     """Trust the proxies of the hosting platform that runs this container, if it is recognized.
 
-    These platforms end `X-Forwarded-For` with a public address of their own. A header is trusted
-    only from the network of the platform's proxy, because another service of the site, such as a
-    tunnel, may pass a visitor's header on. docs/internals/hosting.md lists the sources.
+    These platforms end `X-Forwarded-For` with a public address of their own.
+    docs/internals/hosting.md lists the sources.
     """
     deploy = settings["RAFTDJANGO"]["DEPLOY"]
     if os.environ.get("RENDER_SERVICE_TYPE") == "web":
         deploy.setdefault("CDN", list(CLOUDFLARE_NETWORKS))
+        # Render may add private hops. No visitor has such an address, since all use Cloudflare.
+        deploy.setdefault("BALANCER", list(PRIVATE_NETWORKS))
     elif os.environ.get("RAILWAY_REPLICA_ID"):
-        deploy.setdefault("CLIENT_IP_HEADERS", {"X-Real-IP": ["100.64.0.0/10"]})
+        # Railway documents this header, but not the addresses from which its proxy connects.
+        deploy.setdefault("CLIENT_IP_HEADERS", {"X-Real-IP": ["0.0.0.0/0", "::/0"]})
     elif os.environ.get("FLY_MACHINE_ID") and "BALANCER" not in deploy:
         # Behind a CDN, Fly's header has the CDN's address. Such a site lists its own address in
-        # `BALANCER`, and gets the visitor's address from `X-Forwarded-For`.
+        # `BALANCER`, and gets the visitor's address from `X-Forwarded-For`. A tunnel that passes on
+        # a visitor's header would connect from Fly's private network, which has only IPv6.
         deploy.setdefault("CLIENT_IP_HEADERS", {"Fly-Client-IP": ["172.16.0.0/12"]})
 
 

@@ -5,6 +5,9 @@ address belongs to a load balancer, the last item of `X-Forwarded-For` is the ad
 to the balancer, and so on. The first address that is not a balancer's is the visitor's. Any items
 further to the left came from the visitor, and may be forged.
 
+A container without `BALANCER` knows only that its proxy has a private address. Visitors may have
+such addresses too, so that proxy is trusted for only one item: the address that it has seen.
+
 A CDN is trusted for only one item, because its other customers can send requests from its networks.
 
 Some load balancers instead overwrite a header of their own with the visitor's address. That header
@@ -23,6 +26,7 @@ from django.http.request import split_domain_port
 
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.settings.deploy import deploy_settings
+from raftdjango.settings.proxy import PRIVATE_NETWORKS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,6 +42,9 @@ class Balancers:
     def __init__(self) -> None:
         deploy = deploy_settings()
         self._networks = [ip_network(text, strict=False) for text in deploy.balancer or ()]
+        self._first_hop_networks = self._networks
+        if deploy.container and deploy.balancer is None:
+            self._first_hop_networks = [ip_network(text) for text in PRIVATE_NETWORKS]
         self._cdn_networks = [ip_network(text, strict=False) for text in deploy.cdn]
         self._header_networks = [
             (name.lower(), ip_network(text, strict=False))
@@ -59,6 +66,7 @@ class Balancers:
     def _last_untrusted_hop(self, remote: str, forwarded_for: str) -> str:
         visitor = LOCAL_ADDRESS
         has_passed_cdn = False
+        trusted = self._first_hop_networks
         for hop in (remote, *reversed(forwarded_for.split(","))):
             address = _parse_address(hop.strip())
             if address is None:
@@ -67,8 +75,9 @@ class Balancers:
             if has_passed_cdn:
                 break
             has_passed_cdn = any(address in network for network in self._cdn_networks)
-            if not has_passed_cdn and not any(address in network for network in self._networks):
+            if not has_passed_cdn and not any(address in network for network in trusted):
                 break
+            trusted = self._networks
         return visitor
 
 

@@ -86,13 +86,14 @@ def run_on(settings, monkeypatch):
         ("Render", "10.21.157.68", f"{FORGED},{VISITOR}, {CLOUDFLARE}, 10.19.6.53", None),
         ("Render", "10.21.157.68", f"{FORGED}, {VISITOR}, {CLOUDFLARE}", None),
         ("Railway", "100.64.0.15", f"{VISITOR}, 152.233.33.161", "x-real-ip"),
+        ("Railway", "10.140.0.3", f"{VISITOR}, 152.233.33.161", "x-real-ip"),
+        ("Railway", "2001:db8::5", f"{VISITOR}, 152.233.33.161", "x-real-ip"),
         ("Fly", "172.16.3.2", f"{FORGED}, {VISITOR}, {FLY_APP}", "fly-client-ip"),
         # These requests have bypassed the platform's proxy, for example through a tunnel.
-        ("Railway", "10.140.0.3", f"{FORGED}, {VISITOR}", None),
         ("Fly", "fdaa::3", f"{FORGED}, {VISITOR}", None),
         ("other", "100.64.0.15", f"{FORGED}, {VISITOR}", None),
         ("other", "172.16.3.2", f"{FORGED}, {VISITOR}", None),
-        *((platform, VISITOR, FORGED, None) for platform in PLATFORM_VARIABLES),
+        *((platform, VISITOR, FORGED, None) for platform in ("Render", "Fly", "other")),
     ],
 )
 def test_a_visitor_cannot_choose_an_address_on_any_platform(
@@ -127,6 +128,23 @@ def test_a_site_on_fly_keeps_its_own_balancer_and_cdn(run_on):
     run_on("Fly", balancer=["172.16.0.0/12", FLY_APP], cdn="cloudflare")
     forwarded_for = f"{FORGED}, {VISITOR}, {CLOUDFLARE}, {FLY_APP}"
     assert find("172.16.3.2", forwarded_for, {"fly-client-ip": CLOUDFLARE}) == VISITOR
+
+
+@pytest.mark.parametrize("visitor", ["10.8.0.2", "100.100.1.2", "192.168.1.5", "fd7a::2"])
+@pytest.mark.parametrize("arguments", [{}, {"cdn": "cloudflare"}, {"balancer": "172.17.0.1"}])
+def test_a_visitor_on_a_private_network_cannot_choose_an_address(run_on, arguments, visitor):
+    run_on("other", **arguments)
+    assert find("172.17.0.1", f"{FORGED}, {visitor}") == visitor
+
+
+def test_a_container_behind_a_cdn_needs_no_balancer(run_on):
+    run_on("other", cdn="cloudflare")
+    assert find("172.17.0.1", f"{FORGED}, {VISITOR}, {CLOUDFLARE}") == VISITOR
+
+
+def test_a_container_without_https_may_have_no_proxy(run_on):
+    run_on("other", https=False)
+    assert find("192.168.1.5", FORGED) == "192.168.1.5"
 
 
 def test_a_site_on_servers_ignores_the_platforms_variables(run_on):

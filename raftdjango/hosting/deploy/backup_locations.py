@@ -82,7 +82,7 @@ class BackupLocations:
             )
             if key == "BACKUPS":
                 problem += " Each backup will be lost with the machine that made it."
-            elif not all(f"RAFTDJANGO[{key!r}]" in names for names in self._in_use.values()):
+            if not all(f"RAFTDJANGO[{key!r}]" in names for names in self._in_use.values()):
                 raise OperationAborted(f"{problem} {advice}")
             self._console.warn(f"{problem} {advice}")
 

@@ -27,8 +27,8 @@ def test_directory_that_one_machine_has_not_mounted(fleet):
     fleet.assert_deployed(1)
 
     fleet.configure(shared_directories={"BACKUPS": "/nas"})
-    fleet.deploy(2)
-    assert "Each backup will be lost" in "".join(fleet.dialog.messages)
+    with pytest.raises(OperationAborted, match="Each backup will be lost"):
+        fleet.deploy(2)
 
     mount(fleet.hosts["n3"], shared)
     fleet.configure(shared_directories={"ARCHIVE": "/nas"})

@@ -16,12 +16,13 @@ from django.apps import apps
 from django.conf import settings
 from django.core.checks import Tags, register
 from django.core.files.storage import FileSystemStorage
+from django.views import static
 
 from raftdjango.checks.backend_classes import entries, extends
 from raftdjango.checks.lenient_settings import has_several_machines
 from raftdjango.checks.messages import configure_hint, error, warning
 from raftdjango.checks.registration import register_by_level
-from raftdjango.checks.urlconf import all_views
+from raftdjango.checks.urlconf import all_patterns
 from raftdjango.conf import ENGINE, database_path, replicated_aliases
 from raftdjango.manual import see_help
 from raftdjango.messages.advice import command
@@ -75,7 +76,8 @@ def _is_replicated(setting: str, alias: str = "default") -> bool:
 
 def _views_of(package: str, attribute: str) -> Iterator[tuple[str, Any]]:
     """Yield the name and an attribute of each view whose class extends a class of `package`."""
-    for view in all_views():
+    for pattern in all_patterns():
+        view: Any = pattern.callback
         view_class = getattr(view, "view_class", None)
         if view_class and extends(view_class, f"{package}."):
             default = getattr(view_class, attribute, None)
@@ -157,6 +159,16 @@ def _find_chunks_in_cluster() -> Iterator[str]:
     for app, setting in CHUNK_STORAGES.items():
         if apps.is_installed(app) and not hasattr(settings, setting) and _is_replicated("STORAGES"):
             yield setting
+
+
+def _find_patterns_for_old_uploads() -> Iterator[str]:
+    # Most projects add such a pattern with `static()`, which does so only during development.
+    if settings.DEBUG or not settings.MEDIA_ROOT or not _is_replicated("STORAGES"):
+        return
+    for pattern in all_patterns():
+        root = pattern.default_args.get("document_root")
+        if pattern.callback is static.serve and root and Path(root) == Path(settings.MEDIA_ROOT):
+            yield repr(str(pattern.pattern))
 
 
 # -- Backup and replication tools --------------------------------------------------------------
@@ -275,6 +287,15 @@ RULES = (
         "Stop the tool and remove its configuration for this database, including Litestream's "
         "hidden directory. With LiteFS, move the database out of its mount. raftdjango has its "
         f"own continuous backups. {see_help('guides/backups')}",
+        needs_several_machines=False,
+    ),
+    Rule(
+        "E126",
+        _find_patterns_for_old_uploads,
+        "The uploads are in the cluster, but these URL patterns serve MEDIA_ROOT: {}. They would "
+        "find no new files, and keep serving old files that are private or have been deleted.",
+        "Remove the patterns, and list the directories that anyone may read in the argument "
+        f"'public_uploads' of configure(). {see_help('guides/files')}",
         needs_several_machines=False,
     ),
 )

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from django.core.files.storage import FileSystemStorage
 from django.urls import path
-from django.views import View
+from django.views import View, static
 
 from raftdjango.checks import other_apps
 from raftdjango.conf import ENGINE
@@ -36,7 +36,7 @@ def check(settings, monkeypatch, tmp_path):
     monkeypatch.setattr(other_apps, "MOUNTS", tmp_path / "mounts")
 
     def run(*apps, view=None, features=("cache", "uploads"), **overrides):
-        """Return the warnings about a site that calls `configure()` with these features."""
+        """Return the messages about a site that calls `configure()` with these features."""
         values = {
             "BASE_DIR": tmp_path,
             "DATABASES": {"default": {"ENGINE": ENGINE, "NAME": tmp_path / "db.sqlite3"}},
@@ -102,6 +102,15 @@ def test_chunked_uploads_need_a_directory(check):
     assert not check(
         "chunked_upload", RAFTDJANGO={}, CHUNKED_UPLOAD_STORAGE_CLASS=FileSystemStorage
     )
+
+
+def test_a_pattern_must_not_serve_the_directory_that_the_uploads_have_left(check):
+    patterns = (path("media/<path:path>", static.serve, {"document_root": "/srv/media/"}),)
+    site = {"ROOT_URLCONF": patterns, "MEDIA_ROOT": "/srv/media"}
+    assert not check(**site, features=[])
+    assert check(**site).startswith("E126")
+    assert not check(**site | {"MEDIA_ROOT": "/srv/uploads"})
+    assert not check(**site, DEBUG=True)
 
 
 def test_dbbackup_can_dump_only_the_default_database(check):

@@ -19,8 +19,8 @@ def transaction_mode(
     """Set the mode of the transactions that begin inside a block or function.
 
     Use this as a context manager, or as a decorator on a function that is neither a coroutine nor a
-    generator. Setting a mode this way also removes the 30-second limit on how long a busy
-    transaction may hold the write lock while other transactions are waiting.
+    generator. Setting a mode this way also removes the limit on how long a busy transaction
+    may hold the write lock while other transactions are waiting.
 
     `mode` accepts the same values as `OPTIONS["transaction_mode"]`. If `using` is None, the mode
     applies to all replicated databases. `timeout` is the number of seconds for which the lock

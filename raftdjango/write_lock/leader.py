@@ -20,9 +20,8 @@ A migration keeps the write lock after it has been appended, while the members a
 
 Row locks end only with their transaction or its process, or `ROW_LOCK_TIMEOUT_S` after their last
 renewal. Once another voter has heard of them, a failure of a node or a connection does not end
-them, because the process may still be running a job that another worker would repeat. A write
-without `select_for_update()` must not fail because of a long job, so its wait for a locked row is
-limited, and it then proceeds.
+them, because the process may still be running a job that another worker would repeat. A commit
+that changes another transaction's locked rows waits for them, unless that would be a deadlock.
 
 Locks exist only in memory. The leader revokes the write lock of a node that stops confirming it.
 After an election, each node reports the locks that its application processes hold, and the new
@@ -38,7 +37,7 @@ from itertools import filterfalse
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.entries import MalformedCommand, WaitPolicy, member_name
-from raftdjango.entries.locked_rows import PackedRowId, decode_locked_rows, is_write
+from raftdjango.entries.locked_rows import PackedRowId, decode_locked_rows, is_write, written_rows
 from raftdjango.wire.lock_limits import (
     DEFAULT_HOLD_LIMIT_S,
     LOCKED_ROWS_MAX,
@@ -134,10 +133,6 @@ class _Requester:
     """The ids of the key leases that must be appended before the write lock is released."""
     appended_leases: set[bytes] = field(default_factory=set)
     """The ids of the key leases appended since the latest request for the write lock."""
-    has_conflicted_with_rows: bool = False
-    """Whether the proposal has already conflicted once with another transaction's row locks."""
-    proposal_waits_until: float = math.inf
-    """The time at which a proposal that is waiting for locked rows stops waiting."""
     rows_renewed_at: float = -math.inf
     """The time at which the transaction last acquired or renewed row locks."""
     rows_held_since: float = math.inf
@@ -412,7 +407,6 @@ class LockManager:
         )
         if message.rows:
             requester.row_holder_name = message.holder or requester.row_holder_name
-            requester.proposal_waits_until = math.inf
             delay_s = ROW_LOCK_TIMEOUT_S if message.holds_later_rows else math.inf
             requester.may_deadlock_from = self._host.now() + delay_s
             self._request_rows(token, rows, wait_policy)
@@ -641,26 +635,21 @@ class LockManager:
 
     def _may_conflict_with_rows(self, token: bytes, command: bytes) -> bool:
         """Return whether a command might write rows that other transactions have locked."""
-        # A transaction that holds row locks is not blocked by other row locks here. Otherwise, two
-        # such transactions could deadlock.
-        if self.rows.holds_rows(token):
-            return False
         blocking_rows = self.rows.blocking_rows(token, command)
         # None means that the affected rows are unknown, so a conflict must be assumed.
         return blocking_rows is None or bool(blocking_rows)
 
     def _admit_holder(self, token: bytes, command: bytes) -> NotAppended | None:
-        # The holder of the write lock waits for row locks at most once. Otherwise, it could be
-        # starved by task queue workers that lock one row after another.
-        requester = self._requester_by_token[token]
-        if not requester.has_conflicted_with_rows:
-            rows = self.rows.blocking_rows(token, command)
-            if rows:
-                requester.has_conflicted_with_rows = True
-                requester.proposal_waits_until = self._host.now() + ROW_LOCK_TIMEOUT_S
-                # If waiting would deadlock, the row request is rejected and the write proceeds.
-                self.rows.request(token, rows)
+        if not self.rows.is_waiting(token) and self.rows.blocking_rows(token, command):
+            # Request the free rows too. Otherwise, the workers of a queue, which lock one row after
+            # another, would starve the write. If waiting would deadlock, the write proceeds.
+            self.rows.request(token, self._rows_to_await(token, command))
         return NotAppended.LOCKED if self.rows.is_waiting(token) else None
+
+    def _rows_to_await(self, token: bytes, command: bytes) -> list[PackedRowId]:
+        rows = written_rows(command, self.rows.locked_tables(token)) or []
+        fits = len(self.rows) + self.rows.requested_row_count + len(rows) <= LOCKED_ROWS_TOTAL_MAX
+        return rows if fits else self.rows.blocking_rows(token, command) or []
 
     def appended(self, proposal_id: bytes, index: int, command: bytes) -> None:
         """Record that a proposal was appended to the log, and release its transaction's locks."""
@@ -841,14 +830,12 @@ class LockManager:
         self._reject_overdue_proposals(now)
 
     def _limit_wait_for_rows(self, token: bytes, requester: _Requester, now: float) -> None:
-        """Let an overdue proposal proceed, or end a probable deadlock between databases.
+        """End a probable deadlock between databases.
 
         No leader sees such a deadlock in full. However, one of its transactions must have locked
         rows out of `DATABASES` order, and a holder of rows here must be waiting elsewhere.
         """
-        if now >= requester.proposal_waits_until:
-            self.rows.withdraw_request(token)
-        elif (
+        if (
             now >= requester.may_deadlock_from
             and requester.response is None
             and any(

@@ -42,7 +42,7 @@ All other writers would have to wait for the node to catch up.
 CONTENTION_EXPIRY_S = 0.5
 """How long a node considers the write lock contended after a WANTED message from the leader."""
 APPLIER_BLOCKED_S_MAX = 2.0
-"""The lock holder is asked to yield if it blocks the local applier for this long.
+"""The lock holder is told if it blocks the local applier for this long.
 
 The node must enforce this itself, because entries that change no rows don't make the leader send
 WANTED.
@@ -188,6 +188,11 @@ class _Transaction:
     @property
     def holds_locks(self) -> bool:
         return self.write_lock_report is not None or bool(self.row_lock_reports)
+
+    @property
+    def blocks_applier(self) -> bool:
+        """Whether the holder's writes keep this machine's applier, and so its reads, waiting."""
+        return self.keep_alive_at - self.caught_up_at > APPLIER_BLOCKED_S_MAX
 
     def holds_unexpired_locks(self, now: float) -> bool:
         """Return whether any lock is still valid, even if the leader's notice has not arrived."""
@@ -363,6 +368,7 @@ class Locks:
         return LockState(
             granted=True,
             should_yield=self._should_yield(transaction),
+            blocks_applier=transaction.blocks_applier,
             waiter_holds_other_write_lock=transaction.waiter_holds_other_write_lock,
             waiter_holds_yielded_rows=transaction.waiter_holds_yielded_rows,
             row_grant_count=row_grant_count,
@@ -519,12 +525,7 @@ class Locks:
 
     def _should_yield(self, transaction: _Transaction) -> bool:
         others_wait = self._host.now() - transaction.contended_at < CONTENTION_EXPIRY_S
-        # Once the holder has written, it blocks this machine's applier, and therefore all
-        # consistent reads.
-        blocks_applier = (
-            transaction.keep_alive_at - transaction.caught_up_at > APPLIER_BLOCKED_S_MAX
-        )
-        return others_wait or blocks_applier or self._drain.is_active(self._host.now())
+        return others_wait or transaction.blocks_applier or self._drain.is_active(self._host.now())
 
     # -- Advancing a request ---------------------------------------------------------------------
 

@@ -7,10 +7,12 @@ defined in `testing/testcase.py`.
 
 from __future__ import annotations
 
+import math
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3 import footprint, large_inserts, space_check
+from raftdjango.backends.sqlite3 import footprint, large_inserts, row_requests, space_check
 from raftdjango.backends.sqlite3.apply_errors import (
     GENERIC_CONFLICT_MESSAGE,
     integrity_error,
@@ -88,14 +90,17 @@ class Committer:
         """Propose the transaction until it succeeds, replaying it after each conflict."""
         executor = self.executor
         attempts = 0
+        deadline = math.inf
         while True:
             try:
                 conflict = self._try_commit()
             except LockedOut:
+                timeout_s = self.lock.acquire_timeout_s
+                if time.monotonic() >= deadline:
+                    raise row_requests.kept_locked(timeout_s) from None
+                deadline = min(deadline, time.monotonic() + timeout_s)
                 executor.reserve_keys()
-                self.lock.avoid_second_wait_for_rows()
-                # The leader grants the write lock once the conflicting row locks are released, or
-                # the commit has waited long enough for them.
+                # The leader grants the write lock once the conflicting row locks are released.
                 executor.wait_for_lock(optional=False)
                 continue
             if conflict is None:

@@ -24,14 +24,12 @@ NONDETERMINISTIC_MESSAGE = (
 )
 USE_IMMEDIATE_ADVICE = (
     'To make other transactions wait instead, set transaction_mode to "IMMEDIATE" in the '
-    'database\'s OPTIONS, or use raftdjango.transaction.transaction_mode("IMMEDIATE"). Other '
-    "transactions will then wait unless this transaction is idle for longer than "
-    "OPTIONS['timeout']."
+    'database\'s OPTIONS, or use raftdjango.transaction.transaction_mode("IMMEDIATE").'
 )
 YIELDED_ADVICE = (
-    'This transaction yielded the write lock despite its "IMMEDIATE" mode, because it was idle '
-    "for longer than OPTIONS['timeout'], was busy for longer than 30 s, or had to wait for row "
-    "locks or for another database."
+    'This transaction yielded the write lock despite its "IMMEDIATE" mode, because it reached '
+    "its time limit, or had to wait for row locks or for another database. The default limit is "
+    "30 s before the first write, and 60 s afterward."
 )
 OUTAGE_ADVICE = (
     "This transaction temporarily ran without the write lock. Either the leader or the raftnode "
@@ -40,24 +38,23 @@ OUTAGE_ADVICE = (
 )
 KEEP_LOCK_ADVICE = (
     'To make other transactions wait instead, set RAFTDJANGO["KEEP_LOCK"] to True, or use '
-    'raftdjango.transaction.transaction_mode("IMMEDIATE"). Other transactions will then wait '
-    "unless this transaction is idle for longer than OPTIONS['timeout']."
+    'raftdjango.transaction.transaction_mode("IMMEDIATE").'
 )
 KEPT_LOCK_ADVICE = (
-    "This transaction ran without the write lock despite KEEP_LOCK, because it was idle for longer "
-    "than OPTIONS['timeout'], was busy for longer than 30 s, or had to wait for row locks or for "
-    "another database. Read contended rows with select_for_update() before any other query reads "
-    "them."
+    "This transaction ran without the write lock despite KEEP_LOCK, because it reached its time "
+    "limit, or had to wait for row locks or for another database. The default limit is 30 s before "
+    "the first write, and 60 s afterward. Read contended rows with select_for_update() before any "
+    "other query reads them."
 )
 LONG_QUERY_ADVICE = (
-    "This transaction released the write lock because a query ran for longer than "
-    "OPTIONS['timeout']. To make other transactions wait instead, begin it inside "
+    "This transaction released the write lock because it reached its time limit during a "
+    "query. To make other transactions wait instead, begin it inside "
     'raftdjango.transaction.transaction_mode("IMMEDIATE"). If the result may be slightly out of '
     "date, run the query before the transaction."
 )
 MISSED_ROW_LOCK_ADVICE = (
-    "yield_lock() found that another transaction had locked this transaction's rows. If many "
-    "transactions queue for the same rows, increase COMMIT_TIMEOUT_S, which limits that wait."
+    "yield_lock() found that another transaction had locked this transaction's rows. To wait for "
+    "them sooner, read them with select_for_update() before any other query reads them."
 )
 RELEASED_SNAPSHOT_ADVICE = (
     "This transaction had called yield_lock(), so it released its snapshot when SQLite's -wal file "
@@ -68,10 +65,8 @@ RELEASED_SNAPSHOT_ADVICE = (
 ADVICE_BY_YIELD = {
     VoluntaryYield.REQUESTED: (
         "This transaction called yield_lock(). To keep other transactions from changing the rows "
-        "that it reads, read them with select_for_update() before that call. A plain write waits "
-        "for a locked row only for COMMIT_TIMEOUT_S, so use select_for_update() in the other "
-        "transactions too. Row locks are lost if the process is paused or the local raftnode is "
-        "unavailable for eight seconds."
+        "that it reads, read them with select_for_update() before that call. Row locks are lost if "
+        "the process is paused or the local raftnode is unavailable for eight seconds."
     ),
     VoluntaryYield.WAITING: (
         "This transaction released the write lock while it waited for another process, for example "

@@ -32,6 +32,7 @@ from raftdjango.backends.sqlite3.history import StatementResult
 from raftdjango.backends.sqlite3.local_transaction import Interrupted, LocalState
 from raftdjango.backends.sqlite3.planner import Planner
 from raftdjango.backends.sqlite3.replay import replay
+from raftdjango.backends.sqlite3.row_requests import RowPurpose
 from raftdjango.backends.sqlite3.transaction_state import TransactionState
 from raftdjango.backends.sqlite3.writes import execute_write
 from raftdjango.entries import WaitPolicy
@@ -89,7 +90,7 @@ class Executor:
                 continue
             # If the statement changed rows that another transaction has locked, wait for those
             # locks and re-execute the statement before the application sees the row count. To avoid
-            # starvation, a statement waits only once.
+            # starvation, a statement waits only once. The commit waits for any further rows.
             if self._lock_changed_rows(journal_start, locked_tables):
                 break
             has_waited = True
@@ -156,7 +157,7 @@ class Executor:
             self.execute_locally(statement)
             return
         try:
-            hold.start_query(limit_s=self.lock.timeout_s)
+            hold.start_query(reader_limit_s=self.lock.timeout_s)
             self.execute_locally(statement)
         finally:
             hold.finish_query()
@@ -182,7 +183,8 @@ class Executor:
             return True
         changed = changed_rows(self.local.capture, journal_start)
         rows = [row for row in changed if row.table in tables]
-        return self._lock_rows(rows, WaitPolicy.WAIT, is_required=False) is not None
+        with self._aborting_on_failure():
+            return self._lock_rows(rows, WaitPolicy.WAIT, RowPurpose.WRITE) is not None
 
     def execute_locally(self, statement: UserStatement) -> None:
         """Run a statement in the local transaction, either for the first time or in a replay."""
@@ -306,7 +308,7 @@ class Executor:
     def _yield_after_interrupt(self) -> None:
         hold = self.lock.hold
         if hold and not hold.has_progressed:
-            limit_s = hold.limits.total_s
+            limit_s = hold.total_limit_s
             # The statement did not finish within the full time limit, so a retry would not help.
             if time.monotonic() - hold.granted_at >= limit_s:
                 self.lock.report_event(LockEvent.CONFLICT_TOO_LONG)
@@ -319,13 +321,13 @@ class Executor:
         Return None if the rows may have changed since they were read.
         """
         with self._aborting_on_failure():
-            return self._lock_rows(rows, wait_policy, is_required=True)
+            return self._lock_rows(rows, wait_policy, RowPurpose.SELECT)
 
     def confirm_rows(self, rows: list[LockedRow]) -> tuple[int, list[LockedRow]]:
         """Request rows without waiting, even if they were requested before. See `acquire_rows`."""
         with self._aborting_on_failure():
             return self.lock.acquire_rows(
-                rows, WaitPolicy.NOWAIT, at_once=True, renew=True, is_required=True
+                rows, WaitPolicy.NOWAIT, at_once=True, renew=True, purpose=RowPurpose.SELECT
             )
 
     @contextmanager
@@ -338,7 +340,7 @@ class Executor:
             raise
 
     def _lock_rows(
-        self, rows: list[LockedRow], wait_policy: WaitPolicy, *, is_required: bool
+        self, rows: list[LockedRow], wait_policy: WaitPolicy, purpose: RowPurpose
     ) -> list[LockedRow] | None:
         lock = self.lock
         is_writing = self.local.state is LocalState.WRITING
@@ -348,7 +350,7 @@ class Executor:
         if lock.hold is not None and wait_policy is WaitPolicy.WAIT:
             initial_policy = WaitPolicy.NOWAIT
         log_index, unavailable_rows = lock.acquire_rows(
-            rows, initial_policy, at_once=is_writing, is_required=is_required
+            rows, initial_policy, at_once=is_writing, purpose=purpose
         )
         if unavailable_rows:
             if wait_policy is WaitPolicy.NOWAIT:
@@ -356,7 +358,7 @@ class Executor:
             if wait_policy is WaitPolicy.WAIT:
                 self.yield_lock()
                 self.close_local()  # The statement will run again, so its snapshot is useless.
-                lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True, is_required=is_required)
+                lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True, purpose=purpose)
                 return None
         if log_index and not is_writing and log_index > self.local.snapshot().index:
             self.close_local()

@@ -1,8 +1,9 @@
 """The state of one period during which a transaction holds the write lock, and its time limits.
 
-The limits mimic stock SQLite. A transaction that would hold the write lock on stock SQLite may keep
-the cluster's write lock for the length of the busy timeout. Any other transaction would not block
-writers on stock SQLite, so it must yield quickly. `HoldPhase` names these cases.
+A transaction that is idle may be waiting for a payment, after which a conflict would be costly. It
+therefore keeps the lock, unless its mode says otherwise (see `HoldPhase`). If it has only read, it
+yields just before a waiter would fail, because it would block nobody on stock SQLite. If it has
+written, the waiters fail first, as they do on stock SQLite.
 
 The transaction's thread and the watchdog thread share each `LockHold`, under these rules:
 
@@ -54,7 +55,9 @@ class HoldLimits:
     idle_s: float
     """Maximum time between statements."""
     total_s: float
-    """Maximum total time since the lock was granted."""
+    """Maximum total time since the lock was granted, unless the transaction has written."""
+    writer_total_s: float
+    """The same limit after the transaction's first write."""
     reader_idle_s: float
     """Maximum time between statements in the READER phase."""
 
@@ -82,6 +85,7 @@ class LockHold:
 
     # Only the transaction's thread changes these attributes.
     phase: HoldPhase
+    has_written: bool = False
     has_progressed: bool = False
     """Whether the transaction has completed a new statement since it acquired the lock."""
     waits_out_of_order: bool = False
@@ -115,7 +119,8 @@ class LockHold:
     # -- The transaction's thread -----------------------------------------------------------------
 
     def begin_writing(self) -> bool:
-        """Turn a READER's hold into a FIRM hold. Return False if the reader must yield instead."""
+        """Switch to the limits for writers. Return False if the reader must yield instead."""
+        self.has_written = True
         self.finish_query()  # A signal handler can write in the middle of a query.
         if self.phase is not HoldPhase.READER:
             return not self.has_yielded_in_query
@@ -124,9 +129,12 @@ class LockHold:
                 self.phase = HoldPhase.FIRM
             return not self.must_yield
 
-    def start_query(self, *, limit_s: float) -> None:
-        """Allow the watchdog to release the lock once the next query has run for `limit_s`."""
-        self.query_deadline = time.monotonic() + limit_s
+    def start_query(self, *, reader_limit_s: float) -> None:
+        """Allow the watchdog to release the lock if the next query outlasts the time limit."""
+        if self.phase is HoldPhase.READER:
+            self.query_deadline = time.monotonic() + reader_limit_s
+        else:
+            self.query_deadline = self.granted_at + self.limits.total_s
 
     def finish_query(self) -> None:
         """Withdraw that permission, and wait for the watchdog if it is releasing the lock."""
@@ -210,6 +218,11 @@ class LockHold:
         return self.limits.idle_s
 
     @property
+    def total_limit_s(self) -> float:
+        """The maximum time since the lock was granted."""
+        return self.limits.writer_total_s if self.has_written else self.limits.total_s
+
+    @property
     def has_ended(self) -> bool:
         """Whether the transaction has released the lock, or its thread has exited."""
         try:
@@ -237,7 +250,7 @@ class LockHold:
         if was_idle:
             return LockEvent.LOST_IDLE
         now = time.monotonic()
-        is_overdue = now - self.granted_at >= self.limits.total_s or self.reader_time_expired(now)
+        is_overdue = now - self.granted_at >= self.total_limit_s or self.reader_time_expired(now)
         if is_overdue or self.has_yielded_in_query:
             return LockEvent.LOST_BUSY
         return LockEvent.LOST_WAITING

@@ -18,7 +18,7 @@ MODE_BY_SQL_NAME = {"IMMEDIATE": IMMEDIATE, "EXCLUSIVE": IMMEDIATE, "DEFERRED": 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 """The HTTP methods whose requests are not expected to write."""
 HOLD_LIMIT_S = 30.0
-"""Maximum time that a busy transaction may hold the write lock while others are waiting."""
+"""How long a transaction that has only read may hold the write lock while others are waiting."""
 YIELD_TIMEOUT_S = 0.2
 """How long a transaction that does not keep the write lock may be idle while others are waiting."""
 READER_HOLD_LIMIT_S = 1.0
@@ -36,7 +36,7 @@ class Mode(NamedTuple):
     idle_s: float | None = None
     """Maximum idle time while other transactions are waiting. If None, the defaults apply."""
     limit_s: float = HOLD_LIMIT_S
-    """Maximum time for holding the write lock while other transactions are waiting."""
+    """Maximum time for holding the write lock before the first write, while others are waiting."""
     keeps_lock: bool = False
     """Whether the `KEEP_LOCK` setting applies to the transaction."""
 

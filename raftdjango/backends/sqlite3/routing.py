@@ -122,10 +122,18 @@ class StatementRouter:
         if parsed.keyword == "DELETE" and parsed.table and self.begins_implicit_block():
             executor.sync_schema(needs_lock=True)
             plan = executor.planner.plan(statement, WriteContext.FIRST_IN_DELETE)
-            if isinstance(plan, BlindPlan):
+            if isinstance(plan, BlindPlan) and not self._may_change_locked_rows(plan):
                 executor.defer_blind_write(statement, plan)
                 return
         executor.execute(statement, for_update)
+
+    def _may_change_locked_rows(self, plan: BlindPlan) -> bool:
+        """Return whether a write must run locally, in order to find the rows that it waits for."""
+        hold = self.executor.lock.hold
+        return hold is not None and any(
+            isinstance(operation, ChangeWhere) and operation.table.name in hold.locked_tables
+            for operation in plan.operations
+        )
 
 
 def _should_retry_as_transaction(result: ApplyResult, operation: Operation) -> bool:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-import logging
+from enum import Enum
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE
-from raftdjango.client import callers
 from raftdjango.entries import WaitPolicy
 from raftdjango.entries.locked_rows import encode_locked_rows
-from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionConflict
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    ReplicationError,
+    TransactionConflict,
+    TransactionTooLarge,
+)
 from raftdjango.messages.wording import sentence
 from raftdjango.sql.row_names import row_name
 from raftdjango.wire.lock_limits import LOCK_BYTES_MAX, LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX
@@ -20,10 +24,23 @@ if TYPE_CHECKING:
     from raftdjango.entries import LockedRow
     from raftdjango.wire.application_pb2 import LockState
 
-logger = logging.getLogger("raftdjango.client")
-
 ROWS_PER_TRANSACTION_MAX = LOCKED_ROWS_TOTAL_MAX // 4
 """Maximum number of rows that a transaction locks, so that it cannot fill the leader's table."""
+
+
+class RowPurpose(Enum):
+    """The reason for a request for row locks, which determines what happens if it fails."""
+
+    SELECT = "select"
+    """The application relies on the locks, so a deadlock, a timeout or an outage is an error."""
+    WRITE = "write"
+    """A timeout is an error, but a deadlock is not.
+
+    The writer may be finishing a payment, whereas the other transaction is still waiting for a row.
+    The write therefore proceeds, and the other transaction conflicts.
+    """
+    OPTIONAL = "optional"
+    """The wait only makes a conflict less likely."""
 
 
 def batches(rows: list[LockedRow]) -> Iterator[tuple[list[LockedRow], bytes]]:
@@ -38,23 +55,29 @@ def batches(rows: list[LockedRow]) -> Iterator[tuple[list[LockedRow], bytes]]:
             yield from batches(batch[len(batch) // 2 :])
 
 
-def warn_of_unlocked_rows(row: LockedRow) -> None:
-    """Log that a transaction continues without some row locks, because there are too many.
+def too_many_rows(row: LockedRow) -> TransactionTooLarge:
+    """Return the error for rows that neither row locks nor the write lock can protect."""
+    return TransactionTooLarge(
+        f"Nothing was written: The transaction could not lock all of its rows of "
+        f"{row_name(row.table, ())}, because it needs more than {ROWS_PER_TRANSACTION_MAX:,} row "
+        "locks. Split the work into smaller transactions."
+    )
 
-    An error would break a bulk operation that works on stock SQLite.
-    """
-    logger.warning(
-        "A transaction in %s continues without locking all of its rows of %s, because too many "
-        "rows are locked. Other transactions can lock or change the remaining rows. Lock at most "
-        "%d rows in one transaction.",
-        callers.current(),
-        row_name(row.table, ()),
-        ROWS_PER_TRANSACTION_MAX,
+
+def kept_locked(waited_s: float) -> ClusterUnavailable:
+    """Return the error for a commit that has found locked rows in each of its attempts."""
+    return ClusterUnavailable(
+        "Nothing was written: Other transactions kept locking rows that this transaction changes, "
+        f"for {waited_s:.0f} s. Try again later, or change fewer rows in each transaction."
     )
 
 
 def failure(
-    rows: list[LockedRow], wait_policy: WaitPolicy, state: LockState, waited_s: float
+    rows: list[LockedRow],
+    wait_policy: WaitPolicy,
+    state: LockState,
+    waited_s: float,
+    purpose: RowPurpose,
 ) -> ReplicationError:
     """Return the error for rows that a transaction needs, but that the leader has not granted."""
     table, key = rows[0]
@@ -72,8 +95,10 @@ def failure(
             table=table,
             key=key if len(rows) == 1 else (),
         )
+    subject = "select_for_update()" if purpose is RowPurpose.SELECT else "A write"
+    alternative = ", or use skip_locked or nowait" if purpose is RowPurpose.SELECT else ""
     return ClusterUnavailable(
-        f"Nothing was written: select_for_update() could not lock {name} within {waited_s:.0f} s. "
-        f"{sentence(state.reason)} Try again later, or use skip_locked or nowait. To wait longer, "
-        "increase the database's OPTIONS['timeout'] beyond that time."
+        f"Nothing was written: {subject} could not lock {name} within {waited_s:.0f} s. "
+        f"{sentence(state.reason)} Try again later{alternative}. To wait longer, increase the "
+        "database's OPTIONS['timeout'] beyond that time."
     )

@@ -53,6 +53,8 @@ R = TypeVar("R")
 
 SNAPSHOT_AGE_FACTOR = 4
 """A snapshot is released only if it is this many times older than its replay would take."""
+RELEASE_FILE_IDLE_S = 2.0
+"""How long a writer that blocks the local applier may be idle before it is rolled back locally."""
 
 
 class Transaction:
@@ -74,6 +76,7 @@ class Transaction:
         # Use a weak proxy so that the watchdog does not keep an exited thread's connection alive.
         proxy = weakref.proxy(self)
         self.lock.ask_to_yield = lambda hold, idle_s: proxy.yield_lock(hold, idle_s=idle_s)
+        self.lock.ask_to_release_file = lambda hold: proxy.release_file(hold)
         self.lock.idle_s = lambda: proxy.idle_s
         self.for_update: WaitPolicy | None = None
         """The wait policy of the running `select_for_update()` query. The compiler sets this."""
@@ -360,6 +363,23 @@ class Transaction:
                     self.executor.yield_lock(was_idle=idle_s is not None)
             finally:
                 self.state.mutex.release()
+
+    def release_file(self, hold: LockHold) -> None:
+        """Let the local applier proceed while an idle writer keeps the cluster's write lock.
+
+        The applier's entries, such as a new leader's first, change no rows, so the replay that
+        follows gives the same results. The watchdog calls this method.
+        """
+        state = self.state
+        if not state.mutex.acquire(blocking=False):
+            return
+        try:
+            is_idle = time.monotonic() - state.idle_since >= RELEASE_FILE_IDLE_S
+            is_writing = state.phase is Phase.ACTIVE and self.local.state is LocalState.WRITING
+            if hold is self.lock.hold and is_idle and is_writing and state.history.is_complete:
+                self.executor.close_local()
+        finally:
+            state.mutex.release()
 
     # -- Releasing the snapshot -------------------------------------------------------------------
 

@@ -50,6 +50,7 @@ class VoluntaryYields:
             and self._router.needs_locks
             and state.history.is_complete
             and not state.history.changes_schema
+            and not self._lock.has_unlocked_rows
         )
 
     # -- yield_lock() -----------------------------------------------------------------------------
@@ -83,6 +84,8 @@ class VoluntaryYields:
             rows = self._rows_to_lock()
             # An earlier request may have timed out or expired, so request all the rows again.
             last_write_index, unavailable_rows = executor.confirm_rows(rows)
+            if self._lock.has_unlocked_rows:
+                return
             if unavailable_rows and attempt == ATTEMPTS_MAX:
                 executor.abort(conflicts.row_unavailable(unavailable_rows[0]))
                 state.raise_if_aborted()

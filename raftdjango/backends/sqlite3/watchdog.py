@@ -133,7 +133,8 @@ def _check(hold: LockHold, holder: WriteLock) -> None:
     held_s = time.monotonic() - hold.granted_at
     if held_s - hold.last_check_s < CHECK_INTERVAL_S and _idle_time_left_s(hold) > 0:
         return
-    state = LockState(should_yield=True)  # If the request fails, assume that there are waiters.
+    # If the request fails, assume that there are waiters, and a raftnode that needs the file.
+    state = LockState(should_yield=True, blocks_applier=True)
     # Use a separate client, since a large proposal can block the transaction's client for seconds.
     with suppress(OperationalError), closing(holder.new_client()) as client:
         idle_s = holder.idle_s()
@@ -157,10 +158,12 @@ def _check(hold: LockHold, holder: WriteLock) -> None:
 def _enforce_limits(hold: LockHold, holder: WriteLock, state: LockState, held_s: float) -> None:
     """Ask the holder to yield immediately or once it is idle, depending on the lock's state."""
     may_deadlock = hold.may_deadlock(state)
-    if hold.is_lost or (state.should_yield and (held_s >= hold.limits.total_s or may_deadlock)):
+    if hold.is_lost or (state.should_yield and (held_s >= hold.total_limit_s or may_deadlock)):
         holder.ask_to_yield(hold, None)
     elif state.should_yield:
         holder.ask_to_yield(hold, max(hold.limits.idle_s, PRECISION_S))
+        if state.blocks_applier:
+            holder.ask_to_release_file(hold)
 
 
 if hasattr(os, "register_at_fork"):

@@ -21,10 +21,10 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3 import lock_queue, row_lease, row_requests, watchdog
 from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase, LockHold
 from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, READER_HOLD_LIMIT_S, YIELD_TIMEOUT_S
+from raftdjango.backends.sqlite3.row_requests import RowPurpose
 from raftdjango.client import callers, proposal_ids, waits, work
 from raftdjango.conf import get_settings
 from raftdjango.entries import WaitPolicy
-from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.messages.wording import sentence
 from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
@@ -39,9 +39,12 @@ if TYPE_CHECKING:
     from raftdjango.entries import LockedRow
 
 ACQUIRE_TIMEOUT_S = HOLD_LIMIT_S + 5
-"""Timeout for acquiring the write lock, or the rows of a `select_for_update()`.
+"""Timeout for acquiring the write lock or a row lock, unless `OPTIONS["timeout"]` is longer."""
+WRITER_EXTRA_S = 25.0
+"""How much longer than that timeout a transaction that has written may keep others waiting.
 
-`OPTIONS["timeout"]` is used instead if it is longer.
+The sum is the time after which our web server ends a request. Without any limit, one hung call
+would stop the site's writes forever.
 """
 REVOCATION_GRACE_PERIOD_S = 1.0
 """Grace period before the cluster revokes a lock that its holder should have yielded."""
@@ -77,9 +80,11 @@ def holding_lease() -> Iterator[None]:
 class WriteLock:
     """Acquires and releases the write lock and row locks for one connection's transactions."""
 
-    # `Transaction` sets both of these callbacks.
+    # `Transaction` sets these callbacks.
     ask_to_yield: Callable[[LockHold, float | None], None]
     """Callback that yields the lock after the given idle time, or unconditionally if given None."""
+    ask_to_release_file: Callable[[LockHold], None]
+    """Callback that ends an idle writer's local transaction, but keeps the write lock."""
     idle_s: Callable[[], float]
     """Returns the time since the transaction last executed a statement."""
     state: TransactionState
@@ -104,14 +109,18 @@ class WriteLock:
         self.locked_rows: set[LockedRow] = set()
         """The rows that the transaction has tried to lock. It may not hold all of those locks."""
         self._lease: row_lease.RowLease | None = None
-        self._has_stopped_waiting_for_rows = False
-        """Whether a write has already waited for a locked row for as long as it may."""
-        self._has_warned_of_unlocked_rows = False
+        self.has_unlocked_rows = False
+        """Whether only the write lock protects some rows, because there were too many to lock."""
         self._waited_s = 0.0
         """Time spent on unsuccessful requests for the write lock since it was last granted."""
         self._gives_up_soon = False
         """Whether the current request waits only one election timeout during an outage."""
         self._has_held_lock = False
+
+    @property
+    def acquire_timeout_s(self) -> float:
+        """How long a transaction waits for a lock that another transaction holds."""
+        return max(ACQUIRE_TIMEOUT_S, self.timeout_s)
 
     def acquire(self, mode: Mode, *, optional: bool = False) -> bool:
         """Acquire the write lock, and wait until this machine has applied all earlier writes.
@@ -128,7 +137,7 @@ class WriteLock:
         self._drop_hold()
         request = self._build_request(limits, optional=optional)
         requested_at = time.monotonic() - self._waited_s
-        deadline = requested_at + max(ACQUIRE_TIMEOUT_S, self.timeout_s)
+        deadline = requested_at + self.acquire_timeout_s
         is_query = optional and phase is not HoldPhase.FIRM
         wait = self._wait if self._may_block_others() else self._wait_in_turn
         observer = waits.current_observer.get()
@@ -170,19 +179,25 @@ class WriteLock:
         )
 
     def _limits_for(self, mode: Mode, phase: HoldPhase) -> HoldLimits:
+        writer_s = self.acquire_timeout_s + WRITER_EXTRA_S
         if mode.idle_s is not None:
             idle_s = mode.idle_s
         elif phase is HoldPhase.SOFT:
             idle_s = YIELD_TIMEOUT_S
         else:
-            idle_s = self.timeout_s
-        return HoldLimits(idle_s=idle_s, total_s=mode.limit_s, reader_idle_s=YIELD_TIMEOUT_S)
+            idle_s = writer_s  # This matters only if `transaction_mode()` lifts the total limit.
+        return HoldLimits(
+            idle_s=idle_s,
+            total_s=mode.limit_s,
+            writer_total_s=max(mode.limit_s, writer_s),
+            reader_idle_s=YIELD_TIMEOUT_S,
+        )
 
     def _build_request(self, limits: HoldLimits, *, optional: bool) -> LockRequest:
         self.token = self.token or proposal_ids.next()
         return LockRequest(
             proposal_id=self.token,
-            hold_limit_ms=_milliseconds(limits.total_s + 2 * REVOCATION_GRACE_PERIOD_S),
+            hold_limit_ms=_milliseconds(limits.writer_total_s + 2 * REVOCATION_GRACE_PERIOD_S),
             keep_alive_timeout_ms=_milliseconds(
                 min(limits.idle_s, HOLD_LIMIT_S) + REVOCATION_GRACE_PERIOD_S
             ),
@@ -378,7 +393,7 @@ class WriteLock:
         *,
         at_once: bool,
         renew: bool = False,
-        is_required: bool = False,
+        purpose: RowPurpose = RowPurpose.OPTIONAL,
     ) -> tuple[int, list[LockedRow]]:
         """Lock rows, and return a log index and the rows that other transactions have locked.
 
@@ -386,16 +401,18 @@ class WriteLock:
         wait until this machine has applied that index. With `renew`, also request the rows that
         the transaction has requested before.
 
-        With `is_required`, the application relies on the locks, so a deadlock, a timeout or an
-        outage raises an error. Otherwise, the transaction proceeds as if it had locked the rows.
-        Its data stays correct, because a replay would detect any change to them.
+        `purpose` determines which failures raise an error. After any other failure, the transaction
+        proceeds as if it had locked the rows. Its data stays correct, because a replay would detect
+        any change to them.
         """
         last_index = 0
         unavailable_rows: list[LockedRow] = []
-        new_rows = self._rows_to_request(rows, renew=renew, is_required=is_required)
+        new_rows = self._rows_to_request(
+            rows, renew=renew, is_required=purpose is RowPurpose.SELECT
+        )
         for batch, encoded in row_requests.batches(new_rows):
             request = self._build_row_request(encoded, wait_policy, at_once=at_once)
-            state = self._acquire_batch(batch, request, is_required=is_required)
+            state = self._acquire_batch(batch, request, purpose)
             last_index = max(last_index, state.index)
             unavailable_rows += [batch[position] for position in state.unavailable_positions]
             if not state.granted:
@@ -421,14 +438,19 @@ class WriteLock:
 
     def _limit_rows(self, new_rows: list[LockedRow], held_count: int) -> list[LockedRow]:
         count_max = max(row_requests.ROWS_PER_TRANSACTION_MAX - held_count, 0)
-        if len(new_rows) > count_max:
-            self._warn_of_unlocked_rows(new_rows[count_max])
+        if len(new_rows) > count_max and not self._rely_on_write_lock(new_rows[count_max:]):
+            raise row_requests.too_many_rows(new_rows[count_max])
         return new_rows[:count_max]
 
-    def _warn_of_unlocked_rows(self, row: LockedRow) -> None:
-        if not self._has_warned_of_unlocked_rows:
-            self._has_warned_of_unlocked_rows = True
-            row_requests.warn_of_unlocked_rows(row)
+    def _rely_on_write_lock(self, rows: list[LockedRow]) -> bool:
+        """Let the write lock protect rows, as it does on stock SQLite. Return whether it can."""
+        hold = self.hold
+        if hold is None or hold.phase is not HoldPhase.FIRM:
+            return False
+        if not hold.locked_tables.isdisjoint(row.table for row in rows):
+            return False  # A job that has yielded may be working on one of these rows.
+        self.has_unlocked_rows = True
+        return True
 
     def _build_row_request(
         self, encoded_rows: bytes, wait_policy: WaitPolicy, *, at_once: bool
@@ -446,13 +468,12 @@ class WriteLock:
         )
 
     def _acquire_batch(
-        self, rows: list[LockedRow], request: LockRequest, *, is_required: bool
+        self, rows: list[LockedRow], request: LockRequest, purpose: RowPurpose
     ) -> LockState:
         wait_policy = WaitPolicy(request.wait_policy)
-        may_wait = wait_policy is WaitPolicy.WAIT
         timeout_s = get_settings().commit_timeout_s
-        if may_wait and is_required:
-            timeout_s = max(ACQUIRE_TIMEOUT_S, self.timeout_s)
+        if wait_policy is WaitPolicy.WAIT and purpose is not RowPurpose.OPTIONAL:
+            timeout_s = self.acquire_timeout_s
         _thread_id_by_row_requester[self.token] = threading.get_ident()
         with work.waiting_for_lock():
             state = self._request_rows(request, timeout_s)
@@ -460,20 +481,22 @@ class WriteLock:
             unavailable_rows = {rows[position] for position in state.unavailable_positions}
             self._record_row_grant(set(rows) - unavailable_rows, request.caller)
         elif not state.unavailable_positions:
-            if is_required:
-                self._raise_unless_too_many(rows, wait_policy, state, timeout_s)
-            self._has_stopped_waiting_for_rows |= may_wait
+            if not self._may_proceed_without(rows, wait_policy, state, purpose):
+                raise row_requests.failure(rows, wait_policy, state, timeout_s, purpose)
             self.locked_rows.update(rows)
         return state
 
-    def _raise_unless_too_many(
-        self, rows: list[LockedRow], wait_policy: WaitPolicy, state: LockState, waited_s: float
-    ) -> None:
-        # If the leader's table is full, the write lock still protects the rows, as on stock SQLite.
-        if state.denied and self.hold is not None and wait_policy is not WaitPolicy.WAIT:
-            self._warn_of_unlocked_rows(rows[0])
-        else:
-            raise row_requests.failure(rows, wait_policy, state, waited_s)
+    def _may_proceed_without(
+        self, rows: list[LockedRow], wait_policy: WaitPolicy, state: LockState, purpose: RowPurpose
+    ) -> bool:
+        """Return whether the transaction continues although the leader has not granted its rows."""
+        if purpose is RowPurpose.OPTIONAL:
+            return True
+        if purpose is RowPurpose.WRITE:
+            # The leader checks the rows again at the commit.
+            return state.denied or wait_policy is not WaitPolicy.WAIT
+        is_table_full = state.denied and wait_policy is not WaitPolicy.WAIT
+        return is_table_full and self._rely_on_write_lock(rows)
 
     def _record_row_grant(self, rows: set[LockedRow], caller: str) -> None:
         self.locked_rows.update(rows)
@@ -493,15 +516,6 @@ class WriteLock:
         )
         row_lease.start_renewing(self._lease)
         return self._lease
-
-    def avoid_second_wait_for_rows(self) -> None:
-        """End a commit's wait for locked rows if a statement has already waited in vain."""
-        if self._has_stopped_waiting_for_rows:
-            # A request for an empty list of rows replaces the request that is waiting.
-            request = LockRequest(
-                proposal_id=self.token, rows=encode_locked_rows([]), skip_apply_wait=True
-            )
-            self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
 
     def _request_rows(self, request: LockRequest, timeout_s: float) -> LockState:
         """Send a request for row locks, taking care to avoid deadlocks between databases.
@@ -593,8 +607,7 @@ class WriteLock:
         """Clear the local lock state after a proposal or a disconnection has released the locks."""
         self._drop_hold()
         self._drop_lease()
-        self._has_stopped_waiting_for_rows = False
-        self._has_warned_of_unlocked_rows = False
+        self.has_unlocked_rows = False
         _thread_id_by_row_requester.pop(self.token, None)
         _thread_id_by_row_holder.pop(self.token, None)
         self.token = b""

@@ -400,8 +400,9 @@ class RelaySession:
         self._relay.set_holder(token, time.monotonic())
         # After its first write, the lock holder blocks the local applier, and therefore all
         # consistent reads on this machine.
-        is_blocking_applier = state.local is not None and state.local.is_locked
-        lock_state.should_yield |= state.process.drain.is_active(state.now()) or is_blocking_applier
+        lock_state.blocks_applier = state.local is not None and state.local.is_locked
+        is_draining = state.process.drain.is_active(state.now())
+        lock_state.should_yield |= is_draining or lock_state.blocks_applier
 
     def _defer(self, pending: _PendingRequest, response: Response, index: int) -> None:
         """Defer a response until the entry at `index` has been applied or a timer fires."""

@@ -71,8 +71,8 @@ ADVICE_BY_EVENT = {
     ),
     "conflict_immediate": _(
         'A transaction had to yield the write lock despite KEEP_LOCK or its "IMMEDIATE" mode, and '
-        "data that it had read was then changed. Shorten the transaction, pass a longer timeout "
-        "to transaction_mode(), or use atomic_retry."
+        "data that it had read was then changed. Shorten the transaction, or pass a longer "
+        "timeout to transaction_mode()."
     ),
     "conflict_local_file": _(
         "Another program had locked the local database file. Write to that file only through "

@@ -455,6 +455,24 @@ FEATURES = (
         protects_data=True,
     ),
     Feature(
+        "run each queryset and each prefetch in its own shard",
+        uses=(
+            "db.models.query:QuerySet._chain",
+            *_prefixed("db.models.query#", "_db", "_hints", "_query"),
+            "forms.models:fields_for_model",
+        ),
+        patches={
+            "db.models.query:QuerySet.__init__": shards.record_origin,
+            "db.models.query:QuerySet.using": shards.using,
+            "db.models.query:QuerySet._prefetch_related_objects": shards.prefetch_for_queryset,
+            "db.models.query:prefetch_one_level": shards.prefetch_one_level,
+            "db.models.sql.query:Query.get_compiler": shards.get_compiler,
+            "db.models.sql.query:Query.combine": shards.combine,
+        },
+        condition=_installed("raftdjango.shards"),
+        protects_data=True,
+    ),
+    Feature(
         "reject objects and keys from other shards in filters and fixtures",
         uses=(
             *_prefixed("db.models.fields.related_lookups:", "RelatedExact", "RelatedIn"),

@@ -2,11 +2,14 @@
 
 The current shard is stored in a context variable, so it propagates to asyncio tasks and to
 asgiref's threads. Generators do not have their own context, so if a generator yields inside a
-`with shard(...)` block, that shard remains current in the calling code.
+`with shard(...)` block, that shard remains current in the calling code. Only a context manager or a
+test fixture does so on purpose, so in any other case the caller's queries raise an error.
 """
 
 from __future__ import annotations
 
+import inspect
+import sys
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
@@ -17,11 +20,16 @@ from raftdjango.conf import is_shard
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from types import FrameType
 
 
 class _Selection(NamedTuple):
     owner: object
     alias: str | None
+    definition: FrameType | None
+    """The result of `_running_definition()` when the shard was selected."""
+    generator: FrameType | None
+    """The generator that contains the block, unless it is a context manager or a fixture."""
 
 
 _selections: ContextVar[tuple[_Selection, ...]] = ContextVar("raftdjango_shards", default=())
@@ -55,7 +63,49 @@ def require_shard(required_by: str) -> str:
             "`with shard(key):`, use a ShardMiddleware to choose a shard for each request, or "
             "specify the shard with .using(alias)."
         )
+    generator = _selections.get()[-1].generator
+    if generator is not None and generator.f_back is None:  # A suspended frame has no caller.
+        raise NoShardChosen(
+            f"{required_by} requires a shard, but {generator.f_code.co_qualname}() has yielded "
+            f"inside a `with shard(key):` block, which has left {alias!r} selected in its caller. "
+            "Move the `yield` out of that block, or specify the shard with .using(alias)."
+        )
     return ensure_configured(alias)
+
+
+def shard_of_new_queryset() -> str | None:
+    """Return the shard for which a queryset is being built, or None if it is not for any one shard.
+
+    Django imports views and forms during the first request that needs them, and apps cache the form
+    classes that they generate. The querysets in those classes then serve every shard.
+    """
+    selections = _selections.get()
+    if not selections or selections[-1].alias is None:
+        return None
+    definition = _running_definition()
+    if definition is not None and definition is not selections[-1].definition:
+        return None
+    return selections[-1].alias
+
+
+def _running_definition() -> FrameType | None:
+    """Return the innermost frame that is importing a module or creating a model form's fields."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        code = frame.f_code
+        if code.co_name == "fields_for_model" or code.co_filename.startswith("<frozen importlib"):
+            break
+        frame = frame.f_back
+    return frame
+
+
+def _is_ordinary_generator(frame: FrameType) -> bool:
+    """Return whether a frame belongs to a generator that is not a context manager or a fixture."""
+    caller = frame
+    while caller.f_code.co_flags & inspect.CO_GENERATOR and caller.f_back is not None:
+        caller = caller.f_back
+    package = caller.f_globals.get("__name__", "").partition(".")[0]
+    return caller is not frame and package not in {"contextlib", "_pytest"}
 
 
 def ensure_configured(alias: str) -> str:
@@ -72,9 +122,14 @@ def ensure_configured(alias: str) -> str:
     return alias
 
 
-def enter(alias: str | None, owner: object) -> None:
-    """Set the current shard until `leave(owner)` is called. Pass None to select no shard."""
-    _selections.set((*_selections.get(), _Selection(owner, alias)))
+def enter(alias: str | None, owner: object, frame: FrameType | None = None) -> None:
+    """Set the current shard until `leave(owner)` is called. Pass None to select no shard.
+
+    `frame` is the frame of the project's `with` statement.
+    """
+    generator = frame if frame is not None and _is_ordinary_generator(frame) else None
+    selection = _Selection(owner, alias, _running_definition(), generator)
+    _selections.set((*_selections.get(), selection))
 
 
 def leave(owner: object) -> None:

@@ -8,6 +8,7 @@ assign the same key concurrently, the primary key constraint ensures that only o
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
 from enum import Enum
 from typing import Any
@@ -50,7 +51,7 @@ class shard:  # noqa: N801 - Context managers are conventionally named in lowerc
 
     def __enter__(self) -> str:
         alias = _resolve_shard(self._key, create=self._create)
-        current.enter(alias, self)
+        current.enter(alias, self, sys._getframe(1))
         return alias
 
     def __exit__(self, *exception: object) -> None:

@@ -56,6 +56,7 @@ SETS_BY_VARIABLE = {
     "ops/conversion/migrating.py": "the settings of its own process",
     "ops/repeated_options.py": "the parsed options of a command",
     "ops/restore/periodic_tasks.py": "the fields of a model instance",
+    "patches/shards.py": "a record of our own on a query",
     "patches/table.py": "the patches",
 }
 """The files that call `setattr()` on objects other than `self`, and what each file sets."""

@@ -27,4 +27,4 @@ def test_standard_django_features_work_with_shards(tmp_path: Path) -> None:
             "n1", "test", "tests.raftdjango.shards.store.project_tests", timeout_s=300
         )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "Ran 16 tests" in done.stderr
+    assert "Ran 23 tests" in done.stderr

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import io
 import json
+import sys
 import tempfile
+from contextlib import closing, nullcontext
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -21,6 +24,10 @@ from django.core.files.storage import default_storage
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, connections, migrations, transaction
 from django.db.migrations.loader import MigrationLoader
+from django.db.models import Exists, OuterRef, Prefetch, Subquery, prefetch_related_objects
+from django.forms import modelform_factory
+from django.template import engines
+from django.template.response import SimpleTemplateResponse
 from django.test import Client, TestCase, TransactionTestCase, override_settings
 from django.utils.timezone import localtime
 
@@ -120,6 +127,141 @@ class Relations(Filled):
             assert found() == ["raftdjango.W027"]
         with mock.patch.dict(vars(Order.notes.field), related_model=Bookmark):
             assert "raftdjango.W026" in found()
+
+
+class TwoShards(Filled):
+    """Querysets and instances that meet a shard other than their own."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.first = shard(self.tenants[0].pk)
+        self.second = shard(self.tenants[1].pk)
+
+    def test_prefetching_finds_the_rows_of_every_shard(self) -> None:
+        def related(order: Order) -> list[Any]:
+            return [
+                [line.order for line in order.line_set.all()],
+                list(order.labels.all()),
+                list(order.labels.filter(name="red")),
+                [note.target for note in order.notes.all()],
+                order.tenant,
+            ]
+
+        labels = Label.objects.prefetch_related("order_set")
+        lookups = ["line_set__order", Prefetch("labels", labels), "notes__target", "tenant"]
+        expected = [related(order) for order in self.orders]
+        for block in (nullcontext(), self.first, self.second):
+            orders = [
+                Order.objects.using(order._state.db).get(pk=order.pk) for order in self.orders
+            ]
+            notes = [order.notes.get() for order in orders]
+            with block:
+                prefetch_related_objects(orders, *lookups)
+                prefetch_related_objects(notes, GenericPrefetch("target", [Order.objects.all()]))
+            assert [related(order) for order in orders] == expected
+            assert [note.target for note in notes] == orders
+            with self.assertNumQueries(0, using="shard_1"):
+                assert list(orders[1].labels.all()[0].order_set.all()) == [orders[1]]
+        with self.second:  # The prefetch has not tied its queryset to a shard.
+            assert list(labels.all()) == expected[1][1]
+
+    def test_a_queryset_is_not_evaluated_in_another_shard(self) -> None:
+        template = engines["django"].from_string("{{ orders.all|length }}")
+        with self.first as alias:
+            orders = Order.objects.all()
+            of_user = self.user.order_set.all()
+            users = User.objects.prefetch_related("order_set")
+            iterator = Order.objects.iterator()
+            raw = Order.objects.raw("SELECT * FROM shop_order")
+            page = SimpleTemplateResponse(template, {"orders": orders})
+        for number, mistake in enumerate(
+            (
+                lambda: list(orders),
+                lambda: list(of_user),
+                lambda: list(users),
+                lambda: next(iterator),
+                page.render,
+                orders.count,
+                orders.exists,
+                orders.first,
+                orders.delete,
+                lambda: orders.update(title=""),
+                lambda: orders.get_or_create(title=""),
+                lambda: list(Line.objects.filter(order__in=orders)),
+                lambda: list(Line.objects.filter(Exists(orders))),
+                lambda: list(Order.objects.all() | orders),
+                lambda: list(Order.objects.union(orders)),
+            )
+        ):
+            with (
+                self.subTest(number),
+                self.assertRaisesMessage(RuntimeError, "built for 'shard_0'"),
+                self.second as other,
+                transaction.atomic(using=other),
+            ):
+                mistake()
+        self.assertRaises(NoShardChosen, orders.count)
+        with self.second:
+            assert list(orders.using(alias)) == list(raw) == self.orders[::2]
+        with self.first:
+            assert list(orders) == self.orders[::2]
+
+    def test_one_query_cannot_span_shards(self) -> None:
+        first, second = (Order.objects.using(alias) for alias in all_shards())
+        labels = self.orders[1].labels.values("name")
+        for build in (
+            lambda: first | second,
+            lambda: first.union(second),
+            lambda: first.filter(Exists(second)),
+            lambda: first.annotate(label=Subquery(labels)),
+        ):
+            with self.second, self.assertRaisesMessage(RuntimeError, "cannot span shards"):
+                list(build())
+
+    def test_a_queryset_without_a_shard_serves_every_shard(self) -> None:
+        orders = Order.objects.all()
+        with self.first:
+            users = User.objects.prefetch_related("groups")
+            with_lines = orders.filter(Exists(Line.objects.filter(order=OuterRef("pk"))))
+            assert [with_lines.using(alias).count() for alias in all_shards()] == [2, 1]
+            assert orders.count() == 2
+        with self.second:
+            assert (orders.count(), list(users)) == (1, [self.user])
+
+    def test_classes_that_are_defined_during_a_request_serve_every_shard(self) -> None:
+        directory = self.enterContext(tempfile.TemporaryDirectory())
+        self.enterContext(mock.patch.object(sys, "path", [directory, *sys.path]))
+        Path(directory, "late_views.py").write_text(
+            f"from {Order.__module__} import Order\nqueryset = Order.objects.exclude(title='')"
+        )
+        with self.first:
+            views = import_module("late_views")
+            form_class = modelform_factory(Line, fields=["order"])
+            form = form_class()
+        with self.second:
+            assert list(views.queryset.all()) == [self.orders[1]]
+            assert "of &lt;b&gt;" in str(form_class())
+            self.assertRaisesMessage(RuntimeError, "built for 'shard_0'", str, form)
+
+    def test_an_iterator_stays_in_its_shard(self) -> None:
+        with self.first:
+            orders = Order.objects.prefetch_related("notes__target").iterator(chunk_size=1)
+            next(orders)
+        with self.second:
+            assert [order.notes.all()[0].target for order in orders] == [self.orders[2]]
+
+    def test_a_generator_does_not_choose_the_shard_of_its_caller(self) -> None:
+        def counts() -> Any:
+            with self.second:
+                yield Order.objects.count()
+                yield Order.objects.count()
+
+        with self.first, closing(counts()) as generator:
+            assert next(generator) == 1
+            self.assertRaisesMessage(NoShardChosen, "counts() has yielded", Order.objects.count)
+            assert Order.objects.using("shard_0").count() == 2
+            assert list(generator) == [1]
+            assert Order.objects.count() == 2
 
 
 class Admin(Filled):

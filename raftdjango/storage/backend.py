@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import partial
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import urljoin
 
@@ -56,20 +58,7 @@ class ReplicatedStorage(Storage):
         self._public_prefixes = PublicPrefixes(public_prefixes)
 
     def _open(self, name: str, mode: str = "rb") -> StoredFile:
-        name = normalize_name(name)
-        bucket = self._bucket()
-
-        def current_content_id() -> str | None:
-            file = bucket.tables.find(name)
-            return None if file is None else file.content
-
-        return StoredFile(
-            name,
-            mode,
-            read=lambda: bucket.read(bucket.find(name)),
-            save=lambda draft: bucket.store(name, File(draft, name)),
-            get_version=current_content_id,
-        )
+        return StoredFile(self._bucket(), normalize_name(name), mode)
 
     def path(self, name: str) -> str:
         """Raise `NotImplementedError`, by which libraries recognize a storage that is not local."""
@@ -129,7 +118,15 @@ class ReplicatedStorage(Storage):
         get_available_name = None
         if not self._allow_overwrite:
             get_available_name = partial(self.get_available_name, max_length=_max_length.get())
-        return self._bucket().store(name, content, get_available_name=get_available_name)
+        store = partial(self._bucket().store, name, get_available_name=get_available_name)
+        if not hasattr(content, "temporary_file_path"):
+            return store(content)
+        # Like `FileSystemStorage`, save the file that is at this path now. A program that edits an
+        # upload, for example to remove its metadata, may have replaced the file that is open.
+        with suppress(AttributeError, ValueError):  # The upload need not be open.
+            content.flush()
+        with Path(content.temporary_file_path()).open("rb") as file:
+            return store(File(file))
 
 
 def bucket_of(storage: Storage | None) -> Bucket | None:

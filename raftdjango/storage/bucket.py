@@ -9,6 +9,7 @@ import os
 import posixpath
 from contextlib import nullcontext, suppress
 from functools import partial
+from itertools import chain
 from typing import IO, TYPE_CHECKING, Any
 
 from django.core.exceptions import ImproperlyConfigured, SuspiciousFileOperation
@@ -25,18 +26,79 @@ from raftdjango.conf import (
 )
 from raftdjango.consistency import linearizable, local
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.storage.files import ContentReader
 from raftdjango.storage.tables import FileRow, FileTables, now
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from _typeshed import WriteableBuffer
     from django.core.files import File
 
 CHUNK_BYTES = 256 * 1024
 TRANSACTION_BYTES = 4 * 1024 * 1024
 """Maximum amount of file data per transaction, further limited by `TRANSACTION_BYTES_MAX`."""
 NAME_LENGTH_MAX = 1024
+APPEND_ATTEMPTS = 5
+"""How often a large file is copied for an append while other processes keep changing it."""
+
+
+class FileChanged(OSError):
+    """Raised instead of overwriting a version of a file that the writer has not seen."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"The changes to {name!r} were not saved, because the stored file was changed or "
+            "deleted after it was opened. Open the file and make the changes again, or hold a "
+            "lock from raftdjango.locks while the file is open."
+        )
+
+
+class ContentReader(io.RawIOBase):
+    """Reads the version of a file that was current when the file was opened.
+
+    The reader caches one chunk at a time and does not keep a transaction open.
+    """
+
+    def __init__(self, tables: FileTables, file: FileRow) -> None:
+        self._tables = tables
+        self._file = file
+        self._position = 0
+        self._chunk_start = 0
+        self._chunk = b""
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        origins = (0, self._position, self._file.size)  # SEEK_SET, SEEK_CUR, SEEK_END
+        position = origins[whence] + offset
+        if position < 0:
+            # Raise EINVAL like a regular file. `zipfile` relies on this to detect short files.
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+        self._position = position
+        return position
+
+    def readinto(self, buffer: WriteableBuffer) -> int:
+        if self._position >= self._file.size:
+            return 0
+        if not 0 <= self._position - self._chunk_start < len(self._chunk):
+            self._chunk_start, self._chunk = self._tables.chunk_at(
+                self._file.content, self._position
+            )
+        target = memoryview(buffer).cast("B")
+        offset = self._position - self._chunk_start
+        if offset >= len(self._chunk):
+            raise OSError(
+                f"Cannot read {self._file.name} because it was deleted or replaced after it was "
+                "opened, and its old content is no longer available."
+            )
+        data = memoryview(self._chunk)[offset : offset + len(target)]
+        target[: len(data)] = data
+        self._position += len(data)
+        return len(data)
 
 
 class Bucket:
@@ -107,17 +169,67 @@ class Bucket:
     ) -> str:
         """Save a file and return its name.
 
-        If `get_available_name` is None, an existing file with the same name is replaced. The data
-        is written in batches of chunks, one transaction per batch. The last transaction also makes
-        the file visible.
+        If `get_available_name` is None, an existing file with the same name is replaced.
         """
         name = normalize_name(name)
-        with suppress(AttributeError):  # The size of a stream is not known in advance.
-            self._check_size(name, content.size or 0)
+        self._check_size(name, _known_size(content))
+        add_file = partial(self._add_file, get_available_name=get_available_name)
+        return self._upload(name, content.chunks(), add_file, modified)
+
+    def replace(self, name: str, data: Iterable[bytes], expected: FileRow | None) -> None:
+        """Save a file, or raise `FileChanged` unless its current version is `expected`."""
+
+        def add_file(file: FileRow) -> str:
+            if self.tables.find(name) != expected:
+                raise FileChanged(name)
+            return self._add_file(file, None)
+
+        self._upload(name, data, add_file)
+
+    def append(self, name: str, read_data: Callable[[], Iterable[bytes]], size: int) -> None:
+        """Append `size` bytes to the current version of a file, which is created if necessary.
+
+        Content is immutable, so the file is copied. If the copy fits into one transaction, appends
+        take turns like any other transactions. A larger copy would block the other writers for too
+        long, so it runs outside a transaction, and is repeated if the file changes meanwhile.
+        """
+
+        def copy() -> None:
+            file = self.tables.find(name)
+            stored = iter(partial(self.read(file).read, CHUNK_BYTES), b"") if file else ()
+            self.replace(name, chain(stored, read_data()), file)
+
+        def copy_if_small() -> bool:
+            file = self.tables.find(name)
+            is_small = (file.size if file else 0) + size <= _batch_bytes()
+            if is_small:
+                copy()
+            return is_small
+
+        self._purge_unused()
+        if self.tables.write(copy_if_small):
+            return
+        for _ in range(APPEND_ATTEMPTS):
+            with suppress(FileChanged):
+                copy()
+                return
+        raise FileChanged(name)
+
+    def _upload(
+        self,
+        name: str,
+        data: Iterable[bytes | str],
+        add_file: Callable[[FileRow], str],
+        modified: float | None = None,
+    ) -> str:
+        """Write the data in batches of chunks, one transaction per batch.
+
+        The last transaction also calls `add_file`, which makes the file visible.
+        """
         content_id = os.urandom(16).hex()
         digest = hashlib.sha256()
         size = 0
-        for chunks, is_last in _split_into_batches(content.chunks()):
+        for chunks, is_last in _split_into_batches(data):
             start = size
             size += sum(map(len, chunks))
             self._check_size(name, size)
@@ -139,7 +251,7 @@ class Bucket:
 
         def write_last_batch() -> str:
             add_chunks()
-            return self._add_file(file, get_available_name)
+            return add_file(file)
 
         return self.tables.write(write_last_batch)
 
@@ -225,9 +337,26 @@ def _check_not_a_file(tables: FileTables, directory: str) -> None:
         directory = posixpath.dirname(directory)
 
 
+def _known_size(content: File[Any]) -> int:
+    """Return the size of an upload or a regular file, and 0 for any other stream.
+
+    `File.size` would seek to the end. That fails on a socket, and it consumes a decompressor that
+    reads from a socket.
+    """
+    file = getattr(content, "file", None)
+    raw = getattr(file, "raw", file)
+    if isinstance(raw, io.FileIO):
+        return os.fstat(raw.fileno()).st_size
+    return getattr(content, "__dict__", {}).get("size") or 0
+
+
+def _batch_bytes() -> int:
+    return min(TRANSACTION_BYTES, get_settings().transaction_bytes_max // 2)
+
+
 def _split_into_batches(source: Iterable[bytes | str]) -> Iterator[tuple[list[bytes], bool]]:
     """Yield `(chunks, is_last)` for each transaction. An empty file yields one empty batch."""
-    batch_bytes = min(TRANSACTION_BYTES, get_settings().transaction_bytes_max // 2)
+    batch_bytes = _batch_bytes()
     chunk_bytes = min(CHUNK_BYTES, batch_bytes)
     chunks: list[bytes] = []
     for chunk in _rechunk(source, chunk_bytes):

@@ -1,12 +1,21 @@
-"""The file objects that `ReplicatedStorage.open()` returns."""
+"""The file objects that `ReplicatedStorage.open()` returns.
+
+A file that is open for writing is a local draft, which is saved when it is closed. Another process
+may have changed the stored file by then, so the outcome depends on what happened to the draft:
+
+* In mode "w", the draft does not depend on the stored file, and replaces it.
+* If the draft was only appended to, in mode "a", the new bytes are appended to the current version.
+* Any other change depends on what was read. It is saved only if the stored file is still the same.
+"""
 
 from __future__ import annotations
 
-import errno
+import hashlib
 import io
 import logging
 import os
 import shutil
+import sys
 import weakref
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import IO, TYPE_CHECKING, Any, Self
@@ -14,77 +23,77 @@ from typing import IO, TYPE_CHECKING, Any, Self
 from django.core.exceptions import SynchronousOnlyOperation
 from django.core.files import File
 
-from raftdjango.fileio.temporary import RawTemporaryFile
+from raftdjango.fileio.temporary import DiskFull, RawTemporaryFile
+from raftdjango.storage.bucket import CHUNK_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
-    from _typeshed import WriteableBuffer
-
-    from raftdjango.storage.tables import FileRow, FileTables
+    from raftdjango.storage.bucket import Bucket
+    from raftdjango.storage.tables import FileRow
 
 logger = logging.getLogger("raftdjango.storage")
 
 
-class ContentReader(io.RawIOBase):
-    """Reads the version of a file that was current when the file was opened.
+class Draft(RawTemporaryFile):
+    """The local temporary file behind a `StoredFile` that is open for writing.
 
-    The reader caches one chunk at a time and does not keep a transaction open.
+    Like any file object, a draft is closed when its last reference is dropped. This can happen
+    after the `StoredFile` has been destroyed, as in `storage.open(name, "w").write(text)`, so the
+    draft is able to save itself.
     """
 
-    def __init__(self, tables: FileTables, file: FileRow) -> None:
-        self._tables = tables
-        self._file = file
-        self._position = 0
-        self._chunk_start = 0
-        self._chunk = b""
+    def __init__(self, bucket: Bucket, name: str, mode: str) -> None:
+        super().__init__()
+        self._bucket = bucket
+        self._name = name
+        self._open_mode = mode
+        self._original: FileRow | None = None
+        """The version of the stored file when the draft was opened."""
+        self._was_truncated = False
+        self._failure: tuple[int | None, str] | None = None
+        """A failed write's error number and text. Its traceback would keep the draft alive."""
+        self._pid = os.getpid()
+        # The cyclic garbage collector runs this finalizer before it calls `close()`, which then
+        # skips the save. Saving would be unsafe, because a collection can interrupt the database
+        # backend at any point.
+        self._finalizer = weakref.finalize(self, _log_unsaved, name, self._pid)
+        with ExitStack() as on_error:
+            on_error.enter_context(self)
+            on_error.callback(self.disable_autosave)
+            self._load()
+            on_error.pop_all()
 
-    def readable(self) -> bool:
-        return True
+    def _load(self) -> None:
+        if "w" in self._open_mode:
+            # Async code may open a file but cannot query it. Only autosave needs the version.
+            with suppress(SynchronousOnlyOperation):
+                self._original = self._bucket.tables.find(self._name)
+            return
+        with suppress(FileNotFoundError) if "a" in self._open_mode else nullcontext():
+            self._original = self._bucket.find(self._name)
+        if self._original is not None:
+            shutil.copyfileobj(self._bucket.read(self._original), self)
+            if self.tell() != self._original.size:  # An unbuffered write can be partial.
+                raise DiskFull(
+                    f"There is not enough disk space to open {self._name!r} for writing."
+                )
+        if "r" in self._open_mode:
+            self.seek(0)
+        elif sys.platform != "win32":
+            import fcntl
 
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        origins = (0, self._position, self._file.size)  # SEEK_SET, SEEK_CUR, SEEK_END
-        position = origins[whence] + offset
-        if position < 0:
-            # Raise EINVAL like a regular file. `zipfile` relies on this to detect short files.
-            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
-        self._position = position
-        return position
-
-    def readinto(self, buffer: WriteableBuffer) -> int:
-        if self._position >= self._file.size:
-            return 0
-        if not 0 <= self._position - self._chunk_start < len(self._chunk):
-            self._chunk_start, self._chunk = self._tables.chunk_at(
-                self._file.content, self._position
-            )
-        target = memoryview(buffer).cast("B")
-        offset = self._position - self._chunk_start
-        if offset >= len(self._chunk):
-            raise OSError(
-                f"Cannot read {self._file.name} because it was deleted or replaced after it was "
-                "opened, and its old content is no longer available."
-            )
-        data = memoryview(self._chunk)[offset : offset + len(target)]
-        target[: len(data)] = data
-        self._position += len(data)
-        return len(data)
-
-
-class _RawDraft(RawTemporaryFile):
-    """Remembers a failed write, whichever of the buffers above this file caused it."""
-
-    failure: tuple[int | None, str] | None = None
-    """The error's number and text. The exception's traceback would keep the draft alive."""
+            # Pillow, NumPy and subprocesses write to the descriptor, bypassing `write()`.
+            fcntl.fcntl(self, fcntl.F_SETFL, fcntl.fcntl(self, fcntl.F_GETFL) | os.O_APPEND)
 
     def write(self, data: Any) -> int:
         with self._recording_failure():
+            if "a" in self._open_mode:
+                self.seek(0, io.SEEK_END)  # Windows cannot add `O_APPEND` to an open file.
             return super().write(data)
 
     def truncate(self, size: int | None = None) -> int:
+        self._was_truncated = True
         with self._recording_failure():
             return super().truncate(size)
 
@@ -93,41 +102,52 @@ class _RawDraft(RawTemporaryFile):
         try:
             yield
         except OSError as error:
-            self.failure = (error.errno, str(error))
+            self._failure = (error.errno, str(error))
             raise
-
-
-class Draft(io.BufferedRandom):
-    """The local temporary file behind a `StoredFile` that is open for writing.
-
-    Like any file object, a draft is closed when its last reference is dropped. This can happen
-    after the `StoredFile` has been destroyed, as in `storage.open(name, "w").write(text)`, so the
-    draft is able to save itself.
-    """
-
-    def __init__(self, name: str, mode: str, save: Callable[[IO[bytes]], object]) -> None:
-        self._raw = _RawDraft(mode=mode)
-        super().__init__(self._raw)
-        self._name = name
-        self._save = save
-        self._pid = os.getpid()
-        # The cyclic garbage collector runs this finalizer before it calls `close()`, which then
-        # skips the save. Saving would be unsafe, because a collection can interrupt the database
-        # backend at any point.
-        self._finalizer = weakref.finalize(self, _log_unsaved, name, self._pid)
 
     def disable_autosave(self) -> bool:
         """Prevent `close()` from saving the draft. Return whether autosave was still enabled."""
         return self._finalizer.detach() is not None
 
-    def save_with(self, save: Callable[[IO[bytes]], object]) -> None:
-        """Pass the content to `save`, or raise `OSError` if any write to the draft has failed."""
-        if self._raw.failure:
-            number, text = self._raw.failure
+    def save(self, *, is_automatic: bool = False) -> None:
+        """Save the draft, or raise `OSError` if a write has failed or a change would be lost."""
+        if self._failure:
+            number, text = self._failure
             raise OSError(number, f"{self._name!r} was not saved because a write failed: {text}")
-        self.flush()
+        if "w" not in self._open_mode:
+            self._save_changes()
+        elif is_automatic:
+            # A traceback can keep a half-written draft alive until after a retry has saved the
+            # file. The stale draft must not overwrite the newer version.
+            self._bucket.replace(self._name, self._chunks(), self._original)
+        else:
+            self._bucket.store(self._name, File(self))
+
+    def _save_changes(self) -> None:
+        original_size = self._original.size if self._original else 0
+        added_size = self.seek(0, io.SEEK_END) - original_size
+        keeps_original = self._begins_with_original()
+        if keeps_original and self._original and not added_size:
+            return
+        if keeps_original and "a" in self._open_mode and not self._was_truncated:
+            self._bucket.append(self._name, lambda: self._chunks(original_size), added_size)
+        else:
+            self._bucket.replace(self._name, self._chunks(), self._original)
+
+    def _begins_with_original(self) -> bool:
+        """Compare the content, because writes through the descriptor cannot be observed."""
+        if self._original is None:
+            return True
+        digest = hashlib.sha256()
         self.seek(0)
-        save(self)
+        while chunk := self.read(min(CHUNK_BYTES, self._original.size - self.tell())):
+            digest.update(chunk)
+        return digest.hexdigest() == self._original.sha256
+
+    def _chunks(self, start: int = 0) -> Iterator[bytes]:
+        self.seek(start)
+        while chunk := self.read(CHUNK_BYTES):
+            yield chunk
 
     def close(self) -> None:
         """Close the draft, saving it first unless autosave has been disabled.
@@ -135,8 +155,8 @@ class Draft(io.BufferedRandom):
         Errors are logged instead of raised, because there may be no caller to handle them.
         """
         try:
-            if self.disable_autosave() and self._pid == os.getpid():
-                self.save_with(self._save)
+            if not self.closed and self.disable_autosave() and self._pid == os.getpid():
+                self.save(is_automatic=True)
         except Exception as error:
             _log_unsaved(self._name, self._pid, str(error))
         finally:
@@ -144,29 +164,13 @@ class Draft(io.BufferedRandom):
 
 
 class StoredFile(File):  # type: ignore[type-arg]
-    """An open file in a `ReplicatedStorage`.
+    """An open file in a `ReplicatedStorage`."""
 
-    In a writable mode, changes are made to a local `Draft`, which `close()` saves to the storage.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        mode: str,
-        *,
-        read: Callable[[], IO[bytes]],
-        save: Callable[[IO[bytes]], object],
-        get_version: Callable[[], object],
-    ) -> None:
-        """Open the file.
-
-        `read` opens the stored content or raises `FileNotFoundError`. `save` replaces the stored
-        content. `get_version` returns a value that changes when the file is replaced or deleted.
-        """
-        self._get_version = get_version
-        self._read = read
-        self._save = save
-        self.name = name
+    def __init__(self, bucket: Bucket, name: str, mode: str) -> None:
+        self._bucket = bucket
+        self._stored_name = name
+        """The name in the bucket. Callers may change `name`, for example for a download."""
+        self._first_mode = mode
         self._size = 0
         """The size of the file when it was last closed."""
         self._open(mode)
@@ -186,43 +190,23 @@ class StoredFile(File):  # type: ignore[type-arg]
             )
         if "b" in mode and (encoding, errors, newline) != (None, None, None):
             raise ValueError("Binary mode does not accept an encoding, errors or newline argument.")
-        is_writable = "r" not in mode or "+" in mode
-        binary = self._create_draft(mode) if is_writable else self._read()
-        if "b" in mode:
-            self.file = binary
+        self._draft: Draft | None = None
+        self._binary: IO[bytes]
+        if "r" in mode and "+" not in mode:
+            self._binary = self._bucket.read(self._bucket.find(self._stored_name))
         else:
-            self.file = io.TextIOWrapper(binary, encoding or "utf-8", errors, newline)
-        self._binary = binary
+            self._draft = Draft(self._bucket, self._stored_name, mode)
+            buffered = io.BufferedRandom if "+" in mode else io.BufferedWriter
+            self._binary = buffered(self._draft)
+        self.file = self._binary
         self.mode = mode
-
-    def _create_draft(self, mode: str) -> Draft:
-        # `autosave()` must not refer to `self`, because that would create a reference cycle.
-        save = self._save
-        get_version = self._get_version
-        # Async code may open a file but cannot query its version. In that case, this sentinel
-        # never matches, so the draft is not saved automatically.
-        version_at_open = object()
-        with suppress(SynchronousOnlyOperation):
-            version_at_open = get_version()
-
-        def autosave(draft: IO[bytes]) -> None:
-            # A traceback can keep a half-written draft alive until after a retry has saved the
-            # file. The stale draft must not overwrite the newer version.
-            if get_version() != version_at_open:
-                raise OSError("The stored file may have changed since it was opened.")
-            save(draft)
-
-        with ExitStack() as on_error:
-            draft = Draft(str(self.name), "a+b" if "a" in mode else "w+b", autosave)
-            on_error.enter_context(draft)
-            on_error.callback(draft.disable_autosave)
-            if "w" not in mode:
-                with suppress(FileNotFoundError) if "a" in mode else nullcontext():
-                    shutil.copyfileobj(self._read(), draft)
-            if "r" in mode:
-                draft.seek(0)
-            on_error.pop_all()
-        return draft
+        if "b" not in mode:
+            try:
+                self.file = io.TextIOWrapper(self._binary, encoding or "utf-8", errors, newline)
+            except (LookupError, ValueError):
+                self._disable_autosave()
+                self._binary.close()
+                raise
 
     @property
     def size(self) -> int:
@@ -248,7 +232,7 @@ class StoredFile(File):  # type: ignore[type-arg]
         has_text_options = (encoding, errors, newline) != (None, None, None)
         if self.closed or mode not in {None, self.mode} or has_text_options:
             self.close()
-            self._open(mode or self.mode, encoding, errors, newline)
+            self._open(mode or self._first_mode, encoding, errors, newline)
         else:
             self.seek(0)
         return self
@@ -260,20 +244,21 @@ class StoredFile(File):  # type: ignore[type-arg]
         needs_saving = self._disable_autosave()
         try:
             self._size = self.size
-            if needs_saving and isinstance(self._binary, Draft):
-                self._binary.save_with(self._save)
+            if needs_saving and self._draft is not None:
+                self._draft.save()
         finally:
             super().close()
 
-    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        """Close the file. If the block raised an exception, discard the changes."""
-        if error_type is not None:
+    def __exit__(self, error_type: object, error: BaseException | None, traceback: object) -> None:
+        """Close the file. If the block failed, discard the changes."""
+        is_successful_exit = isinstance(error, SystemExit) and not error.code
+        if error is not None and not is_successful_exit:
             self._disable_autosave()
         self.close()
 
     def _disable_autosave(self) -> bool:
         """Disable the draft's autosave. Return False if there is no draft left to save."""
-        return isinstance(self._binary, Draft) and self._binary.disable_autosave()
+        return self._draft is not None and self._draft.disable_autosave()
 
 
 def _log_unsaved(name: str, pid: int, error: str | None = None) -> None:

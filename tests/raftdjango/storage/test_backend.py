@@ -294,7 +294,7 @@ def test_unclosed_file_is_saved_as_on_a_disk(storage, tmp_path, caplog, use):
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-@pytest.mark.parametrize("mode", ["w", "a+"])
+@pytest.mark.parametrize("mode", ["w", "r+"])
 @pytest.mark.parametrize("reason", ["replaced", "deleted", "in a cycle"])
 def test_unclosed_file_that_is_collected_late_logs_that_it_was_not_saved(
     storage, caplog, mode, reason

@@ -51,6 +51,17 @@ def download(name):
     return digest.hexdigest()
 
 
+def append_lines(name, lines):
+    for line in lines:
+        with default_storage.open(name, "a") as file:
+            file.write(line)
+
+
+def read_lines(name):
+    with default_storage.open(name, "r") as file:
+        return file.readlines()
+
+
 def exists(name):
     return default_storage.exists(name)
 

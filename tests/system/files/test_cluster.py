@@ -52,6 +52,14 @@ def test_files_survive_kills_a_new_machine_and_a_backup(cluster, tmp_path):
     assert not reader.call("exists", "killed")
     assert reader.call("clear_an_hour_later") == 1 + 18
 
+    # Concurrent appends on two machines keep every line.
+    lines = [f"{number:02}\n" for number in range(40)]
+    uploader.begin("append_lines", "log", lines[:20])
+    reader.begin("append_lines", "log", lines[20:])
+    uploader.result()
+    reader.result()
+    assert sorted(reader.call("read_lines", "log")) == lines
+
     cluster.lose_disk(leader)
     for path in (tmp_path / leader).glob("files.sqlite3*"):
         path.unlink()

@@ -19,6 +19,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from raftdjango.backends.sqlite3.last_write import LastWrite
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import StatementKind, classify
 from raftdjango.sql.pinning import PINNED_FUNCTIONS
@@ -83,6 +84,7 @@ class LockedConnection(sqlite3.Connection):
         """The application-defined functions and collations, which the applier cannot use."""
         self.may_have_spilled = False
         """Whether the open transaction may have written pages to SQLite's write-ahead log."""
+        self.last_write = LastWrite()
         self._extensions_enabled = False
         self.guard: Guard | None = None
         self._progress_handler: tuple[Callable[[], Any], int] | None = None
@@ -342,6 +344,8 @@ class LockedCursor(sqlite3.Cursor):
     def execute(self, *args: Any, **kwargs: Any) -> Self:
         with self.connection.lock:
             self.connection.reject_write(args[0] if args else None)
+            if args and isinstance(args[0], str):
+                self.connection.last_write.prepare_for(self.connection, args[0])
             return super().execute(*args, **kwargs)
 
     def executemany(self, *args: Any, **kwargs: Any) -> Self:

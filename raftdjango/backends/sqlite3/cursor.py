@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
 from raftdjango.backends.sqlite3.history import HistoryStep, ResultDigest, StatementResult
+from raftdjango.backends.sqlite3.last_write import UNKNOWN
 from raftdjango.backends.sqlite3.parameters import copy_param_sets, copy_params
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import StatementKind, parse
@@ -22,6 +23,8 @@ from raftdjango.sql.classify import StatementKind, parse
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from typing import Self
+
+    from raftdjango.backends.sqlite3.connection import LockedConnection
 
     Rows = Iterable[tuple[Any, ...]]
 
@@ -67,9 +70,19 @@ class UserStatement:
         """Whether this is a write that is replicated as the rows that it changes."""
         return self.kind is StatementKind.WRITE and not self.as_statement
 
+    @property
+    def is_insert(self) -> bool:
+        return self.parsed.keyword in {"INSERT", "REPLACE"}
+
     def run(self) -> None:
         """Execute the statement on the local database."""
-        self.cursor.run(self.sql, self.params, many=self.many)
+        connection = self.cursor.local_connection
+        connection.last_write.prepare_for(connection, self.sql)
+        execute = partial(self.cursor.run, self.sql, self.params, many=self.many)
+        if self.kind is StatementKind.WRITE or self.kind is StatementKind.SEQUENCE:
+            connection.last_write.run_write(connection, execute, is_insert=self.is_insert)
+        else:
+            execute()
 
     def driver_sql(self) -> str:
         """Return the SQL with Django's placeholders converted to SQLite's syntax."""
@@ -94,6 +107,11 @@ class ReplicatedCursor(SQLiteCursorWrapper):
     """The rows from the last statement's result that have not been fetched yet."""
     _blind_result: BlindResult | None = None
     """The result of the last statement, if that statement was a blind write."""
+
+    @property
+    def local_connection(self) -> LockedConnection:
+        """The real connection, which a subclass may hide behind a proxy in `connection`."""
+        return super().connection  # type: ignore[return-value]
 
     def last_result(self, error: Exception | None = None) -> StatementResult:
         """Return the result of the last statement. Call this before any rows are fetched."""
@@ -188,15 +206,22 @@ class ReplicatedCursor(SQLiteCursorWrapper):
         factory = self.row_factory
         self.row_factory = None
         try:
-            return super().connection.fetch(fetch)  # type: ignore[attr-defined,no-any-return]
+            return self.local_connection.fetch(fetch)
         finally:
             self.row_factory = factory
 
-    def set_blind_result(self, result: BlindResult, rows: Rows | None = None) -> None:
+    def set_blind_result(
+        self, result: BlindResult, rows: Rows | None = None, *, is_insert: bool = False
+    ) -> None:
         """Set the cursor's result for a blind write, as if the cursor had executed the write."""
         self._rows = rows
         self.recorded_result = None
         self._blind_result = result
+        last_write = self.local_connection.last_write
+        if result.changed_rows >= 0:
+            last_write.changes = result.changed_rows
+        if is_insert:
+            last_write.rowid = UNKNOWN if result.lastrowid is None else result.lastrowid
 
     def _remaining_rows(self) -> Iterator[Any]:
         if self._rows is None:
@@ -223,5 +248,5 @@ class ReplicatedCursor(SQLiteCursorWrapper):
 
     def close(self) -> None:
         self._rows = None
-        with super().connection.lock:  # type: ignore[attr-defined]
+        with self.local_connection.lock:
             super().close()

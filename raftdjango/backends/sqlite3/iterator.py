@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
 from raftdjango.backends.sqlite3 import long_readers
+from raftdjango.backends.sqlite3.last_write import UNKNOWN, LastWrite
 from raftdjango.backends.sqlite3.parameters import SpillBuffer
 from raftdjango.backends.sqlite3.reuse import ProxyCursor
 
@@ -86,6 +87,8 @@ class ChunkedCursor(SQLiteCursorWrapper):
         guard: Any = self.connection.guard
         guard.reset()
         self._forget_result()
+        # The application's writes run on another connection.
+        LastWrite(UNKNOWN).prepare_for(self.connection, query)
         try:
             execute(query, params)
         except sqlite3.Error as error:

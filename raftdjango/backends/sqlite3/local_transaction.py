@@ -153,6 +153,7 @@ class LocalTransaction:
             connection.unguarded(f"PRAGMA busy_timeout = {original_timeout_ms}")
         self.state = LocalState.WRITING
         self.steps = []
+        connection.last_write.rewind()
         self.guard.transaction_open = True
         # The callback must be a built-in method. A Python function would run pending signal
         # handlers, and `sqlite3` swallows all exceptions from callbacks, even KeyboardInterrupt.

@@ -17,7 +17,6 @@ management command or a script, receives the real connection.
 from __future__ import annotations
 
 import atexit
-import sqlite3
 import weakref
 from collections import deque
 from contextlib import suppress
@@ -27,6 +26,7 @@ from django.core.signals import request_started
 
 from raftdjango.backends.sqlite3 import forking
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
+from raftdjango.backends.sqlite3.last_write import LastWrite
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.database_file import DatabaseFile
@@ -94,7 +94,6 @@ class ReusableConnection:
         """
         identities = file.identities()
         self._file_identities = identities if None not in identities and file.is_current() else None
-        self._total_changes = local.connection.total_changes
         # PRAGMAs from `init_command` do not prevent reuse, because they are part of `options`.
         local.guard.has_set_pragma = False
 
@@ -113,12 +112,7 @@ class ReusableConnection:
         is_referenced = self.is_exposed or self._proxy() is not None
         if is_referenced or local.connection.in_transaction or local.guard.has_set_pragma:
             return False
-        if local.connection.total_changes != self._total_changes:
-            try:
-                local.capture.reset_last_write()
-            except sqlite3.Error:
-                return False
-            self._total_changes = local.connection.total_changes
+        local.connection.last_write = LastWrite()
         return True
 
     def matches(self, file: DatabaseFile, options: object) -> bool:

@@ -93,6 +93,8 @@ class StatementRouter:
             return self.try_autocommit_write(statement)
         if _should_retry_as_transaction(result, operation):
             return False
+        if result.kind is not ApplyResultKind.APPLIED:
+            self.local.connection.last_write.record_failure(is_insert=statement.is_insert)
         raise_apply_error(outcome)
         if isinstance(operation, BlindInsert):
             spec = self.local.capture.spec(operation.table.name)

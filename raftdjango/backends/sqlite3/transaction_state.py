@@ -149,6 +149,7 @@ class TransactionState:
             # commit was interrupted, and roll it back.
             self.rejects_writes = True
         self._reset(mode)
+        self._local.connection.last_write.begin_transaction()
         self.autocommit_write = autocommit_write
         self.history.has_writes = autocommit_write is not None
         self.phase = Phase.ACTIVE

@@ -196,7 +196,7 @@ def set_insert_result(
     if stored_rows:
         last_rowid = stored_rows[-1].get(spec.rowid_key or "")
     result = BlindResult(insert.row_count, last_rowid, insert.returning)
-    statement.cursor.set_blind_result(result, rows if insert.returning else None)
+    statement.cursor.set_blind_result(result, rows if insert.returning else None, is_insert=True)
 
 
 # UPDATE and DELETE -------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import IncrementalFlusher
 from raftdjango.fileio.modes import create_private
 from raftdjango.fileio.sqlite_wal import leave_wal_mode, limit_wal_size
+from raftdjango.sql.pinning import Pinning
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -66,6 +67,8 @@ def open_database(
 
 def _configure(connection: sqlite3.Connection, *, for_applier: bool, timeout_s: float) -> None:
     register_functions(connection)
+    # Triggers whose rows are replicated must not fire, even in a copy that is being edited.
+    Pinning(connection).override_strftime()
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("PRAGMA legacy_alter_table = OFF")
     limit_wal_size(connection)

@@ -1,9 +1,9 @@
 """Detect database files whose triggers would not fire under Django's built-in SQLite backend.
 
-In a cluster's database file, each trigger that writes to other tables is guarded by a condition
-that is true only under raftdjango's backend. If a project simply switches `ENGINE` back to Django's
-backend, these triggers silently stop firing. A system check reports this problem. Because web
-servers do not run system checks, opening a connection to such a file also raises an error.
+Up to release 0.9, each trigger that writes to other tables was stored with a condition that is true
+only under raftdjango's backend. `migrate` replaces that condition. If a project switches `ENGINE`
+back to Django's backend before then, these triggers stop firing. A system check reports this
+problem. Because web servers do not run system checks, opening such a file also raises an error.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db.backends.signals import connection_created
 from django.dispatch import receiver
 
-from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
+from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, FULL_CONDITION
 from raftdjango.checks.messages import error
 from raftdjango.conf import ENGINE, replicated_aliases
 from raftdjango.manual import see_help
@@ -83,7 +83,9 @@ def _is_replicated(name: object) -> bool:
 def _disabled_triggers(database: sqlite3.Connection) -> list[str]:
     """Return the names of the triggers that fire only with raftdjango's backend."""
     rows = database.execute(
-        "SELECT name FROM sqlite_master WHERE type = 'trigger' AND instr(sql, ?)", [CONDITION]
+        "SELECT name FROM sqlite_master"
+        " WHERE type = 'trigger' AND instr(sql, ?) AND NOT instr(sql, ?)",
+        [CONDITION, FULL_CONDITION],
     )
     return sorted(name for (name,) in rows)
 

@@ -14,8 +14,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import CommandError
-from django.db import connections
+from django.db import connections, transaction
 
+from raftdjango.backends.sqlite3.capture.project_triggers import triggers_to_recreate
+from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.space_check import wait_for_reports
 from raftdjango.client.local_database import adoption_instructions
 from raftdjango.conf import database_directory_problem, get_settings, is_shard
@@ -36,6 +38,7 @@ from raftdjango.management.missing_tables import (
     dropped_models,
     has_unapplied_migrations,
 )
+from raftdjango.sql.quoting import quote
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
@@ -165,7 +168,18 @@ class DatabaseMigration:
         output = self._handle(*self._args, **options)
         if not any(options.get(name) for name in ("app_label", "fake", "prune")):
             self._restore_dropped_tables()
+            self._recreate_old_triggers()
         return output
+
+    def _recreate_old_triggers(self) -> None:
+        connection = connections[self.alias]
+        connection.ensure_connection()
+        if triggers := triggers_to_recreate(replication_of(connection).capture.connection):
+            self._write_message("Recreating the triggers that an earlier release has stored.")
+            with transaction.atomic(self.alias), connection.cursor() as cursor:
+                for trigger in triggers:
+                    cursor.execute(f"DROP TRIGGER {quote(trigger.name)}")
+                    cursor.execute(trigger.sql)
 
     def _migrate_late_apps(self) -> None:
         if labels := find_late_apps(connections[self.alias]):

@@ -55,26 +55,36 @@ class CreateTrigger:
                 table_positions.append(position + 1)
         return [self._token(position).unquoted.lower() for position in table_positions]
 
+    @property
+    def reads_tables(self) -> bool:
+        """Whether the trigger may read anything other than the row that fires it."""
+        return any(
+            symbol == "FROM" or (symbol == "IN" and following != "(")
+            for symbol, following in pairwise(self._symbols)
+        )
+
     def with_condition(self, condition: str) -> str:
         """Return the statement with `condition` added to its WHEN clause."""
         sql = self.sql
         body_offset = self._body_offset
         table_position = self._skip_database_name(self._symbols.index("ON") + 1)
         when = self._token(self._skip(table_position + 1, "FOR", "EACH", "ROW"))
+        # A newline precedes the body, because a backup by release 0.9 would drop a final ") ".
         if when.symbol != "WHEN":
-            return f"{sql[:body_offset]}WHEN {condition} {sql[body_offset:]}"
+            return f"{sql[:body_offset]}WHEN {condition}\n{sql[body_offset:]}"
         # Put the closing parenthesis on a new line in case the existing condition ends with a
         # comment.
         old_condition = sql[when.end : body_offset]
-        return f"{sql[: when.end]} {condition} AND ({old_condition}\n) {sql[body_offset:]}"
+        return f"{sql[: when.end]} {condition} AND ({old_condition}\n)\n{sql[body_offset:]}"
 
     def without_condition(self, condition: str) -> str:
         """Undo `with_condition()`. The result may differ from the original in whitespace."""
         body_offset = self._body_offset
-        head, _, rest = self.sql[:body_offset].partition(f" {condition} ")
+        head, _, rest = self.sql[:body_offset].partition(f" {condition}")
+        rest = rest.strip()
         if not rest:
             return head.removesuffix("WHEN") + self.sql[body_offset:]
-        return head + rest.removeprefix("AND (").removesuffix(") ") + self.sql[body_offset:]
+        return head + rest.removeprefix("AND (").removesuffix(")") + self.sql[body_offset:]
 
     @property
     def _body_offset(self) -> int:

@@ -59,6 +59,14 @@ The applier allows such calls only in statements with pinned values, never in ro
 """
 PINNED_FUNCTIONS = TIME_AND_RANDOM_FUNCTIONS | _TIMESTAMP_SLICES_BY_FUNCTION.keys()
 
+IS_PLAIN_CONNECTION_SQL = "hex(strftime(x'ff', 0)) = 'FF'"
+"""An expression that is true only on a connection that has SQLite's own `strftime()`.
+
+SQLite copies an invalid byte from the format, whereas `_as_time_argument()` replaces it. A new SQL
+function would be clearer, but the nodes of release 0.9 must be able to evaluate the expression.
+It is stored in triggers, so neither its text nor its result may ever change.
+"""
+
 _DEPENDS_ON_CONNECTION = "The result of {name} depends on the state of the database connection."
 _DEPENDS_ON_BUILD = "The result of {name} depends on SQLite's compile-time options."
 _DEPENDS_ON_LAYOUT = "The result of {name} depends on the physical layout of the database file."
@@ -138,12 +146,12 @@ class Pinning:
         self._random: _RandomBytes | None = None
         self._installed = False
         if require_pins:
-            self._install()
+            self.install()
 
     @contextmanager
     def pinned(self, pins: PinnedValues) -> Iterator[None]:
         """Derive the results of the time and random functions from `pins` within the block."""
-        self._install()
+        self.install()
         previous_now = self._now
         previous_random = self._random
         self._now = pins.now
@@ -154,9 +162,18 @@ class Pinning:
             self._now = previous_now
             self._random = previous_random
 
-    def _install(self) -> None:
+    def override_strftime(self) -> None:
+        """Make `IS_PLAIN_CONNECTION_SQL` false, without slowing down the other functions."""
+        function = self._time_function("strftime")
+        self._connection.create_function("strftime", -1, function, deterministic=True)
+
+    def install(self) -> None:
+        """Override the functions, unless they are already overridden."""
         if self._installed:
             return
+        # In an untrusted schema, triggers and defaults could no longer call these functions.
+        if not self._connection.execute("PRAGMA trusted_schema").fetchall()[0][0]:
+            self._connection.execute("PRAGMA trusted_schema = ON")
         create = self._connection.create_function
         for name in _TIMESTAMP_SLICES_BY_FUNCTION:
             create(name, 0, self._current_time_function(name), deterministic=True)
@@ -270,6 +287,7 @@ def _as_time_argument(argument: Any) -> Any:
     """Normalize a time function's argument as SQLite does, so that 'now' is always recognized.
 
     SQLite interprets a blob as text and ignores everything after the first NUL character.
+    `IS_PLAIN_CONNECTION_SQL` depends on the replacement of invalid bytes.
     """
     if isinstance(argument, bytes):
         argument = argument.decode("utf-8", "replace")

@@ -8,14 +8,23 @@ may batch the same log entries into different transactions.
 from __future__ import annotations
 
 import sqlite3
+from itertools import takewhile
+from typing import TYPE_CHECKING
 
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fetch_all
+from raftdjango.sql.tokenizer import tokenize
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from raftdjango.sql.tokenizer import Token
 
 DETERMINISTIC_MODULES = frozenset({"fts3", "fts4", "fts4aux", "fts5", "fts5vocab"})
 """Virtual table modules that produce the same rows on every node, given the same statements."""
 _CONTENT_SUFFIXES = frozenset({"content", "config"})
 _INDEX_SUFFIXES = frozenset({"data", "idx", "docsize", "segments", "segdir", "stat"})
+_ROWID_NAMES = frozenset({"rowid", "oid", "_rowid_", "docid"})
 
 
 def virtual_tables(connection: sqlite3.Connection, schema: str = "main") -> frozenset[str]:
@@ -34,6 +43,46 @@ def shadow_tables(virtual_names: frozenset[str], *, index_only: bool = False) ->
     """
     suffixes = _INDEX_SUFFIXES if index_only else _INDEX_SUFFIXES | _CONTENT_SUFFIXES
     return frozenset(f"{name}_{suffix}" for name in virtual_names for suffix in suffixes)
+
+
+def table_filled_without_order(sql: str, virtual_names: Iterable[str]) -> str | None:
+    """Return the virtual table, if any, in which a query's plan would decide the new rowids.
+
+    That happens if an INSERT ... SELECT has neither rowids nor ORDER BY. Different versions of
+    SQLite choose different plans. `sql` is a write or a CREATE TRIGGER statement.
+    """
+    names = {name.lower(): name for name in virtual_names}
+    tokens = tokenize(sql)
+    for token in tokens:
+        if token.symbol != "INTO":
+            continue
+        insert = list(takewhile(lambda token: token.symbol != ";", tokens))
+        if [token.symbol for token in insert[1:2]] == ["."]:
+            del insert[:2]  # Skip the name of the database.
+        table = names.get(insert[0].unquoted.lower()) if insert else None
+        if table is not None and _is_unordered(insert[1:]):
+            return table
+    return None
+
+
+def _is_unordered(tokens: list[Token]) -> bool:
+    """Return whether an INSERT depends on the query plan, given the tokens after its table."""
+    head = takewhile(lambda token: token.symbol not in {"SELECT", "VALUES", "WITH"}, tokens)
+    if not _ROWID_NAMES.isdisjoint(token.unquoted.lower() for token in head):
+        return False
+    keywords = set(_symbols_outside_parentheses(tokens))
+    return "FROM" in keywords and "ORDER" not in keywords
+
+
+def _symbols_outside_parentheses(tokens: list[Token]) -> Iterator[str]:
+    depth = 0
+    for token in tokens:
+        if token.symbol == "(":
+            depth += 1
+        elif token.symbol == ")":
+            depth -= 1
+        elif depth == 0:
+            yield token.symbol
 
 
 def rebuild_index(connection: sqlite3.Connection, table: str) -> bool:

@@ -185,6 +185,8 @@ class Planner:
             or self._proposer.client.format_version() < WHERE_FORMAT_VERSION
         ):
             return None
+        if self._local.guard.has_like_pragma:
+            return None  # The appliers would check constraints without `case_sensitive_like`.
         cache = self._capture.derived_cache  # This cache is cleared when the schema changes.
         if (keyword, name) not in cache:
             cache[keyword, name] = self._read_eligible_spec(keyword, name)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.capture.guard import WritesVirtualTable
@@ -15,7 +15,7 @@ from raftdjango.backends.sqlite3.space_check import measuring
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import StatementKind
 from raftdjango.sql.pinning import nondeterminism_reason
-from raftdjango.sql.virtual_tables import virtual_tables
+from raftdjango.sql.virtual_tables import table_filled_without_order, virtual_tables
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,6 +24,11 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.planner import Planner
 
 STATEMENT_SAVEPOINT = "raftdjango_statement"
+_UNORDERED_MESSAGE = (
+    'This statement cannot be replicated, because it fills the full-text table "{table}" in no '
+    "particular order, so the rows could get different rowids on each node. Insert the rowid "
+    "column too, or add ORDER BY with a unique column to the SELECT. The statement was: {sql}"
+)
 
 
 def execute_write(local: LocalTransaction, statement: UserStatement, planner: Planner) -> None:
@@ -67,7 +72,7 @@ def _execute_as_sql(local: LocalTransaction, original: UserStatement) -> None:
     )
     try:
         with capture.guard.as_statement(), capture.pinning.pinned(pins):
-            _run_and_check_new_tables(local, statement)
+            _run_and_check(local, statement)
         if not original.many:
             executed_params.append(params)
     finally:
@@ -84,7 +89,11 @@ def _replicable_sql(local: LocalTransaction, statement: UserStatement) -> str:
     """Return the SQL to execute on every node, or raise `NotReplicable`."""
     sql = statement.sql
     if statement.parsed.name == "TRIGGER":
-        return make_replicable(local.connection, sql, virtual_tables(local.connection))
+        virtual_names = virtual_tables(local.connection)
+        # Adoption does not check this, because it also restores the backups of earlier releases.
+        if table := table_filled_without_order(sql, virtual_names):
+            raise NotReplicable(_UNORDERED_MESSAGE.format(table=table, sql=sql))
+        return make_replicable(local.connection, sql, virtual_names)
     reason = nondeterminism_reason(sql) or local.connection.local_function_reason(sql)
     if reason:
         raise NotReplicable(
@@ -93,21 +102,33 @@ def _replicable_sql(local: LocalTransaction, statement: UserStatement) -> str:
     return sql
 
 
-def _run_and_check_new_tables(local: LocalTransaction, statement: UserStatement) -> None:
-    """Execute a statement, and roll it back if it creates a table that cannot be replicated.
-
-    The schema editor is exempt, because it changes a primary key by copying the rows through an
-    intermediate table that has no primary key.
-    """
-    if statement.kind is not StatementKind.SCHEMA or statement.as_statement:
+def _run_and_check(local: LocalTransaction, statement: UserStatement) -> None:
+    """Execute a statement, and roll it back if its effect cannot be replicated."""
+    if statement.as_statement:
+        # The schema editor changes a primary key by copying the rows through an intermediate table
+        # that has no primary key.
         local.run(statement.run)
-        return
+    elif statement.kind is StatementKind.SCHEMA:
+        with _undoing_on_error(local):
+            local.run(statement.run)
+            local.capture.schema_changed()
+            for name in local.guard.created_tables:
+                local.capture.spec(name)
+    elif table := table_filled_without_order(statement.sql, local.capture.project.virtual):
+        with _undoing_on_error(local):
+            local.run(statement.run)
+            # A single row needs no order, so an app's migrations still run on a new database.
+            if statement.many or local.connection.last_write.changes > 1:
+                raise NotReplicable(_UNORDERED_MESSAGE.format(table=table, sql=statement.sql))
+    else:
+        local.run(statement.run)
+
+
+@contextmanager
+def _undoing_on_error(local: LocalTransaction) -> Iterator[None]:
     _run_savepoint_command(local, "SAVEPOINT")
     try:
-        local.run(statement.run)
-        local.capture.schema_changed()
-        for table in local.guard.created_tables:
-            local.capture.spec(table)
+        yield
     except BaseException:
         _run_savepoint_command(local, "ROLLBACK TO")
         raise

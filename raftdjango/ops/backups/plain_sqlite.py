@@ -68,9 +68,12 @@ def _group_name(connection: sqlite3.Connection) -> str | None:
 
 
 def rewrite_triggers(connection: sqlite3.Connection, rewrite: Callable[[str], str]) -> None:
-    """Pass the SQL of each trigger through `rewrite`, and recreate the triggers that changed."""
+    """Pass the SQL of each trigger through `rewrite`, and keep the order in which they fire."""
+    has_changed = False
     for trigger in objects(connection, "trigger"):
-        if (rewritten := rewrite(trigger.sql)) != trigger.sql:
+        rewritten = rewrite(trigger.sql)
+        has_changed |= rewritten != trigger.sql
+        if has_changed:
             connection.execute(f"DROP TRIGGER main.{quote(trigger.name)}")
             connection.execute(rewritten)
 

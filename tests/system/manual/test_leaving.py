@@ -93,7 +93,6 @@ def postgresql_port():
         yield port
 
 
-@pytest.mark.needs("sqlite3")
 def test_leaving_for_sqlite(site):
     page = Page("guides/leaving.md")
     replicated = project.SECOND_DATABASE, project.REPLICATED
@@ -102,12 +101,6 @@ def test_leaving_for_sqlite(site):
     second = "Coupon.objects.using('second').create(code='kept', percent=5)"
     assert site.python(project.ADD_TRIGGER + project.ADD_AUDITED_ORDER + second) == "1\n"
 
-    # Changing only the engine causes an error, even in a process that runs no system checks.
-    site.configure('INSTALLED_APPS += ["rest_framework", "raftdjango"]')
-    assert "raftdjango.E039" in site.run("python manage.py check", fails=True)
-    assert "would never fire: audit_orders" in site.python("Order.objects.create()", fails=True)
-
-    site.configure(*replicated)
     site.run(page.take("raftdjango backup"))
     stop_raftnode(site.directory)
     site.configure(project.EXPORTED_SQLITE)
@@ -118,9 +111,8 @@ print(Permission.objects.filter(content_type__app_label="raftdjango").count())
 """
     assert site.python(project.ADD_AUDITED_ORDER + counts) == "1\n2 kept\n0\n"
 
-    # The triggers can be enabled again even after the project has removed the raftdjango app.
+    # The cluster's own file has working triggers too, even without the raftdjango app.
     site.configure()
-    site.run("python manage.py dbshell", stdin=page.take("INSERT INTO"))
     assert site.python(project.ADD_AUDITED_ORDER) == "1\n"
 
 

@@ -2,23 +2,32 @@
 
 A trigger that writes to ordinary tables fires only in the application process. Its changes are
 captured and replicated as rows, so the trigger must not fire again in the applier. The trigger is
-therefore given a WHEN condition that is true only while a marker row exists. The application
-process inserts the marker row before it writes, and the row is rolled back with the transaction.
+therefore given a WHEN condition that is true while a marker row exists. The application process
+inserts the marker row before it writes, and the row is rolled back with the transaction. The
+condition is also true outside raftdjango, so the trigger keeps working if a project leaves.
+
+A trigger that validates rows gets the same condition if it reads tables, the clock or random
+numbers, because it could decide differently in the applier. No check is lost, since an entry is
+void if any other write has been applied after the transaction's snapshot.
 
 A trigger that writes only to full-text tables fires on every node, because such writes cannot be
-captured. A trigger that only validates rows also fires on every node, because a check that passes
-in the application process may fail when the entry is applied.
+captured.
 """
 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.create_trigger import CreateTrigger
-from raftdjango.sql.pinning import TIME_AND_RANDOM_FUNCTIONS, nondeterminism_reason
+from raftdjango.sql.pinning import (
+    IS_PLAIN_CONNECTION_SQL,
+    TIME_AND_RANDOM_FUNCTIONS,
+    nondeterminism_reason,
+)
 from raftdjango.sql.schema import objects
 from raftdjango.sql.tokenizer import functions_and_collations, tokenize
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
@@ -36,6 +45,12 @@ CONDITION = "EXISTS (SELECT 1 FROM raftdjango_lock WHERE name = 'worker')"
 """The trigger condition that is true only in an application process's transaction.
 
 This text is stored in the schemas of existing databases, so it must never change.
+"""
+FULL_CONDITION = f"(0 NOT IN ( {CONDITION} ) OR {IS_PLAIN_CONNECTION_SQL})"
+"""The condition that new triggers receive. It is also true with Django's own backend.
+
+Release 0.9 stored only `CONDITION`, and removes only that text when it makes a backup. The rest
+then begins with `0 NOT IN ()`, which is always true. This text must never change either.
 """
 INSERT_MARKER_SQL = (
     "INSERT OR IGNORE INTO main.raftdjango_lock (name, holder, until_ms) VALUES ('worker', x'', 0)"
@@ -134,6 +149,7 @@ def make_replicable(connection: LockedConnection, sql: str, virtual: Iterable[st
 
     `virtual` contains the names of the database's virtual tables.
     """
+    sql = restore_original_trigger(sql)
     trigger = CreateTrigger(sql)
     virtual = {name.lower() for name in virtual}
     virtual_targets = [name for name in trigger.written_tables if name in virtual]
@@ -142,10 +158,10 @@ def make_replicable(connection: LockedConnection, sql: str, virtual: Iterable[st
     if virtual_targets:
         _check_virtual_table_trigger(trigger, virtual_targets[0], ordinary_targets, nondeterminism)
         return sql
-    if not ordinary_targets and nondeterminism is None:
-        return sql  # The trigger only validates rows, so it can fire on every node.
+    if not ordinary_targets and nondeterminism is None and not trigger.reads_tables:
+        return sql  # The trigger only validates its own row, so it can fire on every node.
     _check_conditional_trigger(connection, trigger.name, sql)
-    return trigger.with_condition(CONDITION)
+    return trigger.with_condition(FULL_CONDITION)
 
 
 def _check_virtual_table_trigger(
@@ -191,8 +207,30 @@ def _check_conditional_trigger(connection: LockedConnection, name: str, sql: str
 
 
 def restore_original_trigger(sql: str) -> str:
-    """Remove `CONDITION` from a CREATE TRIGGER statement, for use without raftdjango."""
-    return CreateTrigger(sql).without_condition(CONDITION) if CONDITION in sql else sql
+    """Remove raftdjango's condition from a CREATE TRIGGER statement."""
+    for condition in (FULL_CONDITION, CONDITION):
+        if condition in sql:
+            return CreateTrigger(sql).without_condition(condition)
+    return sql
+
+
+def triggers_to_recreate(connection: LockedConnection) -> list[SchemaObject]:
+    """Return the triggers to recreate if an earlier release has stored any without its condition.
+
+    SQLite fires triggers in an order that follows from their creation, so the result also includes
+    the current triggers. It omits those that write to full-text tables, which have no condition.
+    """
+    virtual = virtual_tables(connection)
+    virtual_names = {name.lower() for name in virtual}
+    triggers = []
+    is_outdated = False
+    for trigger in objects(connection, "trigger"):
+        if virtual_names.isdisjoint(CreateTrigger(trigger.sql).written_tables):
+            with suppress(NotReplicable):  # A trigger that is rejected today stays as it is.
+                sql = make_replicable(connection, trigger.sql, virtual)
+                is_outdated |= FULL_CONDITION in sql and FULL_CONDITION not in trigger.sql
+                triggers.append(trigger)
+    return triggers if is_outdated else []
 
 
 def _describe_nondeterminism(trigger: CreateTrigger, python_functions: set[str]) -> str | None:

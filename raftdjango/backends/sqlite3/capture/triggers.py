@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.utils.functional import cached_property
 
+from raftdjango.backends.sqlite3 import last_write
 from raftdjango.backends.sqlite3.capture.guard import JOURNAL, Guard
 from raftdjango.backends.sqlite3.capture.project_triggers import (
     DELETE_MARKER_SQL,
@@ -238,6 +239,7 @@ class Capture:
             f"CREATE TEMP TABLE {JOURNAL} (seq INTEGER PRIMARY KEY, spec INTEGER, op,"
             f" guard INTEGER REFERENCES {JOURNAL_PARENT} (id) DEFERRABLE INITIALLY DEFERRED,"
             f" {columns})",
+            last_write.CREATE_TABLE_SQL,
         )
         self._has_journal = True
 
@@ -300,14 +302,6 @@ class Capture:
         if self.guard.compiled_uncaptured_write:
             self.guard.compiled_uncaptured_write = False
             self.connection.unguarded("PRAGMA query_only = OFF")
-
-    def reset_last_write(self) -> None:
-        """Reset `last_insert_rowid()` and `changes()` to 0, as on a new connection."""
-        self.prepare_journal()
-        clear_sql = f"DELETE FROM temp.{JOURNAL_PARENT}"
-        self.connection.unguarded(
-            f"INSERT INTO temp.{JOURNAL_PARENT} VALUES (0)", clear_sql, clear_sql
-        )
 
     def foreign_keys_enabled(self) -> bool:
         """Return whether `PRAGMA foreign_keys` is enabled."""
@@ -555,6 +549,7 @@ class Capture:
             self._set_recursion(enabled=False)
         if self.project.has_conditional_triggers:
             self.connection.unguarded(DELETE_MARKER_SQL)
+            self.pinning.install()  # Otherwise, the triggers would fire as on plain SQLite.
 
     # -- The journal ----------------------------------------------------------------------------
 

@@ -109,6 +109,28 @@ class TestStandaloneTable(ProjectTriggers):
         raw("DELETE FROM found WHERE rowid = 2")
         assert rows_elsewhere(sql) == [(3,), (4,)]
 
+    def test_filling_the_table_needs_rowids_or_an_order(self) -> None:
+        fill = "INSERT INTO found (name) SELECT name FROM backend_account"
+        raw(fill)  # A migration on a new database has no rows to put in order.
+        Account.objects.bulk_create([Account(id=1, name="bob"), Account(id=2, name="ada")])
+        with transaction.atomic():
+            for sql in (
+                fill,
+                'REPLACE INTO main."Found" SELECT name AS rowid FROM backend_account',
+                f"{fill} WHERE id IN (SELECT id FROM backend_account ORDER BY id)",
+                "WITH a AS (SELECT name FROM backend_account) INSERT INTO found SELECT * FROM a",
+            ):
+                with pytest.raises(NotReplicable, match=r'"found" in no particular.*ORDER BY'):
+                    raw(sql)
+            assert raw("SELECT * FROM found") == []
+            raw(f"{fill} ORDER BY name")
+            raw(f"{fill} WHERE id = 1")
+            raw("INSERT INTO found (ROWID, name) SELECT id + 10, name FROM backend_account")
+            raw("INSERT INTO found VALUES ((SELECT min(name) FROM backend_account)), ('cy')")
+        rowids, names = zip(*rows_elsewhere("SELECT rowid, name FROM found"), strict=True)
+        assert rowids == (1, 2, 3, 11, 12, 13, 14)
+        assert names == ("ada", "bob", "bob", "bob", "ada", "ada", "cy")
+
     def test_table_can_be_written_with_named_parameters(self) -> None:
         insert = "INSERT INTO found (rowid, name) VALUES (%(id)s, %(b)s || ' :b %% ' || %(b)s)"
         with connection.cursor() as cursor:

@@ -126,8 +126,7 @@ CASES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
 
 def alone(statements: tuple[str, ...], execute: Callable[[str], object]) -> None:
     for sql in statements:
-        if not sql.startswith("SELECT"):  # `last_insert_rowid()` is reliable only within a block.
-            execute(sql)
+        execute(sql)
 
 
 @transaction.atomic
@@ -205,6 +204,17 @@ def test_update_that_deletes_its_own_row_is_rejected() -> None:
     with pytest.raises(NotReplicable, match="Delete the conflicting row first"):
         raw("UPDATE OR REPLACE item SET a = 'x' WHERE id = 2")
     assert raw("SELECT id FROM item ORDER BY id") == [(1,), (2,)]
+
+
+@pytest.mark.usefixtures("own_tables")
+def test_constraint_honors_case_sensitive_like() -> None:
+    def insert() -> None:
+        raw("PRAGMA case_sensitive_like = ON")
+        with pytest.raises(IntegrityError, match="CHECK"):
+            raw('INSERT INTO "item" ("id", "a") VALUES (%s, %s)', (1, "X"))
+
+    raw("CREATE TABLE item (id INTEGER PRIMARY KEY, a TEXT CHECK (a LIKE 'x'))")
+    elsewhere(insert)
 
 
 FOLLOWS = (

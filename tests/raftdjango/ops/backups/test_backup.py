@@ -12,7 +12,11 @@ from pathlib import Path
 import pytest
 
 from raftdjango.applier import open_database
-from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, restore_original_trigger
+from raftdjango.backends.sqlite3.capture.project_triggers import (
+    CONDITION,
+    FULL_CONDITION,
+    restore_original_trigger,
+)
 from raftdjango.ops.backups import backup, plain_sqlite
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
@@ -47,8 +51,11 @@ def test_a_backup_is_an_ordinary_database(database: Path, tmp_path: Path) -> Non
 @pytest.mark.parametrize("when", ["", " WHEN new.stock > 1 -- few\n", " FOR EACH ROW WHEN (1)"])
 def test_backup_restores_original_trigger_definitions(when: str) -> None:
     declared = SQL.format(when)
-    assert CONDITION in (replicated := CreateTrigger(declared).with_condition(CONDITION))
+    replicated = CreateTrigger(declared).with_condition(FULL_CONDITION)
+    assert CONDITION in replicated
     assert restore_original_trigger(replicated).split() == declared.split()
+    as_in_release_0_9 = replicated.replace(FULL_CONDITION, CONDITION).replace("\nBEGIN", " BEGIN")
+    assert restore_original_trigger(as_in_release_0_9).split() == declared.split()
     assert restore_original_trigger(declared) == declared
 
 

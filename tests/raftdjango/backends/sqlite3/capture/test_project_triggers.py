@@ -128,6 +128,23 @@ class TestChecks(ProjectTriggers):
         assert elsewhere(Booking.objects.count) == 2
 
 
+class TestChecksThatNodesCannotRepeat(ProjectTriggers):
+    """Each check passes on stock SQLite, but would fail if the appliers ran it again."""
+
+    schema = (
+        *AUDIT,
+        "CREATE VIEW clock AS SELECT datetime('now') AS now",
+        "CREATE TRIGGER lucky BEFORE INSERT ON backend_account WHEN random() IS NULL"
+        " BEGIN SELECT RAISE(ABORT, 'unlucky'); END",
+        "CREATE TRIGGER timely BEFORE INSERT ON backend_account"
+        " BEGIN SELECT RAISE(ABORT, 'too early') FROM clock WHERE now < '2000'; END",
+    )
+
+    def test_checks_may_read_random_numbers_and_the_clock(self) -> None:
+        Account.objects.create(name="ada")
+        assert rows_elsewhere("SELECT name FROM audit") == [("ada",)]
+
+
 class TestCascades(ProjectTriggers):
     schema = (
         "CREATE TABLE parent (id INTEGER PRIMARY KEY)",
@@ -280,6 +297,13 @@ class TestRejectedTriggers(ProjectTriggers):
                 "CREATE TRIGGER mine INSTEAD OF INSERT ON names BEGIN"
                 " INSERT INTO found VALUES (NEW.name); END"
             )
+
+    def test_trigger_filling_a_full_text_table_needs_an_order(self) -> None:
+        fill = "DELETE FROM found; INSERT INTO found (name) SELECT slug FROM backend_tag"
+        sql = "CREATE TRIGGER mine AFTER INSERT ON backend_account BEGIN {}; END"
+        with pytest.raises(NotReplicable, match=r'"found" in no particular order'):
+            raw(sql.format(fill))
+        raw(sql.format(f"{fill} ORDER BY slug"))
 
     def test_trigger_using_connection_state_is_rejected(self) -> None:
         self.assert_rejected(

@@ -1,0 +1,128 @@
+"""Triggers fire once on the cluster, and keep firing if the project changes `ENGINE` back."""
+
+from __future__ import annotations
+
+import io
+import sqlite3
+from contextlib import closing
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
+from django.db import connection
+from django.db.backends.sqlite3.base import DatabaseWrapper
+
+from raftdjango.applier import open_for_editing
+from raftdjango.backends.sqlite3 import writes
+from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
+from raftdjango.checks import stock_engine
+from raftdjango.ops.backups.plain_sqlite import make_ordinary
+from tests.support.backend.helpers import elsewhere, raw
+from tests.support.flushing import dropping_new_objects
+
+TRIGGER = (
+    "CREATE TRIGGER {0} BEFORE INSERT ON item {1} BEGIN INSERT INTO log VALUES (NULL, '{0}'); END"
+)
+SKIP = "CREATE TRIGGER skip BEFORE INSERT ON item WHEN NEW.id = 9 BEGIN SELECT RAISE(IGNORE); END"
+LOG = "SELECT what FROM log ORDER BY id"
+
+
+@pytest.fixture(autouse=True)
+def tables(transactional_db):
+    with dropping_new_objects():
+        raw("CREATE TABLE item (id INTEGER PRIMARY KEY)")
+        raw("CREATE TABLE log (id INTEGER PRIMARY KEY, what)")
+        yield
+
+
+@pytest.fixture
+def copy_file(tmp_path):
+    def copy():
+        path = tmp_path / "copy.sqlite3"
+        with (
+            closing(sqlite3.connect(connection.settings_dict["NAME"])) as source,
+            closing(sqlite3.connect(path)) as target,
+        ):
+            source.backup(target)
+        return path
+
+    return copy
+
+
+def insert_with_plain_sqlite(path, key):
+    with closing(sqlite3.connect(path)) as plain:
+        plain.execute("INSERT INTO item VALUES (?)", (key,))
+        return plain.execute(LOG).fetchall()
+
+
+@pytest.mark.parametrize("when", ["", "WHEN NEW.id > 0"])
+def test_trigger_fires_with_plain_sqlite(when, copy_file):
+    raw(TRIGGER.format("first", when))
+    raw("INSERT INTO item VALUES (1)")
+    assert elsewhere(lambda: raw(LOG)) == [("first",)]
+    assert insert_with_plain_sqlite(copy_file(), 2) == [("first",), ("first",)]
+
+
+def test_trigger_does_not_fire_in_a_copy_that_raftdjango_edits(copy_file):
+    raw(TRIGGER.format("first", ""))
+    with open_for_editing(copy_file()) as copy:
+        copy.execute("INSERT INTO item VALUES (1)")
+        assert copy.execute(LOG).fetchall() == []
+
+
+def test_backup_keeps_the_order_of_the_triggers(copy_file):
+    raw(TRIGGER.format("first", ""))
+    raw(SKIP)
+    path = copy_file()
+    with open_for_editing(path) as copy:
+        make_ordinary(copy)
+    assert insert_with_plain_sqlite(path, 9) == []
+
+
+@pytest.mark.skipif(
+    sqlite3.sqlite_version_info < (3, 45), reason="JSONField may need a trusted schema."
+)
+def test_trigger_works_with_an_untrusted_schema():
+    def write():
+        raw("PRAGMA trusted_schema = OFF")
+        raw(TRIGGER.format("first", ""))
+        raw("INSERT INTO item VALUES (1)")
+
+    elsewhere(write)
+    assert raw(LOG) == [("first",)]
+
+
+@pytest.fixture
+def old_triggers(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(writes, "make_replicable", lambda connection, sql, virtual: sql)
+        raw(TRIGGER.format("first", f"WHEN {CONDITION}"))
+        raw(SKIP)
+        raw(TRIGGER.format("second", f"WHEN {CONDITION} AND ( NEW.id > 0\n)"))
+
+
+def connect_with_djangos_backend(path):
+    stock = DatabaseWrapper({**connection.settings_dict, "NAME": str(path), "OPTIONS": {}})
+    with closing(stock):
+        stock.connect()
+
+
+@pytest.mark.usefixtures("old_triggers")
+def test_migrate_recreates_the_triggers_of_release_0_9(copy_file, settings, monkeypatch):
+    path = copy_file()
+    stock = {"ENGINE": stock_engine.STOCK_ENGINE, "NAME": path}
+    with monkeypatch.context() as patch:
+        patch.setitem(settings.DATABASES, "stock", stock)
+        assert [error.id for error in stock_engine.check_stock_engine()] == ["raftdjango.E039"]
+    with pytest.raises(ImproperlyConfigured, match="would never fire: first, second"):
+        connect_with_djangos_backend(path)
+
+    for is_needed in (True, False):
+        output = io.StringIO()
+        call_command("migrate", stdout=output, skip_checks=True)
+        assert ("Recreating the triggers" in output.getvalue()) is is_needed
+
+    connect_with_djangos_backend(copy_file())
+    # SQLite fires the newest trigger first.
+    assert insert_with_plain_sqlite(path, 1) == [("second",), ("first",)]
+    assert insert_with_plain_sqlite(path, 9) == [("second",)]

@@ -87,10 +87,25 @@ class ClusterUnavailable(ReplicationError):
 
     _reason: tuple[str, bool] | None = None
     """A `(reason, includes_remedy)` pair that describes the failure. See `failure_reason()`."""
+    _is_contention = False
 
     def __init__(self, *args: object) -> None:
         super().__init__(*args)
         last_outage_error.created_at = time.monotonic()
+
+
+def lock_contention(message: str) -> ClusterUnavailable:
+    """Return the error for a lock that another transaction holds, in a cluster that works."""
+    error = ClusterUnavailable(message)
+    error._is_contention = True
+    return error
+
+
+def is_caused_by_outage(error: BaseException) -> bool:
+    """Return whether a query has failed for a reason that does not exist on plain SQLite."""
+    if isinstance(error, ClusterUnavailable):
+        return not error._is_contention
+    return isinstance(error, CommitUncertain)
 
 
 class CommitUncertain(ReplicationError):

@@ -13,6 +13,7 @@ explains why it is safe.
 from __future__ import annotations
 
 import sqlite3
+import sys
 import threading
 from contextlib import contextmanager
 from functools import partial
@@ -24,10 +25,11 @@ from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import StatementKind, classify
 from raftdjango.sql.pinning import PINNED_FUNCTIONS
 from raftdjango.sql.schema import objects_of
-from raftdjango.sql.tokenizer import TokenKind, functions_and_collations
+from raftdjango.sql.tokenizer import TokenKind, functions_and_collations, has_keyword
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+    from types import FrameType
     from typing import Never, Self
 
     from raftdjango.backends.sqlite3.capture.guard import Guard
@@ -85,6 +87,8 @@ class LockedConnection(sqlite3.Connection):
         self.may_have_spilled = False
         """Whether the open transaction may have written pages to SQLite's write-ahead log."""
         self.last_write = LastWrite()
+        self.get_query_hook: Callable[[], Callable[[], None] | None] = lambda: None
+        """A weak reference to the function to call before the application queries directly."""
         self._extensions_enabled = False
         self.guard: Guard | None = None
         self._progress_handler: tuple[Callable[[], Any], int] | None = None
@@ -133,6 +137,7 @@ class LockedConnection(sqlite3.Connection):
 
     def execute(self, *args: Any) -> Any:
         """Execute a statement on a cursor that ignores the application's factories."""
+        self.announce_query(args[0] if args else None, sys._getframe(1))
         with self.lock:
             return super().cursor(LockedCursor).execute(*args)
 
@@ -251,6 +256,17 @@ class LockedConnection(sqlite3.Connection):
         self.isolation_level = None
         super().set_authorizer(guard)
 
+    def announce_query(self, sql: Any, caller: FrameType) -> None:
+        """Call the query hook if code outside raftdjango reads a table through a raw cursor.
+
+        The hook may wait for the cluster, so the connection's lock must not be held.
+        """
+        if caller.f_globals.get("__name__", "").startswith("raftdjango."):
+            return
+        is_query = isinstance(sql, str) and classify(sql) is StatementKind.READ
+        if is_query and has_keyword(sql, "FROM") and (hook := self.get_query_hook()):
+            hook()
+
     def reject_write(self, sql: Any) -> None:
         """Reject writes on raw `sqlite3` cursors, because such writes cannot be replayed."""
         guard = self.guard
@@ -342,6 +358,7 @@ class LockedCursor(sqlite3.Cursor):
     connection: LockedConnection
 
     def execute(self, *args: Any, **kwargs: Any) -> Self:
+        self.connection.announce_query(args[0] if args else None, sys._getframe(1))
         with self.connection.lock:
             self.connection.reject_write(args[0] if args else None)
             if args and isinstance(args[0], str):

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import WeakMethod
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
@@ -28,6 +29,7 @@ from raftdjango.client.starter import starter_for
 from raftdjango.conf import ENGINE, database_path, get_settings, raw_settings
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.fileio.sqlite_wal import limit_wal_size
+from raftdjango.system_tables.schema import CHANGES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -98,7 +100,25 @@ class Replication:
         has_raftnode = django.alias not in component_overrides
         waiter = self.waiter_class(django, self.consistency, executor, has_raftnode=has_raftnode)
         self.transaction = self.transaction_class(router, self.consistency, waiter)
+        local.connection.get_query_hook = WeakMethod(self._before_raw_query)
         self._is_attached = True
+
+    def _before_raw_query(self) -> None:
+        """Give a query on `connection.connection` the guarantees of any other query.
+
+        The result of such a query is unknown, so a transaction records the position of the latest
+        write in its place. That statement also waits, takes the lock and replays as necessary. A
+        later replay then fails if any other transaction has written.
+        """
+        # A tracing tool that wraps the driver makes the backend's own queries look like raw ones.
+        if not self._is_attached or self.transaction.state.is_busy:
+            return
+        wrapper = self.django.wrapper
+        if wrapper.autocommit:
+            self.transaction.before_direct_query()
+            return
+        with closing(wrapper.create_cursor()) as cursor:
+            cursor.execute(f"SELECT max(log_index) FROM main.{CHANGES}")
 
     def detach(self, *, in_child: bool = False) -> None:
         """Detach from a connection that is being closed or was inherited by a forked child."""

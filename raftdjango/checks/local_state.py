@@ -186,9 +186,8 @@ def _check_storages() -> Iterator[CheckMessage]:
         if alias in ignored or not (config.get("OPTIONS") or settings.MEDIA_ROOT):
             continue
         if extends(config.get("BACKEND"), "django.core.files.storage.filesystem."):
-            # Many project templates set `MEDIA_ROOT`, although nothing ever saves a file there.
-            report = warning if alias == "default" else error
-            yield report(
+            # Without a `FileField`, nothing shows that the site saves a file and reads it later.
+            yield warning(
                 "W105",
                 f"STORAGES[{alias!r}] uses a local directory, so each file will be available only "
                 "on the machine that saved it.",

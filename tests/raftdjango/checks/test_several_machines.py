@@ -133,7 +133,7 @@ def test_entry_that_configure_does_not_replace(check, setting, before, after, ex
     messages = check(site(**{setting: entries | {"other": before}}))
     assert ids(messages) == expected
     assert f"{setting}['other']" in messages[0].msg
-    assert messages[0].is_serious()
+    assert messages[0].is_serious() == (expected != "W105")
     assert not check({setting: entries | {"other": after}})
 
 

@@ -42,6 +42,7 @@ from raftdjango.patches import (
     logins,
     request_reads,
     requests,
+    server_checks,
     shards,
     testcases,
     uploads,
@@ -408,6 +409,12 @@ FEATURES = (
     Feature(
         "send `ADMINS` one email about an outage instead of one for each failed request",
         patches={"utils.log:AdminEmailHandler.handle": error_emails.limit_outage_emails},
+    ),
+    Feature(
+        "keep a web server from starting with settings that would lose data",
+        patches={
+            "core.handlers.base:BaseHandler.load_middleware": server_checks.reject_check_errors
+        },
     ),
     # Admin site
     Feature(

@@ -255,7 +255,8 @@ class Routing(TestCase):
 
     def test_checks_report_invalid_settings_and_models(self) -> None:
         def found() -> list[str]:
-            return [message.id for message in checks.run_checks(tags=["models"])]
+            messages = checks.run_checks(tags=["models"], include_deployment_checks=True)
+            return [message.id for message in messages]
 
         assert found() == []
         with override_settings(DATABASE_ROUTERS=[]):
@@ -272,7 +273,7 @@ class Routing(TestCase):
 
     def test_atomic_requests_warning_is_true_and_its_advice_works(self) -> None:
         with mock.patch.dict(connections["default"].settings_dict, ATOMIC_REQUESTS=True):
-            (message,) = checks.run_checks(tags=["models"])
+            (message,) = checks.run_checks(tags=["models"], include_deployment_checks=True)
             assert (message.id, message.level) == ("raftdjango.W029", checks.WARNING)
             self.assertRaises(RuntimeError, self.client.post, "/failing", HTTP_TENANT="a")
             assert counts() == [1, 0]
@@ -283,7 +284,7 @@ class Routing(TestCase):
             )
             assert counts() == [1, 0]
             with override_settings(SILENCED_SYSTEM_CHECKS=["raftdjango.W029"]):
-                call_command("check", tags=["models"], fail_level="WARNING")
+                call_command("check", tags=["models"], deploy=True, fail_level="WARNING")
 
     def test_the_token_of_32_shards_is_small(self) -> None:
         """The token is in both a header and a cookie, and nginx allows 4 KiB for all headers."""

@@ -28,7 +28,7 @@ class WriteTracker(dict[str, int]):
         self.undecided: set[bytes] = set()
         """The ids of the proposals that are in flight or whose outcome is unknown."""
         self.may_have_side_effects = False
-        """Whether a transaction yielded or paused, as it does for a call to a payment service."""
+        """Whether the code has tried to change something, and so may have called a service too."""
 
     @property
     def may_have_written(self) -> bool:
@@ -102,7 +102,7 @@ def record_commit() -> None:
 
 
 def record_possible_side_effect() -> None:
-    """Record that a transaction's code may have done something that a rollback cannot undo."""
+    """Record that the running code may have done something that a rollback cannot undo."""
     for record in _active_records():
         record.may_have_side_effects = True
 

@@ -41,9 +41,11 @@ TRANSIENT_ERRORS = (ClusterUnavailable, TransactionConflict, LockLost, LockNotAc
 class ClusterErrorMiddleware(Middleware):
     """Converts a view's replication errors into responses that indicate whether a retry is safe.
 
-    Transient errors result in a 503 response, and `CommitUncertain` results in a 504 response. The
-    `Retry-After` header is only set if the request is known to have saved nothing, and none of its
-    transactions has yielded or paused, as it would for a payment.
+    Transient errors result in a 503 response, and `CommitUncertain` results in a 504 response.
+
+    A side effect such as a payment cannot be observed, so any view that is meant to change
+    something may have had one. A response therefore invites a retry only if the view has not
+    started, or if the request has a safe method and has only read.
     """
 
     retry_after_s: ClassVar[int] = 5
@@ -84,11 +86,14 @@ class ClusterErrorMiddleware(Middleware):
         """Return the 503 response for a transient error. Override this method to customize it."""
         writes: WriteTracker = getattr(request, WRITE_RECORD_ATTRIBUTE)
         if writes.may_have_written:
-            detail = gettext(
-                "Only some of your changes were saved. Check what was saved before trying again."
-            )
+            detail = partly_saved_detail()
             return _error_response(request, 503, {"code": "partly_saved", "detail": detail})
-        if writes.may_have_side_effects:
+        has_only_read = (
+            request.method in SAFE_METHODS
+            and not writes.may_have_side_effects
+            and not isinstance(error, TransactionConflict)
+        )
+        if request.resolver_match is not None and not has_only_read:
             detail = interrupted_detail()
             return _error_response(request, 503, {"code": "interrupted", "detail": detail})
         detail = gettext("Nothing was saved. Please try again in a moment.")
@@ -125,11 +130,19 @@ def outage_response(request: HttpRequest, error: ClusterUnavailable) -> HttpResp
         return middleware.unavailable(request, error)
 
 
+def partly_saved_detail() -> str:
+    """Return the message for a failed request that has committed a write."""
+    return gettext(
+        "Only some of your changes were saved. Check what was saved before trying again."
+    )
+
+
 def interrupted_detail() -> str:
     """Return the message for a failed request that may have had a side effect."""
     return gettext(
-        "Your request could not be completed, but part of it, such as a payment or an email, may "
-        "already have been carried out. Please check whether that has happened."
+        "Nothing was saved, because this site could not complete your request. If the request "
+        "included a step such as a payment or an email, check whether that step was carried out "
+        "before you try again."
     )
 
 

@@ -37,11 +37,12 @@ from raftdjango.client import callers
 from raftdjango.conf import followed_alias, replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
-from raftdjango.exceptions import ClusterUnavailable, ReplicationError
+from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionConflict
 from raftdjango.middleware.errors import (
     WRITE_RECORD_ATTRIBUTE,
     interrupted_detail,
     outage_response,
+    partly_saved_detail,
     underlying_replication_error,
 )
 from raftdjango.patches import renditions
@@ -55,8 +56,6 @@ if TYPE_CHECKING:
     ProcessResponse = Callable[[SessionMiddleware, HttpRequest, HttpResponse], HttpResponse]
 
 logger = logging.getLogger("raftdjango.requests")
-
-RETRY_AFTER_S = 5
 
 
 def handle_outages(handle_uncaught_exception: Callable[..., Any]) -> Callable[..., Any]:
@@ -171,23 +170,10 @@ def _is_session_unchanged(middleware: SessionMiddleware, request: HttpRequest) -
 
 
 def _session_not_saved_response(request: HttpRequest) -> HttpResponse:
-    """Return a 503 response. Suggest a retry only if the view seems to have had no effect."""
-    write_record = getattr(request, WRITE_RECORD_ATTRIBUTE, None)
-    if write_record is None:
-        # Without `ClusterErrorMiddleware`, nothing is known about the view but its method.
-        may_have_side_effects = request.method not in SAFE_METHODS
-    else:
-        may_have_side_effects = write_record.may_have_side_effects
-    if write_record is not None and write_record.committed:
-        text = "Only some of your changes were saved. Check what was saved before trying again."
-        headers: dict[str, str] = {}
-    elif may_have_side_effects:
-        text = interrupted_detail()
-        headers = {}
-    else:
-        text = "This site cannot save changes right now. Please try again in a few seconds."
-        headers = {"Retry-After": str(RETRY_AFTER_S)}
-    return HttpResponse(text, status=503, content_type="text/plain; charset=utf-8", headers=headers)
+    """Return a 503 response that does not invite a retry, because the view has already run."""
+    writes = getattr(request, WRITE_RECORD_ATTRIBUTE, None)
+    text = partly_saved_detail() if writes is None or writes.committed else interrupted_detail()
+    return HttpResponse(text, status=503, content_type="text/plain; charset=utf-8")
 
 
 def _has_original_session_key(request: HttpRequest) -> bool:
@@ -217,7 +203,7 @@ def defer_safe_requests(make_view_atomic: Callable[..., Any]) -> Callable[..., A
             ]
             if not aliases:
                 return atomic_view(request, *args, **kwargs)
-            with _serving_safe_request(request, aliases), renditions.forgetting_lookups():
+            with _serving_safe_request(request, aliases):
                 return atomic_view(request, *args, **kwargs)
 
         return wrapped_view
@@ -230,11 +216,19 @@ def _serving_safe_request(request: HttpRequest, aliases: list[str]) -> Iterator[
     """Tell the next transaction on each database that it wraps this request."""
     view_name = callers.current()
     url = request.META.get("HTTP_HOST", "") + request.path
-    safe_requests = {alias: SafeRequest(alias, view_name, url) for alias in aliases}
+    models = renditions.tolerant_models()
+    tables = {model._meta.db_table for model in models}
+    safe_requests = {alias: SafeRequest(alias, view_name, url, tables) for alias in aliases}
     try:
         for alias, safe_request in safe_requests.items():
             replication_of(connections[alias]).django.next_safe_request = safe_request
-        yield
+        with renditions.forgetting_lookups(models):
+            yield
+    except TransactionConflict:
+        # `get_or_create()` and `select_for_update()` can conflict before any attempt to write.
+        for safe_request in safe_requests.values():
+            safe_request.record_write()
+        raise
     finally:
         for alias, safe_request in safe_requests.items():
             replication_of(connections[alias]).django.next_safe_request = None

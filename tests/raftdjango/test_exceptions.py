@@ -141,12 +141,12 @@ def site(settings: Any, transactional_db: None) -> Any:
     return settings
 
 
-def test_retry_after_is_sent_only_if_nothing_was_saved(site: Any) -> None:
+def test_the_response_says_what_was_saved(site: Any) -> None:
     with inject(unavailable), inject(uncertain, applied=True):
         responses = [Client().get("/write/", headers={"Accept": "application/json"}) for _ in "12"]
     responses.append(Client().get("/twice/", headers={"Accept": "application/json"}))
     assert [(r.status_code, r.json()["code"], r.headers.get("Retry-After")) for r in responses] == [
-        (503, "unavailable", "5"),
+        (503, "interrupted", None),
         (504, "uncertain", None),
         (503, "partly_saved", None),
     ]
@@ -159,7 +159,7 @@ def test_projects_503_template_is_used_under_asgi(site: Any) -> None:
     with inject(unavailable):
         response = async_to_sync(AsyncClient().get)("/later/")
     assert response.status_code == 503
-    assert response.content.startswith(b"<p>Nothing was saved.")
+    assert response.content.startswith(b"<p>Nothing was saved")
 
 
 def test_example_middleware_in_the_docs_works(site: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,10 +20,9 @@ from raftdjango.sql.row_names import row_name
 if TYPE_CHECKING:
     from raftdjango.client import Outcome
 
-RETRY_ADVICE = "Nothing was written. Retry the transaction."
-SIDE_EFFECT_ADVICE = (
-    "Nothing was written, but the transaction had yielded or paused, so its code may already have "
-    "had a side effect such as a payment. Running that code again would repeat the side effect."
+RETRY_ADVICE = (
+    "Nothing was written. Retry the transaction, unless that would repeat a side effect such as a "
+    "payment."
 )
 SCHEMA_CHANGED_MESSAGE = "The database schema changed while this transaction was running."
 GENERIC_CONFLICT_MESSAGE = f"A conflicting transaction committed first. {RETRY_ADVICE}"

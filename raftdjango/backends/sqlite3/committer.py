@@ -111,7 +111,6 @@ class Committer:
             self.lock.report_event(LockEvent.LOST_OUTAGE)
             attempts += 1
             if attempts == ATTEMPTS_MAX:
-                self.state.correct_advice(conflict)
                 raise conflict
 
     def _try_commit(self) -> TransactionConflict | None:

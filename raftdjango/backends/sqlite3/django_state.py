@@ -6,6 +6,7 @@ import weakref
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3 import modes
+from raftdjango.client import own_writes
 from raftdjango.conf import get_settings
 
 if TYPE_CHECKING:
@@ -66,7 +67,8 @@ class DjangoState:
             return modes.Mode(keeps_lock=get_settings().keep_lock)
         return modes.Mode(modes.DEFERRED)
 
-    def record_need_for_lock(self) -> None:
-        """Record that the open transaction is about to write or to lock rows."""
-        if self._safe_request is not None:
-            self._safe_request.record_write()
+    def record_write_attempt(self, sql: str) -> None:
+        """Record that the application is about to execute a statement that writes."""
+        own_writes.record_possible_side_effect()
+        if self._safe_request is not None and self.wrapper.in_atomic_block:
+            self._safe_request.record_write(sql)

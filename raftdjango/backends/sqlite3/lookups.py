@@ -78,7 +78,6 @@ class Lookup:
             return True
         state = transaction.state
         with self._connection.wrap_database_errors, state.mutex:
-            state.record_return_from_application()
             searched = self._snapshot or _snapshot_of(transaction)
             for step in self._misses:
                 state.history.forget(step.result)

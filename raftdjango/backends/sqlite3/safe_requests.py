@@ -18,6 +18,7 @@ a conflict, but never a wrong result.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -25,6 +26,8 @@ CREDIT_PER_WRITE = 5
 CREDIT_MAX = 20
 PAGES_MAX = 4096
 VIEWS_MAX = 1024
+
+_FIRST_QUOTED_NAME = re.compile(r'[A-Z ]+"([^"]+)"')
 
 
 @dataclass(slots=True)
@@ -40,19 +43,24 @@ class _Record:
 
 
 class SafeRequest:
-    """One request's transaction on one database."""
+    """One request's transaction on one database.
 
-    def __init__(self, alias: str, view_name: str, url: str) -> None:
+    Writes to `ignored_tables` cannot conflict with each other, so they earn no credit.
+    """
+
+    def __init__(self, alias: str, view_name: str, url: str, ignored_tables: set[str]) -> None:
         # The hash bounds the memory, because visitors choose the length of the URL.
         page = _page_record(hash((alias, view_name, url)))
         self._records = [page] if page.is_known else [page, _view_record(alias, view_name)]
+        self._ignored_tables = ignored_tables
         self._has_written = False
         self.locks_first = self._records[-1].credit > 0
         """Whether the transaction takes the write lock as that of a POST request does."""
 
-    def record_write(self) -> None:
-        """Record that the transaction needs the write lock, even if it then conflicts."""
-        if not self._has_written:
+    def record_write(self, sql: str = "") -> None:
+        """Record an attempt to write, whether or not it succeeds."""
+        table = _FIRST_QUOTED_NAME.match(sql)
+        if not self._has_written and not (table and table[1] in self._ignored_tables):
             self._has_written = True
             for record in self._records:
                 record.add(CREDIT_PER_WRITE)

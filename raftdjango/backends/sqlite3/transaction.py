@@ -140,7 +140,6 @@ class Transaction:
         django = self.django
         kind = statement.kind
         state = self.state
-        state.record_return_from_application()
         statement.as_statement = django.writes_as_statements
         if state.rejects_writes:  # Only a signal handler can reach this branch.
             if kind is not StatementKind.READ:
@@ -183,6 +182,7 @@ class Transaction:
         kind = statement.kind
         if kind in WRITE_KINDS:
             local.check_writable()
+            self.django.record_write_attempt(statement.sql)
         if kind is not StatementKind.READ and kind is not StatementKind.WRITE:
             unsupported.check_replicable(statement, self.django, in_transaction=self.is_open)
             # Waiting during a write would block the applier.
@@ -291,7 +291,6 @@ class Transaction:
     def commit(self) -> None:
         """Commit the transaction. The transaction ends even if the commit fails."""
         self.state.raise_if_aborted()
-        self.state.record_return_from_application()
         try:
             if self.state.start_commit():
                 self.committer.commit()
@@ -350,8 +349,6 @@ class Transaction:
         hold = hold or self.lock.hold
         if hold is None or hold is not self.lock.hold:
             return
-        if not idle_s:  # The lock is lost even if a statement is running.
-            self.state.record_possible_side_effect()
         if idle_s is None:
             hold.request_yield()
             self.local.interrupt()
@@ -359,7 +356,6 @@ class Transaction:
             try:
                 is_idle = time.monotonic() - self.state.idle_since >= (idle_s or 0)
                 if hold is self.lock.hold and is_idle:
-                    self.state.record_possible_side_effect()
                     self.executor.yield_lock(was_idle=idle_s is not None)
             finally:
                 self.state.mutex.release()

@@ -37,12 +37,11 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, Protocol, TypeVar
 
-from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE, SIDE_EFFECT_ADVICE
 from raftdjango.backends.sqlite3.history import StatementHistory
 from raftdjango.backends.sqlite3.keys import KeyTracker
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.modes import DEFERRED, READER_HOLD_LIMIT_S, Mode
-from raftdjango.client import own_writes, work
+from raftdjango.client import work
 from raftdjango.sql.classify import StatementKind
 
 if TYPE_CHECKING:
@@ -53,9 +52,6 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
     from raftdjango.backends.sqlite3.planner import BlindPlan
     from raftdjango.exceptions import ReplicationError
-
-PAUSE_S = 5.0
-"""The idle time after which a transaction's code is assumed to have called another service."""
 
 
 class Phase(Enum):
@@ -128,8 +124,6 @@ class TransactionState:
         """Whether the transaction has given up a snapshot so that SQLite could empty its log."""
         self.missed_row_lock = False
         """Whether `yield_lock()` has found one of the transaction's rows locked by another."""
-        self.may_have_side_effects = False
-        """Whether the transaction has yielded or paused, as it does for a payment."""
         self.statements_s = 0.0
         """Total time that SQLite has spent on the statements, excluding replays."""
         self.has_yielded_in_query = False
@@ -156,7 +150,6 @@ class TransactionState:
 
     def abort(self, error: ReplicationError) -> None:
         """Become ABORTED. The caller must then roll back locally and release the locks."""
-        self.correct_advice(error)
         self._abort_error = error
         self.is_suspended = True
         self.phase = Phase.ABORTED
@@ -187,9 +180,6 @@ class TransactionState:
 
     def finish(self) -> None:
         """Become IDLE, after the caller has rolled back locally and released the locks."""
-        if self.may_have_side_effects:
-            # The watchdog cannot record this itself, because it runs outside the request's context.
-            own_writes.record_possible_side_effect()
         self._reset(Mode())
         self.phase = Phase.IDLE
 
@@ -310,29 +300,6 @@ class TransactionState:
     def record_sqlite_lock_wait(self, waited_s: float) -> None:
         """Record an unsuccessful wait for SQLite's own write lock."""
         self.sqlite_lock_wait_s += waited_s
-
-    # -- Side effects -----------------------------------------------------------------------------
-    #
-    # A side effect cannot be observed, but slow ones leave a trace: the transaction yields or is
-    # idle. After such a trace, a failure must not be reported as safe to retry.
-
-    def record_possible_side_effect(self) -> None:
-        """Record that the application's code runs while the transaction has yielded."""
-        if self.phase is Phase.ACTIVE:  # That code does not run during the commit.
-            self.may_have_side_effects = True
-
-    def record_return_from_application(self) -> None:
-        """Before a statement or a commit, note any trace that the preceding code has left."""
-        if self.phase is not Phase.ACTIVE:
-            return
-        is_yielded = self.voluntary_yield is VoluntaryYield.WAITING and self.history.count > 0
-        if is_yielded or time.monotonic() - self.idle_since > PAUSE_S:
-            self.record_possible_side_effect()
-
-    def correct_advice(self, error: ReplicationError) -> None:
-        """Remove the advice to retry from an error if a retry could repeat a side effect."""
-        if self.may_have_side_effects and RETRY_ADVICE in str(error):
-            error.args = (str(error).replace(RETRY_ADVICE, SIDE_EFFECT_ADVICE),)
 
 
 class _HasState(Protocol):

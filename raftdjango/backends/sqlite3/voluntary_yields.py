@@ -65,8 +65,7 @@ class VoluntaryYields:
         # An error above precedes the side effect, so it remains safe to retry.
         if state.phase is Phase.ACTIVE and not self._router.in_autocommit:
             state.record_yield_lock_call()
-            state.record_possible_side_effect()
-            own_writes.record_possible_side_effect()  # A `TestCase` never ends its transaction.
+            own_writes.record_possible_side_effect()
 
     def _yield_safely(self) -> None:
         if self.state.history.has_writes or self._lock.locked_rows:

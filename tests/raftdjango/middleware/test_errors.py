@@ -17,6 +17,7 @@ from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Tag
 
 JSON = {"Accept": "application/json"}
+INTERRUPTED = (503, "interrupted", None)
 
 
 def view(request):
@@ -62,7 +63,7 @@ def write(request):
 @pytest.mark.parametrize("fault", [conflict, constraint_conflict])
 def test_a_conflict_is_503_and_the_retry_succeeds(client, fault):
     with inject(fault):
-        assert outcome(client.get("/", action=write, headers=JSON)) == (503, "unavailable", "5")
+        assert outcome(client.get("/", action=write, headers=JSON)) == INTERRUPTED
     assert client.get("/", action=write).status_code == 200
     assert Tag.objects.count() == 1
 
@@ -119,7 +120,7 @@ def test_an_error_that_would_recur_is_500():
 def test_a_view_that_saves_its_session_gets_503(visitor):
     with inject(unavailable, times=None):
         response = visitor.get("/", action=lambda request: request.session.save(), headers=JSON)
-    assert outcome(response) == (503, "unavailable", "5")
+    assert outcome(response) == INTERRUPTED
 
 
 @pytest.mark.parametrize("fault", [unavailable, uncertain, conflict])
@@ -167,7 +168,7 @@ def test_a_changed_session_is_503(visitor, settings, engine, action):
     settings.SESSION_ENGINE = f"django.contrib.sessions.backends.{engine}"
     with inject(unavailable, times=None):
         response = visitor.get("/", action=action)
-    assert (response.status_code, response["Retry-After"]) == (503, "5")
+    assert (response.status_code, response.get("Retry-After")) == (503, None)
 
 
 class ReplacingMiddleware(SessionMiddleware):
@@ -196,7 +197,7 @@ def test_a_subclass_of_the_session_middleware_fails_in_the_same_way(visitor, set
     with inject(unavailable, times=None):
         changed = visitor.get("/", action=empty_cart)
         unchanged = visitor.get("/read/")
-    assert (changed.status_code, changed["Retry-After"]) == (503, "5")
+    assert (changed.status_code, changed.get("Retry-After")) == (503, None)
     assert unchanged.content == b"['apple']"
 
     assert visitor.get("/", action=empty_cart)["Saved-By"] == "subclass"

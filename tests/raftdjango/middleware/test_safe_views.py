@@ -79,6 +79,7 @@ def test_conflict_repeats_nothing_and_protects_the_next_request(get):
     be_overtaken()
     response = get("/home?count")
     assert (response.status_code, publish.call_count, balance()) == (503, 1, 1)
+    assert "Retry-After" not in response
     assert get("/home?count").status_code == 200
     assert (publish.call_count, balance()) == (2, 2)
 
@@ -135,6 +136,16 @@ def test_only_a_write_in_the_same_safe_transaction_counts(monkeypatch, method, u
     monkeypatch.setitem(connections.settings["other"], "ATOMIC_REQUESTS", value=True)
     assert Client().generic(method, url).status_code == 200
     assert not locks_first("/home")
+
+
+def test_conflict_before_any_write_also_protects_the_next_request():
+    def overtake_and_lock():
+        if not has_lock():
+            elsewhere(count_visit)
+        Account.objects.select_for_update().get()
+
+    publish.side_effect = overtake_and_lock
+    assert [Client().get("/home").status_code for _ in range(2)] == [503, 200]
 
 
 def test_row_lock_protects_even_the_first_request():

@@ -162,9 +162,9 @@ def test_failed_session_save_returns_503_and_keeps_the_session(tmp_path: Path) -
         cluster.kill("n2", "n3")
         for session in (cookie, ""):  # Try with an existing session, and then with a new session.
             status, retry_after, text, _ = impatient.call("remember", "lost", session)
-            assert (status, retry_after) == (503, "5")
             # An existing session cannot even be read.
-            assert ("Temporarily unavailable" if session else "try again in a few seconds") in text
+            assert (status, retry_after) == (503, "5" if session else "")
+            assert ("Temporarily unavailable" if session else "Nothing was saved") in text
         log = (tmp_path / "n1" / "worker.log").read_text()
         assert "503 for /remember/lost because the session could not be saved: " in log
         assert "session was deleted" not in log

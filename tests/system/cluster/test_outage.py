@@ -46,7 +46,7 @@ def test_the_last_machine_serves_only_local_reads(tmp_path):
         assert (log_in(cluster, "n1", "right"), log_in(cluster, "n1", "wrong")) == (200, 401)
         for url in ("/cached", "/cached-outside", "/write?name=no", "/write-outside?name=no"):
             status, _, retry_after = worker.call("get", url)
-            assert (status, retry_after) == (503, "5")
+            assert (status, retry_after) == (503, None if "write" in url else "5")
         for script in ("delete_from_cache", "read_in_a_transaction", "read_fresh"):
             with pytest.raises(
                 WorkerError, match=r"ClusterUnavailable.*a majority of the nodes is unreachable"

@@ -70,7 +70,6 @@ def gallery(request):
 def count(request):
     image = Image.objects.get()
     cache.set("visited", cache.get("visited", True))
-    meet(request)
     image.title += "+"
     image.save(update_fields=["title"])
     return HttpResponse(image.title)
@@ -204,4 +203,4 @@ def test_wagtail_start(checkout, machines):
     for query in ("spec=width-60", "spec=width-70&spec=width-80"):
         for url in " ".join(visit_twice_at_once(machines, f"/gallery/?{query}")).split():
             machines.assert_served_by_all(url, b"PNG")
-    assert sorted(visit_twice_at_once(machines, "/count/?")) == ["Sea+", "Sea++"]
+    assert [machines.request(name, "/count/").text for name in ("n1", "n2")] == ["Sea+", "Sea++"]

@@ -113,7 +113,7 @@ class TestNames(TransactionTestCase):
         conflict = caught.value
         assert (conflict.model, conflict.key) == ("backend.Account", (account.pk,))
         assert conflict.log_index == applied_index()
-        assert "Nothing was written. Retry the transaction." in str(conflict)
+        assert "Nothing was written. Retry the transaction" in str(conflict)
 
 
 def test_table_without_a_model_has_no_model_label() -> None:

@@ -222,7 +222,8 @@ class Client:
     def _record_failure(self, number: int, response: Response) -> Interrupted:
         error = f"{response.status} {response.data}"
         code = response.data.get("code") if isinstance(response.data, dict) else None
-        outcome = Outcome.FAIL if code in ("unavailable", "overloaded") else Outcome.UNKNOWN
+        has_failed = code in ("unavailable", "interrupted", "overloaded")
+        outcome = Outcome.FAIL if has_failed else Outcome.UNKNOWN
         if response.status not in (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT):
             error = UNEXPECTED + error
         self._recorder.end(self.name, number, outcome, error=error)

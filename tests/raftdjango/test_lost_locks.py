@@ -141,10 +141,16 @@ def test_async_code_and_callbacks_belong_to_the_block():
 
 
 def test_a_thread_with_the_blocks_context_is_checked_until_the_block_ends():
+    def write():
+        try:
+            context.run(in_transaction, "plain")
+        finally:
+            connections["plain"]._close()  # `close()` leaves an in-memory database open.
+
     with lost_lock():
         context = contextvars.copy_context()
-        elsewhere(lambda: context.run(in_transaction, "plain"))
-    elsewhere(lambda: context.run(in_transaction, "plain"))
+        elsewhere(write)
+    elsewhere(write)
     assert Account.objects.using("plain").count() == 1
 
 

@@ -1,11 +1,11 @@
 """Random histories pass the four checks, and each check fails if the product has a certain bug."""
 
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
 from raftdjango.archive import markers
-from raftdjango.data_dir import layout
 from raftdjango.data_dir.claim_files import ClaimFiles
 from raftdjango.hosting.container import bucket, decision, gate, records
 from raftdjango.node.archiving.claim import Claim
@@ -14,6 +14,7 @@ from tests.support.simulated_containers import checks
 from tests.support.simulated_containers.checks import Violation
 from tests.support.simulated_containers.container import Container
 from tests.support.simulated_containers.faults import run_seed
+from tests.support.simulated_containers.world import World
 from tests.support.sweeps import sweep_seeds
 
 BATCH = 100
@@ -38,8 +39,6 @@ def ignore_missing_writes(facts):
 
 
 def has_site_unless_superseded(machine):
-    # A superseded volume has nearly always seen its successor alive, which would hide this bug.
-    machine.volume.files.pop(layout.FIRST_SEEN, None)
     return machine.world.has_site(machine.volume.data.tables) and not machine.files.is_superseded
 
 
@@ -52,7 +51,6 @@ MUTANTS = {
     "the archive is not compared first": (2, Claim, "record", record_at_once),
     "the pause's table is data": (3, records, "has_site_tables", project_tables_and_views),
     "every start waits": (3, Claim, "record", lambda claim: None),
-    "outdated data counts as none": (4, Container, "has_site", has_site_unless_superseded),
 }
 
 
@@ -65,3 +63,22 @@ def test_mutant_is_caught(name, tmp_path, monkeypatch):
     with pytest.raises(Violation):
         for seed in range(600):
             run_seed(seed, tmp_path)
+
+
+def test_a_restore_over_an_outdated_volume_is_caught(tmp_path, monkeypatch):
+    """Random histories seldom reach this bug, because the successor must never be seen alive."""
+    monkeypatch.setattr(Container, "has_site", has_site_unless_superseded)
+    monkeypatch.setattr(checks, "ENABLED", {4})
+    world = World(tmp_path)
+    with closing(world.clock):
+        site = world.add_site()
+        world.run(100)
+        site.write()
+        site.kill()
+        successor = world.add_site()
+        world.run(600)
+        successor.kill()
+        site.start()
+        world.run(900)
+    with pytest.raises(Violation, match="the last copy"):
+        checks.check_last_copies(world)

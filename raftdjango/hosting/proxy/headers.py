@@ -54,10 +54,8 @@ def _keep_only_trusted_address(proxy: Proxy) -> list[JSON]:
 
 def from_balancer(proxy: Proxy) -> list[JSON]:
     """Return the routes that prepare a request that has arrived on the load balancer's port."""
-    # Without `BALANCER`, the load balancer's address is unknown. If such a site lost the headers,
-    # its redirect to HTTPS would loop.
-    trusted = ALL_ADDRESSES if proxy.balancer is None else proxy.balancer
-    routes = [route(_remove_forwarded_headers(proxy), unless={"remote_ip": {"ranges": trusted}})]
+    is_trusted = {"remote_ip": {"ranges": proxy.balancer or []}}
+    routes = [route(_remove_forwarded_headers(proxy), unless=is_trusted)]
     # gunicorn rejects a request in which one of these headers contradicts X-Forwarded-Proto.
     for name, value in (("X-Forwarded-Ssl", "on"), ("X-Forwarded-Protocol", "ssl")):
         matcher = {"header": {name: [value], "X-Forwarded-Proto": None}}

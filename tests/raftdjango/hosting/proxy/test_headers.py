@@ -27,7 +27,7 @@ def received(machine, headers):
 
 @pytest.mark.parametrize(
     ("balancer", "expected"),
-    [(None, FORWARDED), (["127.0.0.8/30"], FORWARDED), (["127.0.0.1/32"], OWN), ([], OWN)],
+    [(["127.0.0.8/30"], FORWARDED), (["127.0.0.1/32"], OWN), ([], OWN)],
 )
 def test_headers_are_the_same_on_this_machine_and_on_a_peer(start, balancer, expected):
     n1, n2 = start(2, balancer=balancer, ssl_header=("X-Scheme", "secure"))
@@ -48,5 +48,5 @@ def test_an_offer_to_upgrade_to_http2_does_not_reach_the_web_server(start):
 
 
 def test_the_scheme_does_not_contradict_the_balancer(start):
-    (n1,) = start(1)
+    (n1,) = start(1, balancer=[CLIENT])
     assert received(n1, {"X-Forwarded-Ssl": "on"})["X-Forwarded-Proto"] == "https"

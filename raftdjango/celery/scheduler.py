@@ -138,6 +138,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     @untraced()
     @unchecked()
     def _tick(self) -> float:
+        started_at = time.monotonic()
         try:
             self._maintain_subscriptions()
             if not self._is_active():
@@ -168,6 +169,10 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             logger.warning("This scheduler cannot send tasks right now and will retry: %s", error)
             unit_status.report_failure(error)
             close_old_connections()
+            if time.monotonic() - started_at > RETRY_DELAY_S:
+                # Rejoin the queue for the write lock at once. Otherwise, a standby could get that
+                # lock first, take over, and send the tasks that this scheduler has not recorded.
+                return 0.0
         return RETRY_DELAY_S
 
     def close(self) -> None:

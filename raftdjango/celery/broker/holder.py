@@ -173,6 +173,8 @@ class Holder:
         self._rotation = 0
         """Round-robin counter that determines which queue is read first."""
         self._is_commit_uncertain = False
+        self._is_lock_pending = False
+        """Whether the last request for the write lock has not been granted."""
         self._work_available = threading.Event()
         self._listening = ExitStack()
         self._thread = threading.Thread(target=self._run, name="raftdjango-broker", daemon=True)
@@ -316,12 +318,17 @@ class Holder:
         self._release_unconsumed()
         if not self._is_write_due():
             return False
+        has_timed_out = self._is_lock_pending
+        self._is_lock_pending = True
         with (
             holding_lease(),
             transaction_mode("IMMEDIATE", self.using),
             transaction.atomic(self.using),
         ):
             replication_of(connections[self.using]).transaction.acquire_write_lock()
+            self._is_lock_pending = False
+            if has_timed_out:
+                self._leases.extend_others()
             if self.gate is not None:
                 # More tasks may have finished while this thread was waiting for the lock.
                 self.gate.select_tasks()

@@ -5,6 +5,10 @@ lease of a named lock, a worker's lease has no expiry time, because all leases w
 once after an outage or a long migration. Instead, the other workers count the renewals that the
 holder misses. Recording a missed renewal is itself a write, which proves that the cluster was
 accepting writes at the time. Clocks on different machines are never compared.
+
+Requests for the write lock are granted in order, so a live holder misses its turn only if its
+request times out behind a long transaction. A worker that has just timed out therefore records no
+miss when it gets the lock.
 """
 
 from __future__ import annotations
@@ -73,6 +77,12 @@ class Leases:
             self._rows.create(holder=self._holder)
         elif any(lease.holder == self._holder for lease in due_leases):
             self._rows.filter(pk=self._holder).update(renewals=F("renewals") + 1, missed=0)
+
+    def extend_others(self) -> None:
+        """Give the other holders a full timeout from now, because they may not have had a turn."""
+        for lease in self._unchanged_since:
+            if lease.holder != self._holder:
+                self._unchanged_since[lease] = self._clock()
 
     def next_due_at(self) -> float:
         """Return the time at which the first of the known leases needs a write, or infinity."""

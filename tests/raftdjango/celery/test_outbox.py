@@ -278,6 +278,17 @@ class TestScheduler(SchedulerCase):
         task.save()
         assert active.schedule_changed()
 
+    def test_scheduler_retries_at_once_after_waiting_for_the_write_lock(self) -> None:
+        def wait_in_vain() -> None:
+            time.sleep(0.01)
+            raise ClusterUnavailable("Another transaction holds the write lock.")
+
+        scheduler = self.scheduler()
+        self.enterContext(patch.object(scheduler, "_write_due_tasks", wait_in_vain))
+        for retry_delay_s, expected in ((3600, 3600), (0.001, 0)):
+            with patch("raftdjango.celery.scheduler.RETRY_DELAY_S", retry_delay_s):
+                assert scheduler.tick() == expected
+
     def test_signal_during_a_write_releases_the_lock_afterwards(self) -> None:
         scheduler = self.scheduler()
 

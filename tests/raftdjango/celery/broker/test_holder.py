@@ -181,6 +181,23 @@ def test_a_dead_workers_tasks_run_elsewhere_within_30_seconds(world: World) -> N
     assert rows() == {"late": (State.RUNNING, 1), "early": (State.ASIDE, 0)}
 
 
+def test_a_worker_that_is_stuck_behind_long_transactions_keeps_its_task(world: World) -> None:
+    """Each transaction holds the write lock for a minute, and only one worker gets a turn between."""
+    put("slow")
+    world.add()
+    world.pass_time(4)
+    lucky = world.add()
+    world.pass_time(2)
+    for _ in range(10):
+        world.fault = "outage"
+        world.pass_time(60, step_s=30)
+        world.fault = ""
+        lucky.step()
+        lucky.step()
+    world.pass_time(LEASE_S)
+    assert world.runs == ["slow"]
+
+
 def test_partitioned_worker_does_not_start_tasks_that_were_reassigned(world: World) -> None:
     put("running")
     put("prefetched")

@@ -48,6 +48,12 @@ SNAPSHOT_MESSAGE = (
     "The result of task {id} cannot arrive, because the open transaction on the database {alias!r} "
     "does not see results that workers store while it is running. " + ADVICE
 )
+COMMAND_MESSAGE = (
+    "The workers cannot reply to the command {command!r}, because it would not be sent until the "
+    "open transaction on the database {alias!r} commits. Send the command outside atomic(). If the "
+    "transaction comes from ATOMIC_REQUESTS, decorate the view with "
+    "@transaction.non_atomic_requests(using={alias!r})."
+)
 
 _uncommitted_ids: WeakKeyDictionary[StatementHistory, set[str]] = WeakKeyDictionary()
 """The IDs of the tasks that each transaction has sent. Every transaction has a new history."""
@@ -58,6 +64,12 @@ def record_uncommitted(alias: str, ids: Iterable[str]) -> None:
     transaction = _open_transaction(connections[alias])
     if transaction is not None:
         _uncommitted_ids.setdefault(transaction.state.history, set()).update(ids)
+
+
+def reject_blocked_replies(alias: str, command: str) -> None:
+    """Raise an error for a call such as `inspect()`, which would report that no worker runs."""
+    if _open_transaction(connections[alias]) is not None:
+        raise TransactionManagementError(COMMAND_MESSAGE.format(command=command, alias=alias))
 
 
 def required_ids(result: Any) -> set[str]:

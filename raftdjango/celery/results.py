@@ -134,7 +134,8 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
     def on_chord_part_return(self, request: Any, state: Any, result: Any, **kwargs: Any) -> None:
         """Send a chord's callback if all its tasks have finished.
 
-        Celery calls this method after it has stored the result of the current task.
+        Celery calls this method after it has stored the result of the current task, unless the task
+        ignores its result. The chord needs that result anyway, and gets it from Redis's backend.
         """
 
         @atomic_retry(using=router.db_for_write(ChordCounter))
@@ -151,6 +152,9 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
             chord.delete()
 
         def send_callback_if_complete() -> None:
+            stored = TaskResult.objects.filter(task_id=request.id, status__in=READY_STATES)
+            if request.id and not stored.exists():
+                self.store_result(request.id, result, state, request=request)
             if _is_chord_complete(request.group):
                 send_callback()
 
@@ -232,7 +236,7 @@ def retry_until_available(operation: Callable[[], object]) -> None:
         try:
             operation()
         except (ClusterUnavailable, CommitUncertain) as error:
-            logger.warning("Waiting for the cluster before updating a chord: %s", error)
+            logger.warning("Waiting for the cluster before storing a task's outcome: %s", error)
             time.sleep(RETRY_DELAY_S)
         else:
             return

@@ -107,19 +107,24 @@ def _acquire_write_lock(using: str) -> None:
 # -- revoke() ------------------------------------------------------------------------------------
 
 
-def parse_revocation(
-    app: Celery, using: str, exchange: str, message: Mapping[str, Any]
-) -> Callable[[], None] | None:
-    """Return a function that cancels the tasks revoked by `message`.
-
-    Return None if the message is not a revoke or terminate command.
-    """
+def parse_command(app: Celery, exchange: str, message: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the remote control command in a message, which is empty for any other message."""
     if exchange != f"{app.conf.control_exchange}.pidbox":
-        return None
+        return {}
     content_type = message["content-type"]
-    command = serialization.loads(
+    command: dict[str, Any] = serialization.loads(
         message["body"], content_type, message["content-encoding"], accept={content_type}
     )
+    return command
+
+
+def parse_revocation(
+    app: Celery, using: str, command: Mapping[str, Any]
+) -> Callable[[], None] | None:
+    """Return a function that cancels the tasks revoked by a remote control command.
+
+    Return None if it is not a revoke or terminate command.
+    """
     arguments = command.get("arguments") or {}
     if command.get("method") in {"revoke", "terminate"}:
         task_ids = list(maybe_list(arguments.get("task_id")) or ())

@@ -34,7 +34,7 @@ from kombu.utils.json import loads
 
 from raftdjango import __version__
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.celery.blocked_results import record_uncommitted
+from raftdjango.celery.blocked_results import record_uncommitted, reject_blocked_replies
 from raftdjango.celery.broker import (
     PREFIX,
     SCHEME,
@@ -43,7 +43,7 @@ from raftdjango.celery.broker import (
     notices,
     queues,
 )
-from raftdjango.celery.broker.cancelling import parse_revocation
+from raftdjango.celery.broker.cancelling import parse_command, parse_revocation
 from raftdjango.celery.broker.consumer_loop import ConsumerLoop
 from raftdjango.celery.broker.holder import Disposition, HeldMessage, Holder
 from raftdjango.celery.broker.redis_client import RedisClient
@@ -171,8 +171,11 @@ class Channel(virtual.Channel):
     @outside_event_loop
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **kwargs: Any) -> None:
         """Write a message to all matching shared queues. If there are none, post it as a notice."""
-        if revoke := parse_revocation(current_app, self.using, exchange, message):
+        command = parse_command(current_app, exchange, message)
+        if revoke := parse_revocation(current_app, self.using, command):
             self._write(revoke)
+        elif command.get("reply_to"):
+            reject_blocked_replies(self.using, command["method"])
         self._inplace_augment_message(message, exchange, routing_key)
         queue_names = self._route(message, exchange, routing_key)
         if not queue_names:

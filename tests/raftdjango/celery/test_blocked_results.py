@@ -71,6 +71,14 @@ def test_waiting_for_an_uncommitted_canvas_fails(app, backend, canvas):
         wait(result)
 
 
+def test_inspecting_the_workers_fails_only_inside_a_transaction(app):
+    with transaction.atomic():
+        with pytest.raises(TransactionManagementError, match="reply to the command 'active'"):
+            app.control.inspect(timeout=0.01).active()
+        app.control.revoke("unknown")
+    assert app.control.inspect(timeout=0.01).active() is None
+
+
 @pytest.mark.parametrize("canvas", ["task", "group"])
 def test_waiting_with_an_asynchronous_backend_fails(app, canvas):
     with transaction.atomic(), pytest.raises(TransactionManagementError, match="not queued"):

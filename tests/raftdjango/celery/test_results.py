@@ -7,6 +7,7 @@ from typing import Any
 from unittest.mock import patch
 
 from celery import Celery, group
+from celery.app.task import Context
 from celery.states import FAILURE, STARTED, SUCCESS
 from django.db import connection
 from django.test import TransactionTestCase
@@ -64,6 +65,12 @@ class TestChords(TransactionTestCase):
         assert self.called == [([1, 2, 3],)]
         assert not ChordCounter.objects.exists()
 
+    def test_tasks_that_ignore_their_results_still_complete_the_chord(self) -> None:
+        for value, request in enumerate(self.requests):
+            context = Context(vars(request), ignore_result=True)
+            self.backend.mark_as_done(request.id, value, context, store_result=False)
+        assert self.called == [([0, 1, 2],)]
+
     def test_a_task_that_is_run_again_counts_once(self) -> None:
         for _ in range(3):
             self.done(0)
@@ -103,7 +110,8 @@ class TestChords(TransactionTestCase):
             for result in results[::order][:5]:
                 self.backend.store_result(result.id, 1, SUCCESS)
                 with CaptureQueriesContext(connection) as captured:
-                    self.backend.on_chord_part_return(SimpleNamespace(group=name), SUCCESS, 1)
+                    request = SimpleNamespace(id=result.id, group=name)
+                    self.backend.on_chord_part_return(request, SUCCESS, 1)
                 lengths.append([query["sql"] for query in captured])
             later = [sql for part in lengths[1:] for sql in part]
             assert not any("sub_tasks" in sql for sql in later)

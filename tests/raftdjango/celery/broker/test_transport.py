@@ -197,7 +197,9 @@ def test_a_chord_calls_back_after_its_transaction_has_failed(app: Celery, error)
     backend.apply_chord((header.id, header.results), callback)
     backend.store_result("part", 1, "SUCCESS")
     with fails_once(error):
-        backend.on_chord_part_return(SimpleNamespace(group=header.id, chord=callback), "SUCCESS", 1)
+        backend.on_chord_part_return(
+            SimpleNamespace(id="part", group=header.id, chord=callback), "SUCCESS", 1
+        )
     assert queued() == ["callback"]
     assert not ChordCounter.objects.exists()
 

@@ -13,7 +13,7 @@ from raftdjango.checks.messages import error, warning
 from raftdjango.checks.validators import (
     is_loopback,
 )
-from raftdjango.messages.advice import OWN_TOOLS
+from raftdjango.conf import NODE_CHECKS
 from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ GENERATION_HINT = (
 )
 
 
-@register(Tags.security)
+@register(Tags.security, NODE_CHECKS)
 def check_secret(**kwargs: Any) -> list[CheckMessage]:
     """Report a secret that is missing (E041) or too short to prevent impersonation (W046)."""
     settings = LenientSettings()
@@ -61,18 +61,18 @@ def _check_short_secrets(settings: LenientSettings) -> Iterator[CheckMessage]:
         if any(len(value.encode()) < SECRET_BYTES_MIN for value in values):
             yield warning(
                 "W046",
-                f"RAFTDJANGO[{key!r}] contains a secret shorter than {SECRET_BYTES_MIN} bytes. An "
-                "attacker who captures one signed message could find the secret by brute force.",
+                f"RAFTDJANGO[{key!r}] contains a secret shorter than {SECRET_BYTES_MIN} bytes. "
+                "Anyone who can connect to a node could find the secret by brute force.",
                 f"Use the same long random string on every node. {GENERATION_HINT}",
             )
 
 
 @register(Tags.security, deploy=True)
 def check_deployment(**kwargs: Any) -> list[CheckMessage]:
-    """Report settings that are not suitable for production (E042, W041-W045)."""
+    """Report settings that are not suitable for production (E042, W042-W045)."""
     settings = LenientSettings()
     node_count = len(settings.nodes)
-    messages = [*_check_secret_key(), *_check_encryption(settings)]
+    messages = [*_check_secret_key()]
     if node_count % 2 == 0:
         messages.append(
             warning(
@@ -131,21 +131,4 @@ def _check_secret_key() -> Iterator[CheckMessage]:
             "Set the environment variable SECRET_KEY, and read it in your settings, as "
             "configure_production() does. A deploy sets that variable on the machines, "
             "and runs these checks there.",
-        )
-
-
-def _check_encryption(settings: LenientSettings) -> Iterator[CheckMessage]:
-    unencrypted_addresses = [
-        name
-        for name, url in settings.addresses()
-        if url.startswith("http:") and not is_loopback(url)
-    ]
-    if unencrypted_addresses:
-        yield warning(
-            "W041",
-            f"The following node addresses use plain HTTP: {', '.join(unencrypted_addresses)}. "
-            "Messages sent to these addresses are signed but not encrypted.",
-            "Keep the nodes on a private network, or use https:// addresses and set CERT_FILE. To "
-            "create certificates, run "
-            f"'{OWN_TOOLS.command('manage', 'raftcerts', 'DIRECTORY', 'ID')}'.",
         )

@@ -79,6 +79,7 @@ RARE = [
 ]
 LOW_LEVEL = [
     Command("add", "Let a machine join under the id of a removed machine."),
+    Command("admit-plain", "Accept unencrypted peers again, before a rollback to 0.9."),
     Command("adopt", "Bring an existing SQLite database into the cluster."),
     Command("alerts", "Watch the site and send alerts, or send a test email with --test."),
     Command("autobackup", "Make a daily backup now, or test the backup locations with --test."),

@@ -6,7 +6,6 @@ import shutil
 import sys
 from contextlib import ExitStack
 from functools import cached_property
-from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
@@ -96,11 +95,6 @@ def _check_computer() -> None:
     """Raise `OperationAborted` unless this computer has what the site's commands require."""
     if not IS_UNIX:
         raise OperationAborted("This command requires Linux or macOS. On Windows, use WSL.")
-    if find_spec("cryptography") is None:
-        raise OperationAborted(
-            "This command requires the package cryptography. Install raftdjango with the "
-            "extra 'deploy', or run: pip install cryptography"
-        )
     if shutil.which("ssh") is None:
         raise OperationAborted("This command requires 'ssh'. Install the OpenSSH client.")
 

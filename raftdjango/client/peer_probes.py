@@ -8,7 +8,6 @@ patch `requests` and `urllib3` to block private addresses.
 from __future__ import annotations
 
 import logging
-import ssl
 import threading
 import time
 from concurrent.futures import Future, as_completed
@@ -18,8 +17,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-import certifi
-
+from raftdjango.client.peer_trust import client_context
 from raftdjango.fileio.forks import PerProcess
 
 if TYPE_CHECKING:
@@ -40,11 +38,11 @@ SILENT_PEER_S = 5.0
 class _Probe:
     """One request to a health check, which starts immediately in a background thread."""
 
-    def __init__(self, url: str, ca_file: str) -> None:
+    def __init__(self, url: str, settings: Settings) -> None:
         self.passed: Future[bool] = Future()
         self._expires_at = 0.0
         self._thread = threading.Thread(
-            target=self._run, args=(url, ca_file), name="raftdjango-probe", daemon=True
+            target=self._run, args=(url, settings), name="raftdjango-probe", daemon=True
         )
         self._thread.start()
 
@@ -52,9 +50,9 @@ class _Probe:
         """Return whether the probe is still running or has finished recently."""
         return self._thread.is_alive() or time.monotonic() < self._expires_at
 
-    def _run(self, url: str, ca_file: str) -> None:
+    def _run(self, url: str, settings: Settings) -> None:
         try:
-            passed = _get_status_code(url, ca_file) == HTTPStatus.OK
+            passed = _get_status_code(url, settings) == HTTPStatus.OK
         except (OSError, HTTPException, ValueError) as error:
             logger.debug("The request to %s failed: %s", url, error)
             passed = False
@@ -82,7 +80,7 @@ class PeerProbes:
             url = f"{address.rstrip('/')}/raft/v1/health/{check}"
             probe = probes.get(url)
             if probe is None or not probe.is_current():
-                probe = _Probe(url, settings.ca_file)
+                probe = _Probe(url, settings)
                 probes[url] = probe
             if probe.passed.done() or time.monotonic() >= self._silent_until.get(url, 0.0):
                 results[probe.passed] = url
@@ -95,11 +93,11 @@ class PeerProbes:
         return False
 
 
-def _get_status_code(url: str, ca_file: str) -> int:
+def _get_status_code(url: str, settings: Settings) -> int:
     parts = urlsplit(url)
     connection: HTTPConnection
     if parts.scheme == "https":
-        context = ssl.create_default_context(cafile=ca_file or certifi.where())
+        context = client_context(settings)
         connection = HTTPSConnection(parts.netloc, timeout=PROBE_TIMEOUT_S, context=context)
     else:
         connection = HTTPConnection(parts.netloc, timeout=PROBE_TIMEOUT_S)

@@ -39,6 +39,8 @@ ALERT_SERVICE = "_alert-service"
 OUTAGE_EMAIL = "_outage-email"
 # Marks the directory as belonging to a replica. See data_dir/replica_marker.py.
 REPLICA_MARKER = "_replica"
+# Records whether unencrypted peers are still admitted. See data_dir/plain_peers.py.
+PLAIN_PEERS = "_plain-peers"
 # Holds the databases that `raftctl clone` is preparing.
 CLONE_WORK_DIR = "_cloning"
 # Holds the files that `raftctl clone` replaced. The placeholder is a timestamp.

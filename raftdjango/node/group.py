@@ -29,6 +29,7 @@ from raftdjango.node.members.healing import Healer
 from raftdjango.node.members.info_exchange import InfoExchange
 from raftdjango.node.members.join_requests import JoinRequests
 from raftdjango.node.members.majority import MemberComparer
+from raftdjango.node.members.plain_peers import PlainPeersGuard
 from raftdjango.node.raft.reapplying import Reapplying
 from raftdjango.node.raft.replication import RaftReplication
 from raftdjango.node.raft.stuck.rejection import Rejection
@@ -107,6 +108,7 @@ class Group:
         self._reports = MemberReports(
             state, retained.machine, retained.audit_trail, lost_writes, fairness
         )
+        self._plain_peers = PlainPeersGuard(state)
         self._reported_status = ReportedStatus(state, self._reports, self.comparer)
         self.replicas = MemberSource(self, self.comparer)
         self.source = source = self.replicas.source
@@ -127,6 +129,7 @@ class Group:
             SplitBrainGuard(state, wants_to_join=retained.wants_to_join),
             self.comparer,
             lost_writes,
+            self._plain_peers,
             SnapshotServer(state, state.core),
             Uploads(UploadedFiles(state.directory, state.database), opened.applier),
             self.replicas,
@@ -265,6 +268,7 @@ class Group:
         # a report would wait while the other groups build theirs, which would inflate the measured
         # round-trip time.
         self.state.transport.flush()
+        self._plain_peers.check()
 
     def _send_reports(self) -> None:
         status = self.status()

@@ -24,7 +24,7 @@ from raftdjango.messages.advice import HERE, command, instruction
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import DatabaseBehindLog, DatabaseIncomplete, LogLost, StartupError
 from raftdjango.node.link.http.address import check_address
-from raftdjango.node.link.http.tls import ServerCertificate
+from raftdjango.node.link.http.tls import ServerCertificate, has_own_certificate
 from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> N
     """Run the startup checks that change no data, and raise `StartupError` if one fails."""
     check_not_replica(settings.data_dir)
     check_address(settings)
-    if settings.serves_tls:
+    if has_own_certificate(settings):
         # Detect unusable certificate files now, before a joining machine becomes a member.
         ServerCertificate(settings)
     for name, database in databases.items():

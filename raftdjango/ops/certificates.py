@@ -3,13 +3,10 @@
 The output directory contains `ca.crt` and `ca.key`, plus `<node id>.crt` and `<node id>.key` for
 each node. Existing keys are reused and never replaced. Renewing a certificate therefore changes
 only one file, so a node never sees a key and a certificate that don't match.
-
-This module requires the optional `cryptography` package.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import secrets
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -23,7 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftdjango.fileio import durable
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.settings import minimums
+from raftdjango.wire.authority import add_usage, host_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -31,7 +28,6 @@ if TYPE_CHECKING:
     PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 CA_NAME = "ca"
-DISPOSABLE_CA_PREFIX = "raftdjango deploy authority"
 CA_VALIDITY_DAYS = 20 * 365
 CLOCK_SKEW_ALLOWANCE = timedelta(days=1)
 """Certificates are backdated by this amount in case another machine's clock is behind."""
@@ -51,13 +47,6 @@ class Authority(NamedTuple):
     key: PrivateKey
 
 
-def check_cryptography() -> None:
-    """Raise `OperationAborted` if the installed version cannot issue or renew certificates."""
-    pin = minimums.installed_pin("cryptography")
-    if minimums.is_broken("cryptography", pin):
-        raise OperationAborted(minimums.explain("cryptography", pin))
-
-
 def make_certificates(
     directory: Path, hosts: Mapping[str, str], days: int
 ) -> Iterator[WrittenFile]:
@@ -66,7 +55,6 @@ def make_certificates(
     `hosts` maps node ids to host names or IP addresses. Raise `OperationAborted` or `OSError` on
     failure.
     """
-    check_cryptography()
     if CA_NAME in map(str.lower, hosts):
         raise OperationAborted(
             f"A node cannot be named {CA_NAME!r}, because its files would overwrite the files of "
@@ -95,40 +83,9 @@ def make_certificates(
 # -- Certificates ----------------------------------------------------------------------------------
 
 
-def issue_disposable(
-    hosts: Mapping[str, str], days: int
-) -> tuple[x509.Certificate, dict[str, tuple[str, str]]]:
-    """Issue certificates with a new CA, and discard that CA's key.
-
-    Return the CA's certificate, and each node's certificate and private key in PEM format.
-    """
-    check_cryptography()
-    authority = _create_authority(_generate_key(), DISPOSABLE_CA_PREFIX)
-    issued = {}
-    for name, host in hosts.items():
-        key = _generate_key()
-        certificate = _issue_certificate(authority, name, host, key, days)
-        pem = certificate.public_bytes(serialization.Encoding.PEM)
-        issued[name] = (pem.decode(), _key_to_pem(key).decode())
-    return authority.certificate, issued
-
-
-def is_disposable_authority(name: x509.Name) -> bool:
-    """Return whether the name belongs to a CA that `issue_disposable()` has created."""
-    return name.rfc4514_string().startswith(f"CN={DISPOSABLE_CA_PREFIX} ")
-
-
-def host_name(host: str) -> x509.GeneralName:
-    """Return the form in which a certificate names a host or an IP address."""
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        return x509.DNSName(host.encode("idna").decode())
-
-
-def _create_authority(key: PrivateKey, prefix: str = "raftdjango authority") -> Authority:
+def _create_authority(key: PrivateKey) -> Authority:
     # Use a unique name so that `CA_FILE` can contain both an old and a new CA certificate.
-    name = _x509_name(f"{prefix} {secrets.token_hex(4)}")
+    name = _x509_name(f"raftdjango authority {secrets.token_hex(4)}")
     expires_at = datetime.now(UTC) + timedelta(days=CA_VALIDITY_DAYS)
     builder = _certificate_builder(name, key, expires_at, is_authority=True).issuer_name(name)
     return Authority(builder.sign(key, hashes.SHA256()), key)
@@ -154,29 +111,15 @@ def _issue_certificate(
 def _certificate_builder(
     subject: x509.Name, key: PrivateKey, expires_at: datetime, *, is_authority: bool
 ) -> x509.CertificateBuilder:
-    """Return a certificate builder with the extensions that Python 3.13 and later require."""
-    usage = x509.KeyUsage(
-        digital_signature=not is_authority,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        key_cert_sign=is_authority,
-        crl_sign=is_authority,
-        encipher_only=False,
-        decipher_only=False,
-    )
-    constraints = x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None)
-    return (
+    return add_usage(
         x509.CertificateBuilder()
         .subject_name(subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(datetime.now(UTC) - CLOCK_SKEW_ALLOWANCE)
         .not_valid_after(expires_at)
-        .add_extension(constraints, critical=True)
-        .add_extension(usage, critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False),
+        is_authority=is_authority,
     )
 
 

@@ -15,7 +15,6 @@ from packaging.version import InvalidVersion, Version
 SUPPORTED = {
     "celery": "5.5",
     "channels": "4.3",
-    "cryptography": "42",
     "django-celery-beat": "2.8",
     "django-celery-results": "2.6",
     "django-storages": "1.14",
@@ -25,7 +24,6 @@ SUPPORTED = {
 """An older version may happen to work, so an existing site only gets a warning."""
 BROKEN_BEFORE = {
     "channels": "4.2.1",  # Added `require_valid_channel_name()`.
-    "cryptography": "42",  # Added `not_valid_after_utc`.
     "django-storages": "1.14",  # Added `storages.backends.s3`.
     "uvicorn": "0.21",  # Added the lifespan state.
 }

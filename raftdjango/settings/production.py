@@ -173,7 +173,9 @@ def _use_machines(settings: Namespace, name: str, machines: object) -> None:
     has_own_files = not options.keys().isdisjoint(TLS_FILES)
     if not has_own_files and any(url.startswith("https:") for url in nodes.values()):
         directory = SitePaths(name).tls_directory
-        options.update({key: (directory / file).as_posix() for key, file in TLS_FILES.items()})
+        paths = {key: (directory / file).as_posix() for key, file in TLS_FILES.items()}
+        # A node without these files derives its certificate from the secret.
+        options.update({key: path for key, path in paths.items() if os.path.exists(path)})  # noqa: PTH110
 
 
 def _node_url(node: object, address: object) -> str:

@@ -43,6 +43,11 @@ def is_supported(release: str) -> bool:
     return is_at_least(release, OLDEST_SUPPORTED)
 
 
+def encrypts(release: str) -> bool:
+    """Return whether the nodes of a release use TLS even at `http://` addresses."""
+    return is_at_least(release, "0.10")
+
+
 def upgrade_path(release: str) -> list[str]:
     """Return the releases that a cluster must pass through between `release` and this release."""
     return [step for step in _UPGRADE_STEPS if not is_at_least(release, step)]

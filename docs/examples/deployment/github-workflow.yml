@@ -33,8 +33,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
-      # The deploy uses cryptography for the nodes' certificates.
-      - run: pip install -r requirements.txt cryptography
+      - run: pip install -r requirements.txt
       # Build your assets and run your tests here.
       - name: Set up SSH
         env:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import SUPPRESS
 from typing import TYPE_CHECKING
 
 from raftdjango.cli.parser import local_path
@@ -12,6 +13,8 @@ from raftdjango.hosting.subcommands.arguments import (
     deploy_arguments,
     make_request,
 )
+from raftdjango.management.removed import Removed
+from raftdjango.messages.upgrades import REMOVAL_ADVICE
 from raftdjango.ops.arguments import JSON, YES
 
 if TYPE_CHECKING:
@@ -37,8 +40,14 @@ INTERRUPT_MESSAGE = DEPLOY_INTERRUPTED
 def add_arguments(parser: ArgumentParser) -> None:
     """Add the options that the help lists after the everyday options."""
     add_migration_arguments(parser)
-    add_repair_arguments(
-        parser, "--same-site", "--raftnodes-only", "--restart-raftnodes", "--new-certificates"
+    add_repair_arguments(parser, "--same-site", "--raftnodes-only", "--restart-raftnodes")
+    parser.add_argument(
+        "--new-certificates",
+        action=Removed,
+        nargs=0,
+        const="--new-certificates has been removed, because rotating the secret now replaces the "
+        f"nodes' certificates. {REMOVAL_ADVICE}",
+        help=SUPPRESS,
     )
 
 
@@ -50,7 +59,6 @@ def check(options: Namespace) -> None:
         same_site=options.same_site,
         raftnodes_only=options.raftnodes_only,
         restart_raftnodes=options.restart_raftnodes,
-        new_certificates=options.new_certificates,
     )
 
 

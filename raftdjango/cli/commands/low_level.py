@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 EXAMPLE_ARGUMENTS = {
     "add": ["n4 https://10.0.0.4:7001"],
+    "admit-plain": [""],
     "adopt": ["--local", "--local old.sqlite3"],
     "alerts": ["--test"],
     "autobackup": ["--force", "--test"],

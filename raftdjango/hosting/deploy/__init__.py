@@ -26,7 +26,7 @@ environment.py    decides on the environment variables and secrets
 dotenv_files.py   reads the file for `--env-file`
 staging.py        builds the release on every machine, beside the running one
 live_data.py      compares where the installed code and the release store data
-tls.py            decides which node certificates to issue
+mixed_versions.py  lets raftdjango 0.9 work with later versions during an upgrade or a rollback
 migration_plan.py decides which migrations to apply or reverse
 extra_migrations.py  finds the applied migrations that the code is missing
 release_analysis.py  runs `raftdjango.migration_analysis` in a machine's releases

@@ -41,7 +41,6 @@ from raftdjango.hosting.deploy import (
     source,
     staging,
     switching,
-    tls,
 )
 from raftdjango.hosting.deploy.backup_locations import BackupLocations
 from raftdjango.hosting.deploy.config import (
@@ -51,6 +50,7 @@ from raftdjango.hosting.deploy.config import (
     read_config,
 )
 from raftdjango.hosting.deploy.console import Console, on_each
+from raftdjango.hosting.deploy.mixed_versions import MixedVersions
 from raftdjango.hosting.deploy.occupied_locations import OccupancyCheck
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.request import DeployRequest
@@ -180,8 +180,9 @@ class _Deployment:
         preflight.decide_restarts(machines, release_by_node, self._request)
         # Usually, only the built release shows whether the raftnodes must restart.
         self._check_skipped_machines(machines, states, release_by_node)
-        if self._request.new_certificates:
-            tls.check_can_replace(machines, release["id"])
+        mixed_versions = MixedVersions(machines, release["id"], self._console)
+        with self._console.working("Preparing the release"):
+            mixed_versions.prepare(self._request.skipped_nodes)
         rollout = Rollout(
             config=config,
             console=self._console,
@@ -193,13 +194,7 @@ class _Deployment:
             request=self._request,
         )
         self._roll_out(rollout, shared)
-        if self._request.new_certificates:
-            with self._console.working("Replacing the certificates"):
-                tls.replace_certificates(machines, release["id"])
-            self._console.say(
-                "The earlier node certificates are no longer trusted. If a replica or Prometheus "
-                "has a copy of CA_FILE, update that copy now."
-            )
+        mixed_versions.finish()
         return {"release": release["id"], "nodes": self._nodes}
 
     def _record_variables(self, rollout: Rollout) -> None:

@@ -41,8 +41,6 @@ class DryRun:
         self.console.say(f"This is a dry run for {self.release['description']}.")
         if generated_variables:
             self.console.say(f"Would generate {', '.join(generated_variables)}.")
-        if self.request.new_certificates:
-            self.console.say("Would replace the certificates of all nodes.")
         if self.request.restart_raftnodes:
             self.console.say("Would restart the raftnodes and all other services.")
         changes = {
@@ -52,9 +50,8 @@ class DryRun:
         }
         migrations = {} if self.request.raftnodes_only else self._describe_migrations(machines)
         self.console.say(
-            "A deploy also checks that no data would be left behind, runs 'check --deploy', "
-            "finds out whether the raftnodes must restart, and issues any node certificates that "
-            "are missing or due. Nothing was changed."
+            "A deploy also checks that no data would be left behind, runs 'check --deploy', and "
+            "finds out whether the raftnodes must restart. Nothing was changed."
         )
         return {"changes": changes, **migrations}
 

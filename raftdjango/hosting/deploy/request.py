@@ -29,7 +29,6 @@ class DeployRequest:
     rolling: bool = False
     reverse_migrations: bool = False
     keep_migrations: bool = False
-    new_certificates: bool = False
     restart_raftnodes: bool = False
     keep_raftnodes: bool = False
     release: str | None = None
@@ -44,11 +43,6 @@ class DeployRequest:
         if self.reverse_migrations and (self.keep_migrations or self.rolling):
             raise UsageError(
                 "--reverse-migrations cannot be combined with --keep-migrations or --rolling."
-            )
-        if self.new_certificates and self.skipped_nodes:
-            raise UsageError(
-                "--new-certificates cannot be combined with --skip, because the other machines "
-                "would no longer trust the skipped machine. Repair or remove that machine first."
             )
         if self.restart_raftnodes and (self.raftnodes_only or self.keep_raftnodes):
             raise UsageError(

@@ -18,7 +18,6 @@ from raftdjango.hosting.deploy.remote import (
 )
 from raftdjango.hosting.deploy.remote.virtualenvs import parse_versions
 from raftdjango.hosting.deploy.tested_versions import preferred_versions
-from raftdjango.hosting.deploy.tls import install_certificates
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -155,8 +154,6 @@ def stage(
     builds.update(on_each([item for item in machines if item not in pending], reconfigure))
     builds.update(on_each(pending, describe))
     _show_warnings(builds, console)
-    # The system checks require the certificates, but only a built release can tell their paths.
-    install_certificates(machines, {node: build["paths"]["tls"] for node, build in builds.items()})
     on_pending(building.build)
     _run_checks(pending, release_by_node, states, console)
     on_pending(building.finish)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raftdjango.hosting.proxy.handlers import JSON, attempt, respond, reverse_proxy, route, subroute
 
 if TYPE_CHECKING:
-    from raftdjango.hosting.proxy.options import Proxy
+    from raftdjango.hosting.proxy.options import Forwarding, Proxy
 
 CHALLENGE_PATH = "/.well-known/acme-challenge/*"
 FORWARDED_CHALLENGE_HEADER = "X-Raftdjango-Challenge"
@@ -22,12 +22,11 @@ timeouts, because a cluster of five machines can lose two."""
 NODE_CERTIFICATE_TAG = "node"
 
 
-def tls_app(proxy: Proxy) -> JSON:
+def tls_app(proxy: Proxy, node: str) -> JSON:
     """Return the configuration of the domains' certificates and of the node's certificate."""
     app: JSON = {"certificates": {}}
     if proxy.forwarding:
-        files = {"certificate": proxy.forwarding.cert_file, "key": proxy.forwarding.key_file}
-        app["certificates"]["load_files"] = [{**files, "tags": [NODE_CERTIFICATE_TAG]}]
+        app["certificates"] |= _node_certificate(proxy.forwarding, proxy.hosts[node])
     if proxy.domains:
         # A TLS-ALPN challenge is part of the handshake, so it cannot be forwarded to a peer.
         challenges = {"http": {"alternate_port": proxy.http_port}, "tls-alpn": {"disabled": True}}
@@ -35,6 +34,16 @@ def tls_app(proxy: Proxy) -> JSON:
         app["automation"] = {"policies": [{"issuers": [issuer]}]}
         app["certificates"]["automate"] = proxy.domains
     return app
+
+
+def _node_certificate(forwarding: Forwarding, host: str) -> JSON:
+    tags = {"tags": [NODE_CERTIFICATE_TAG]}
+    if forwarding.cert_file:
+        files = {"certificate": forwarding.cert_file, "key": forwarding.key_file}
+        return {"load_files": [files | tags]}
+    from raftdjango.wire.authority import node_key_pair
+
+    return {"load_pem": [node_key_pair(forwarding.secrets[0], host.strip("[]"))._asdict() | tags]}
 
 
 def challenge_routes(proxy: Proxy, node: str) -> list[JSON]:

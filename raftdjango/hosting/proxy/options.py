@@ -5,7 +5,7 @@ from __future__ import annotations
 import hmac
 import ipaddress
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
@@ -17,6 +17,7 @@ from raftdjango.hosting.deploy.config import validated_deploy_settings
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.deploy import DEFAULTS
+from raftdjango.wire.certificate_names import is_own_file
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,11 +31,17 @@ class Forwarding:
     """What the proxies need in order to pass visitors to each other."""
 
     port: int
-    ca_file: str
-    cert_file: str
-    key_file: str
-    tokens: list[str]
-    """The tokens that identify a peer. The first token is the one that this machine sends."""
+    secrets: list[str] = field(repr=False)
+    """The cluster's secret, followed by its fallbacks."""
+    ca_file: str = ""
+    cert_file: str = ""
+    """The operator's certificate, or "" if the proxies derive their certificates."""
+    key_file: str = ""
+
+    @property
+    def tokens(self) -> list[str]:
+        """The tokens that identify a peer. The first token is the one that this machine sends."""
+        return list(map(_token, self.secrets))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -124,7 +131,7 @@ def _networks(addresses: Sequence[str]) -> list[str]:
 
 
 def _forwarding(raft_settings: LenientSettings, port: int, secret: str) -> Forwarding | None:
-    """Return None if there are no peers, or if visitors' requests could not be encrypted."""
+    """Return None if there are no peers, or if the site's nodes have `http://` addresses."""
     urls = raft_settings.nodes.values()
     if len(urls) < 2 or not all(str(url).startswith("https:") for url in urls):
         return None
@@ -133,16 +140,15 @@ def _forwarding(raft_settings: LenientSettings, port: int, secret: str) -> Forwa
         for key in ("CA_FILE", "CERT_FILE", "KEY_FILE")
         if (path := raft_settings.raw.get(key))
     }
-    if "CERT_FILE" not in files:
+    # A cluster on loopback addresses may have no secret.
+    secrets = [secret, *raft_settings.valid.get("SECRET_FALLBACKS", ())] if secret else []
+    if not secrets:
         return None
-    secrets = filter(None, [secret, *raft_settings.valid.get("SECRET_FALLBACKS", ())])
-    return Forwarding(
-        port=port,
-        ca_file=files.get("CA_FILE", ""),
-        cert_file=files["CERT_FILE"],
-        key_file=files.get("KEY_FILE", files["CERT_FILE"]),
-        tokens=list(map(_token, secrets)),
-    )
+    forwarding = Forwarding(port=port, secrets=secrets, ca_file=files.get("CA_FILE", ""))
+    cert_file = files.get("CERT_FILE", "")
+    if not is_own_file(cert_file):
+        return forwarding
+    return replace(forwarding, cert_file=cert_file, key_file=files.get("KEY_FILE", cert_file))
 
 
 def _token(secret: str) -> str:

@@ -16,6 +16,7 @@ probe first, because its last health check may be from just before it lost power
 
 from __future__ import annotations
 
+import base64
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.hosting.proxy import cutover, headers
@@ -35,6 +36,12 @@ from raftdjango.hosting.proxy.handlers import (
 )
 from raftdjango.hosting.proxy.static_files import static_routes
 from raftdjango.middleware.health import HEALTH_PATH, WRITABLE_PATH, MachineStatus
+from raftdjango.wire.certificate_names import (
+    is_managed,
+    read_certificates,
+    split_certificates,
+    to_der,
+)
 
 if TYPE_CHECKING:
     from raftdjango.hosting.proxy.options import Forwarding, Proxy
@@ -181,10 +188,24 @@ def _response_timeout(proxy: Proxy) -> str:
 
 
 def _peer_transport(forwarding: Forwarding, timeout: str) -> JSON:
-    authorities = [forwarding.ca_file] if forwarding.ca_file else []
     return {
-        "tls": {"root_ca_pem_files": authorities, "handshake_timeout": timeout},
+        "tls": {**_trusted_authorities(forwarding), "handshake_timeout": timeout},
         "response_header_timeout": timeout,
+    }
+
+
+def _trusted_authorities(forwarding: Forwarding) -> JSON:
+    from raftdjango.wire.authority import authority_certificates
+
+    pool = split_certificates(authority_certificates(forwarding.secrets))
+    if not forwarding.cert_file:
+        # A file that a deploy has written may list the authority of a secret that was revoked.
+        pool += [item for item in read_certificates(forwarding.ca_file) if not is_managed(item)]
+    elif not forwarding.ca_file:
+        return {}  # Caddy uses the system's authorities only if it is given no others.
+    return {
+        "root_ca_pool": [base64.b64encode(to_der(item)).decode() for item in pool],
+        "root_ca_pem_files": [forwarding.ca_file] if forwarding.cert_file else [],
     }
 
 

@@ -27,7 +27,7 @@ def caddy_config(proxy: Proxy, node: str) -> JSON:
         "admin": {"listen": f"unix/{proxy.admin_socket}", "config": {"persist": False}},
         "storage": {"module": "file_system", "root": str(proxy.proxy_state)},
         "logging": logs.logging_config(proxy),
-        "apps": {"tls": tls_app(proxy), "http": {"servers": _servers(proxy, node)}},
+        "apps": {"tls": tls_app(proxy, node), "http": {"servers": _servers(proxy, node)}},
     }
 
 

@@ -174,9 +174,4 @@ DEPLOY_ARGUMENTS = (
         action="store_true",
         help="Restart the raftnodes one at a time, even if nothing that they use has changed.",
     ),
-    Argument(
-        "--new-certificates",
-        action="store_true",
-        help="Replace the nodes' certificates, and stop trusting the earlier certificates.",
-    ),
 )

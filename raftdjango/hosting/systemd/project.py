@@ -152,12 +152,9 @@ def required_directories(project: Project) -> set[Path]:
 
 def required_paths(project: Project) -> dict[str, object]:
     """Return the paths that must be set up on a machine before the services can start."""
-    raw_settings = LenientSettings().raw
-    tls_files = {key: raw_settings.get(key) for key in ("CA_FILE", "CERT_FILE", "KEY_FILE")}
     return {
         "writable": sorted(map(str, required_directories(project))),
         "static_root": _absolute_path(settings.STATIC_ROOT),
-        "tls": {key.lower(): _absolute_path(path) for key, path in tls_files.items()},
     }
 
 

@@ -73,8 +73,10 @@ class Needs:
 
     def missing_packages(self) -> list[Requirement]:
         """Return what must be installed on this computer, which already has raftdjango."""
-        extras = self.extras | {"deploy"} if self.production else self.extras
-        wanted = [*environment.dependencies("raftdjango", extras), *map(_upgraded, self.packages)]
+        wanted = [
+            *environment.dependencies("raftdjango", self.extras),
+            *map(_upgraded, self.packages),
+        ]
         if wheels.BEAT in self.vendored:
             wanted.append(Requirement(f"{wheels.BEAT.name}=={wheels.BEAT.version}"))
         return [package for package in wanted if not environment.is_installed(package)]

@@ -47,11 +47,8 @@ class PoetryProject:
         if obstacle := self._obstacle():
             plan.manual_lines = [obstacle]
             return plan
-        additions = [
-            self._action(*ADD, *arguments)
-            for arguments in (self._additions(), self._development_additions())
-            if arguments
-        ]
+        arguments = self._additions()
+        additions = [self._action(*ADD, *arguments)] if arguments else []
         plan.actions = [*needs.vendor_actions(deploys_lock_file=True), *additions]
         if additions or ABSOLUTE_WHEEL.search(self._pyproject.read_bytes()):
             description = "Make sure that pyproject.toml has relative paths to vendor/."
@@ -129,17 +126,6 @@ class PoetryProject:
         name = canonicalize_name(name)
         versions = (entry["version"] for entry in self._lock["package"] if entry["name"] == name)
         return next(versions, None)
-
-    def _development_additions(self) -> list[str]:
-        # `poetry sync` would remove the packages of the deploy extra if the project omitted them.
-        base = environment.dependencies("raftdjango")
-        missing = [
-            str(package)
-            for package in environment.dependencies("raftdjango", ["deploy"])
-            if package not in base
-            and not package.specifier.contains(self._locked_version(package.name) or "0")
-        ]
-        return ["--group=dev", *missing] if missing and self._needs.production else []
 
     def _use_relative_paths(self) -> None:
         content, count = ABSOLUTE_WHEEL.subn(

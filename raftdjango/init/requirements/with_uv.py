@@ -30,8 +30,6 @@ class UvProject:
         self._locked = read_toml(needs.directory / "uv.lock").get("package", [])
         pyproject = read_toml(needs.directory / "pyproject.toml")
         self._project = pyproject.get("project", {})
-        self._groups = pyproject.get("dependency-groups", {})
-        self._options = pyproject.get("tool", {}).get("uv", {})
 
     def plan(self) -> RequirementsPlan:
         needs = self._needs
@@ -39,12 +37,10 @@ class UvProject:
         if obstacle := self._obstacle():
             plan.manual_lines = [obstacle]
             return plan
-        additions = [
-            Action(f"Run: uv add {shlex.join(arguments)}", partial(self._add, arguments))
-            for arguments in (self._additions(), self._development_additions())
-            if arguments
-        ]
-        plan.actions = [*needs.vendor_actions(deploys_lock_file=True), *additions]
+        plan.actions = [*needs.vendor_actions(deploys_lock_file=True)]
+        if arguments := self._additions():
+            description = f"Run: uv add {shlex.join(arguments)}"
+            plan.actions.append(Action(description, partial(self._add, arguments)))
         if needs.missing():
             plan.actions.append(Action("Install the new packages with uv sync.", self._sync))
         return plan
@@ -79,21 +75,13 @@ class UvProject:
         paths = [Path(package.get("source", {}).get("path", "")) for package in self._locked]
         return Path(wheel.path) in paths
 
-    def _development_additions(self) -> list[str]:
-        # `uv sync` would remove the packages of the deploy extra if the project did not list them.
-        listed = [*self._groups.get("dev", []), *self._options.get("dev-dependencies", [])]
-        if self._needs.production and not _lists(listed, "raftdjango", {"deploy"}):
-            return ["--dev", f"{wheels.RAFTDJANGO.path}[deploy]"]
-        return []
-
     def _add(self, arguments: list[str]) -> None:
         with environment.keeping_django() as options:
             self._uv("add", "--no-sync", "--python", sys.executable, *options, *arguments)
 
     def _sync(self) -> None:
         # Without --python, uv would recreate an environment that differs from .python-version.
-        group = ["--group", "dev"] if self._needs.production else []
-        self._uv("sync", "--frozen", "--inexact", "--python", sys.executable, *group)
+        self._uv("sync", "--frozen", "--inexact", "--python", sys.executable)
 
     def _uv(self, *arguments: str) -> str:
         return environment.run([str(find_uv()), *arguments], self._needs.directory)

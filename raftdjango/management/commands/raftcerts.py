@@ -1,7 +1,9 @@
-"""`manage.py raftcerts`: create or renew the nodes' TLS certificates."""
+"""`manage.py raftcerts`: print the cluster's CA, or create certificates to use instead."""
 
 from __future__ import annotations
 
+import json
+from argparse import SUPPRESS
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -10,9 +12,14 @@ from django.core.management.base import CommandError, CommandParser
 
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.validators import NAME_PATTERN, url_problem
+from raftdjango.conf import get_settings
+from raftdjango.data_dir import layout, plain_peers
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.messages.advice import OWN_TOOLS
+from raftdjango.ops.certificates import make_certificates
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.authority import authority_certificates, node_key_pair
+from raftdjango.wire.certificate_names import read_certificates
 
 DEFAULT_DAYS = 5 * 365
 DAYS_MAX = 100 * 365
@@ -22,7 +29,8 @@ class Command(OperatorCommand):
     help = (
         "Creates a certificate authority in a directory, along with a key and a certificate for "
         "each node in NODES. Run the command again to renew the certificates or to add a node. "
-        "Existing keys are never replaced."
+        "Existing keys are never replaced. You don't usually need these files, because the nodes "
+        "derive their certificates from SECRET."
     )
     # The system checks would fail on a CA_FILE that this command has not created yet.
     requires_system_checks = ()
@@ -30,6 +38,7 @@ class Command(OperatorCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
             "folder",
+            nargs="?",
             metavar="DIRECTORY",
             type=Path,
             help="The directory in which the keys and certificates are stored.",
@@ -47,16 +56,27 @@ class Command(OperatorCommand):
             default=DEFAULT_DAYS,
             help="The validity period of the node certificates, in days. Defaults to %(default)d.",
         )
+        parser.add_argument(
+            "--authority",
+            action="store_true",
+            help="Create nothing, but print the certificate of the authority that the nodes derive "
+            "from SECRET, for clients such as Prometheus.",
+        )
+        parser.add_argument("--mixed-versions", action="store_true", help=SUPPRESS)
 
-    def handle(self, *, folder: Path, nodes: list[str], days: int, **options: Any) -> None:
+    def handle(self, *, folder: Path | None, nodes: list[str], days: int, **options: Any) -> None:
+        """Do what the arguments select."""
+        if options["mixed_versions"]:
+            self.stdout.write(json.dumps(_readmit_and_describe()))
+        elif options["authority"] == (folder is not None):
+            raise CommandError("Specify either a directory or --authority.")
+        elif folder is None:
+            self.stdout.write(_derived_authorities())
+        else:
+            self._create(folder, nodes, days)
+
+    def _create(self, folder: Path, nodes: list[str], days: int) -> None:
         """Write the keys and certificates, and explain how to install them."""
-        try:
-            from raftdjango.ops.certificates import make_certificates
-        except ImportError as error:
-            raise CommandError(
-                f"This command requires the cryptography package ({error}). Install the "
-                "raftdjango[tls] extra, or run: pip install cryptography"
-            ) from None
         if not 0 < days <= DAYS_MAX:
             raise CommandError(f"--days must be between 1 and {DAYS_MAX}.")
         try:
@@ -69,6 +89,34 @@ class Command(OperatorCommand):
             "machine's .crt and .key files. The nodes do not need ca.key. Store that file "
             "securely, because you will need it to renew certificates and to add nodes."
         )
+
+
+def _derived_authorities() -> str:
+    if not (secrets := get_settings().secrets):
+        raise CommandError(
+            "RAFTDJANGO['SECRET'] is not set. Run this command with the settings and the "
+            "environment variables of the raftnodes."
+        )
+    return authority_certificates(secrets)
+
+
+def _readmit_and_describe() -> dict[str, str]:
+    """Do a machine's part of `hosting/deploy/mixed_versions.py`, and return its `NodeFiles`."""
+    settings = get_settings()
+    if settings.data_dir.is_dir():
+        plain_peers.readmit(settings.data_dir)
+    paths = {
+        name: str(Path(path).absolute()) if (path := getattr(settings, name)) else ""
+        for name in ("ca_file", "cert_file", "key_file")
+    }
+    return {
+        "readmission_file": str(settings.data_dir / layout.PLAIN_PEERS),
+        **paths,
+        "installed_authorities": "".join(read_certificates(paths["ca_file"])),
+        "installed_certificate": "".join(read_certificates(paths["cert_file"])),
+        "authorities": authority_certificates(settings.secrets),
+        **node_key_pair(settings.secret, urlsplit(settings.url).hostname or "")._asdict(),
+    }
 
 
 def _hosts_by_node(arguments: list[str]) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Signed communication between nodes over HTTP.
+"""Signed and encrypted communication between nodes over HTTP.
 
 Members send each other batches of messages without waiting for a response:
 

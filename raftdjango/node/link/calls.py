@@ -124,6 +124,13 @@ class GetActivity(Call[dict[str, Any]]):
 
 
 @dataclass(frozen=True)
+class AdmitPlainPeers(Call[None]):
+    """Ask a member to admit peers that don't encrypt. Sent by `raftctl admit-plain`."""
+
+    route = "plain-peers"
+
+
+@dataclass(frozen=True)
 class RejectEntry(_EnvelopeCall[None]):
     """Ask the local node to start rejecting a stuck entry. Sent by `raftctl reject`."""
 

@@ -2,6 +2,10 @@
 
 `PostClient` sends ordinary POST requests. It blocks, so it must not be used on the event loop.
 `open_stream` runs on the event loop and asks the peer to upgrade the connection to a stream.
+
+Both use TLS even for an `http://` URL (see `client/peer_trust.py`). During an upgrade, they fall
+back to plain HTTP if the peer responds in plain text. They then send no data until a signed
+response has proved that the peer really runs a release that cannot encrypt.
 """
 
 from __future__ import annotations
@@ -12,27 +16,36 @@ import logging
 import os
 import ssl
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from urllib.parse import urlsplit
 
-import certifi
 import h11
 from aiohappyeyeballs import start_connection
 from google.protobuf.message import DecodeError
 
+from raftdjango.client.peer_trust import (
+    UnusableFile,
+    client_context,
+    derived_context,
+    is_loopback,
+    stays_plain,
+)
+from raftdjango.conf import Settings
+from raftdjango.data_dir import plain_peers
 from raftdjango.node.link.direct import DirectAdapter, DirectSession, direct_socket
-from raftdjango.node.link.http.address import is_loopback
-from raftdjango.node.link.http.tls import UnusableFile, client_context, describe_tls_error
+from raftdjango.node.link.http.tls import describe_tls_error, is_plain_response
 from raftdjango.node.link.http.wire import CONNECTION_CLOSED, exchange
 from raftdjango.node.link.lookup import HostLookup
-from raftdjango.node.link.signing import RESPONSE_HEADER
+from raftdjango.node.link.signing import RESPONSE_HEADER, release_of
 from raftdjango.node.link.sockets import disable_write_buffering, wrap_in_streams
 from raftdjango.node.link.stream import SILENT
 from raftdjango.node.link.timeouts import AdaptiveTimeout
+from raftdjango.wire.certificate_names import PEER_NAME
 from raftdjango.wire.peer_pb2 import Batch
+from raftdjango.wire.releases import encrypts
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     import requests
 
@@ -118,6 +131,14 @@ class CallFailed(OSError):
         """The corruption of its database that the node reported, if any."""
 
 
+class Tls(NamedTuple):
+    """How to verify a node. The fields have the names of urllib3's options."""
+
+    ssl_context: ssl.SSLContext
+    server_hostname: str | None
+    """The name that the certificate must have. None stands for the host in the URL."""
+
+
 class Peer:
     """State shared by all connections to one peer: its URL, boot id and recent failures."""
 
@@ -127,17 +148,17 @@ class Peer:
         addresses: Sequence[str],
         path: str,
         *,
-        ca_file: str = "",
+        settings: Settings | None = None,
         certified_host: str | None = None,
     ) -> None:
         """Initialize the peer. `addresses` lists its candidate URLs in order of preference.
 
-        `certified_host` is the host name that the peer's certificate must match. It defaults to the
-        host in the URL.
+        `certified_host` is the host name that the peer's certificate must match at an `https://`
+        URL. It defaults to the host in the URL.
         """
         self.node_id = node_id
-        self.ca_file = ca_file
-        self.certified_host = certified_host
+        self._settings = settings or Settings()
+        self._certified_host = certified_host
         self._addresses = tuple(address.rstrip("/") for address in addresses)
         self.url = self._addresses[0] if addresses else ""
         """The URL currently in use, or "" if this node must wait for the peer to connect."""
@@ -178,6 +199,22 @@ class Peer:
         if url and url == self.url:
             next_position = self._addresses.index(url) + 1
             self.url = self._addresses[next_position % len(self._addresses)]
+
+    def tls(self, url: str) -> Tls | None:
+        """Return how to verify the peer at a URL, or None if the connection is not encrypted."""
+        if url.startswith("https:"):
+            return Tls(client_context(self._settings), self._certified_host)
+        if stays_plain(self._settings, url):
+            return None
+        return Tls(derived_context(self._settings), PEER_NAME)
+
+    def may_retry_without_tls(self, url: str, error: OSError) -> bool:
+        """Return whether a failure may mean that the peer has yet to be upgraded."""
+        return (
+            url.startswith("http:")
+            and is_plain_response(_unwrap(error))
+            and plain_peers.are_admitted(self._settings.data_dir)
+        )
 
     def lookup(self, host: str, port: int) -> HostLookup:
         """Return the DNS cache for a host, which is shared by all connections to this peer."""
@@ -286,13 +323,26 @@ class SignedRequest:
     """Provides the signed headers for one POST request, and verifies the response."""
 
     def __init__(
-        self, peer: Peer, signer: Signer, identity: PeerIdentity, batch: bytes, path: str
+        self,
+        peer: Peer,
+        signer: Signer,
+        identity: PeerIdentity,
+        batch: bytes,
+        path: str,
+        *,
+        is_fallback: bool = False,
     ) -> None:
+        """Sign the request. `is_fallback` says that it is unencrypted because TLS has failed."""
         self._peer = peer
         self._path = path
         self._signer = signer
+        boot = peer.boot
+        if is_fallback and (not boot or encrypts(release_of(boot))):
+            # Without a boot id, the request only makes the peer respond with its own.
+            batch = boot = b""
+        self.body = batch
         authorization, self.envelope = signer.sign_request(
-            "POST", self._path, batch, sender=identity, receiver=peer.node_id, boot=peer.boot
+            "POST", self._path, batch, sender=identity, receiver=peer.node_id, boot=boot
         )
         self.headers = {"Content-Type": CONTENT_TYPE, "Authorization": authorization}
 
@@ -432,26 +482,28 @@ def _unwrap(error: OSError) -> OSError:
 # -- POST requests ---------------------------------------------------------------------------------
 
 
-def new_session(ca_file: str, certified_host: str | None = None) -> requests.Session:
-    """Return a session for requests to a node. See `Peer` for the meaning of the arguments."""
+def new_session(settings: Settings) -> requests.Session:
+    """Return a session for health checks, which are unencrypted at an `http://` URL."""
+    return _new_session(lambda: Tls(client_context(settings), None))
+
+
+def _new_session(tls: Callable[[], Tls]) -> requests.Session:
     session = DirectSession()
     session.trust_env = False  # Ignore HTTP_PROXY, which is intended for internet traffic.
-    session.verify = str(ca_file) or certifi.where()
     session.headers.clear()
-    adapter = DirectAdapter(pool_maxsize=1, max_retries=0)
-    adapter.poolmanager.connection_pool_kw["server_hostname"] = certified_host
+    adapter = DirectAdapter(lambda: tls()._asdict())
     for scheme in ("http://", "https://"):
         session.mount(scheme, adapter)
     return session
 
 
-def probe_address(url: str, process: str, ca_file: str) -> str | None:
+def probe_address(url: str, process: str, settings: Settings) -> str | None:
     """Check that the raftnode with the random id `process` is listening at `url`.
 
     Return None on success and an error message otherwise. This function blocks.
     """
     try:
-        with new_session(ca_file) as session:
+        with new_session(settings) as session:
             liveness_url = f"{url}/raft/v1/health/live"
             response = session.get(liveness_url, timeout=PROBE_TIMEOUT_S, allow_redirects=False)
     except OSError as error:
@@ -470,7 +522,9 @@ class PostClient:
         self._timeout_s = timeout_s
         self._peer = peer
         self._signer = signer
-        self._session = new_session(peer.ca_file, peer.certified_host)
+        self._tls: Tls | None = None
+        """How to verify the peer in the request that is in progress."""
+        self._session = _new_session(lambda: cast("Tls", self._tls))
 
     def stop(self) -> None:
         """Close the connection as soon as any request in progress has finished."""
@@ -482,14 +536,34 @@ class PostClient:
 
         Raise `CallFailed`, `InvalidSignature` or another `OSError` if the request fails.
         """
+        url = self._peer.url
+        self._tls = self._peer.tls(url)
+        try:
+            return self._post(_with_tls(url) if self._tls else url, batch, identity, route)
+        except OSError as error:
+            if not self._peer.may_retry_without_tls(url, error):
+                raise
+        return self._post(url, batch, identity, route, is_fallback=True)
+
+    def _post(
+        self,
+        url: str,
+        batch: bytes,
+        identity: PeerIdentity,
+        route: str,
+        *,
+        is_fallback: bool = False,
+    ) -> Reply:
         # `requests` also applies the connect timeout to sending the request body.
         timeout_s = self._timeout_s + len(batch) / 2**20 * SECONDS_PER_MEBIBYTE
         path = self._peer.path + route
         for _ in range(ATTEMPTS_MAX):
-            request = SignedRequest(self._peer, self._signer, identity, batch, path)
+            request = SignedRequest(
+                self._peer, self._signer, identity, batch, path, is_fallback=is_fallback
+            )
             response = self._session.post(
-                self._peer.url + path,
-                data=batch,
+                url + path,
+                data=request.body,
                 headers=request.headers,
                 timeout=timeout_s,
                 allow_redirects=False,
@@ -506,6 +580,15 @@ class PostClient:
             if reply is not None:
                 return reply
         raise CallFailed("stale_boot", UNSTABLE_BOOT_ID)
+
+
+def _with_tls(url: str) -> str:
+    """Return the `https://` URL that has the same host and port."""
+    parts = urlsplit(url)
+    if parts.scheme == "https":
+        return url
+    netloc = parts.netloc if parts.port else f"{parts.netloc}:80"
+    return parts._replace(scheme="https", netloc=netloc).geturl()
 
 
 # -- Streams ---------------------------------------------------------------------------------------
@@ -551,13 +634,23 @@ async def _request_stream(
         raise CallFailed(UNREACHABLE, UNKNOWN_ADDRESS)
     path = f"{peer.path}/{lane}"
     # Read the URL only once, because the other lane may switch addresses while this lane waits.
-    url = urlsplit(peer.url)
-    host = url.hostname or ""
-    is_tls = url.scheme == "https"
-    default_port = 443 if is_tls else 80
-    address_infos = await peer.lookup(host, url.port or default_port).addresses()
-    tls = client_context(peer.ca_file) if is_tls else None
-    request = _StreamRequest(peer, signer, identity, batch, path, url.netloc)
+    url = peer.url
+    request = _StreamRequest(peer, signer, identity, batch, path, urlsplit(url).netloc)
+    try:
+        return await _upgrade(request, url, peer.tls(url), timeout_s)
+    except OSError as error:
+        if not peer.may_retry_without_tls(url, error):
+            raise
+    return await _upgrade(request._replace(is_fallback=True), url, None, timeout_s)
+
+
+async def _upgrade(
+    request: _StreamRequest, url: str, tls: Tls | None, timeout_s: float
+) -> OpenedStream:
+    parts = urlsplit(url)
+    host = parts.hostname or ""
+    default_port = 443 if parts.scheme == "https" else 80
+    address_infos = await request.peer.lookup(host, parts.port or default_port).addresses()
     for _ in range(ATTEMPTS_MAX):
         async with asyncio.timeout(timeout_s):
             try:
@@ -594,6 +687,7 @@ class _StreamRequest(NamedTuple):
     batch: bytes
     path: str
     netloc: str
+    is_fallback: bool = False
 
     async def send_with_current_boot_id(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -616,16 +710,23 @@ class _StreamRequest(NamedTuple):
         """Send the request once. Return None if the peer has a new boot id."""
         if writer.transport.is_closing():
             raise ConnectionError(CONNECTION_CLOSED)
-        request = SignedRequest(self.peer, self.signer, self.identity, self.batch, self.path)
+        request = SignedRequest(
+            self.peer,
+            self.signer,
+            self.identity,
+            self.batch,
+            self.path,
+            is_fallback=self.is_fallback,
+        )
         headers = {
             "Host": self.netloc,
             "Connection": "Upgrade",
             "Upgrade": PROTOCOL,
             **request.headers,
-            "Content-Length": str(len(self.batch)),
+            "Content-Length": str(len(request.body)),
         }
         head = h11.Request(method="POST", target=self.path, headers=list(headers.items()))
-        response = await exchange(reader, writer, head, self.batch)
+        response = await exchange(reader, writer, head, request.body)
         reply = request.reply(response.status, response.headers, response.body)
         if reply is not None and response.status == 101:
             return OpenedStream(reply.sender, request.envelope, writer, response.rest)
@@ -635,7 +736,7 @@ class _StreamRequest(NamedTuple):
 
 
 async def _connect(
-    address_infos: list[Any], tls: ssl.SSLContext | None, host: str
+    address_infos: list[Any], tls: Tls | None, host: str
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to whichever of the host's IP addresses responds first.
 
@@ -656,7 +757,7 @@ async def _connect(
         # Configure the TCP transport now, because it is inaccessible once TLS has started.
         tcp_transport = disable_write_buffering(writer.transport)
         try:
-            await writer.start_tls(tls, server_hostname=host)
+            await writer.start_tls(tls.ssl_context, server_hostname=tls.server_hostname or host)
         except BaseException:
             tcp_transport.abort()
             raise

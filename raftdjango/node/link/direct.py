@@ -14,21 +14,18 @@ from __future__ import annotations
 import socket
 from inspect import isfunction
 from socket import SocketType, getaddrinfo
-from ssl import create_default_context
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import requests
 from requests.adapters import HTTPAdapter
 from urllib3 import HTTPConnectionPool, HTTPSConnectionPool
 from urllib3.connection import HTTPConnection, HTTPSConnection
 
-__all__ = [
-    "DirectAdapter",
-    "DirectSession",
-    "create_default_context",
-    "direct_connection",
-    "direct_socket",
-]
+# That module keeps the original `ssl.create_default_context`, so it must be imported as early.
+import raftdjango.client.peer_trust  # noqa: F401
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 Class = TypeVar("Class", bound=type)
 
@@ -108,9 +105,19 @@ class _TlsPool(HTTPSConnectionPool):
 class DirectAdapter(HTTPAdapter):
     """A transport adapter that uses the unpatched connection classes from this module."""
 
-    def __init__(self, *, pool_maxsize: int, max_retries: int) -> None:
-        _initialize_adapter(self, pool_maxsize=pool_maxsize, max_retries=max_retries)
+    def __init__(self, tls_options: Callable[[], dict[str, Any]]) -> None:
+        """`tls_options` returns urllib3's `ssl_context` and `server_hostname` for a request."""
+        _initialize_adapter(self, pool_maxsize=1, max_retries=0)
         self.poolmanager.pool_classes_by_scheme = {"http": _Pool, "https": _TlsPool}
+        self._tls_options = tls_options
+
+    def get_connection_with_tls_context(self, request: Any, *args: Any, **kwargs: Any) -> Any:
+        """Return the pool for a request, and ignore the TLS options of the session."""
+        options = self._tls_options() if request.url.startswith("https:") else None
+        return self.poolmanager.connection_from_url(request.url, pool_kwargs=options)
+
+    def cert_verify(self, *args: Any, **kwargs: Any) -> None:
+        """Leave the verification to the context, to which `requests` would add the public CAs."""
 
 
 _initialize_adapter = HTTPAdapter.__init__

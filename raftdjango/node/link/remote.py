@@ -112,9 +112,7 @@ class Caller:
         if not addresses:
             raise CallFailed(UNREACHABLE, UNKNOWN_ADDRESS)
         path = f"/raft/v1/{self.group}"
-        peer = Peer(
-            name, addresses, path, ca_file=self.settings.ca_file, certified_host=certified_host
-        )
+        peer = Peer(name, addresses, path, settings=self.settings, certified_host=certified_host)
         return Remote(peer, self, timeout_s)
 
 

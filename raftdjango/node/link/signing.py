@@ -183,7 +183,7 @@ def _parse_parties(parties: str) -> tuple[PeerIdentity, str, bytes, bytes]:
             logged,
             nodes_digest,
             incarnation,
-            release=boot[RANDOM_BYTES:].decode("ascii"),
+            release=release_of(boot),
         )
         return sender, unquote(parts[3]), boot, _parse_hex(parts[9])
     except ValueError:
@@ -202,6 +202,19 @@ def _parse_header(header: str) -> tuple[Envelope, str, str]:
     if not number.isascii() or not number.isdigit() or len(number) > 18 or not boot:
         raise _malformed_header_error()
     return Envelope(sender, receiver, boot, receiver_boot, int(number)), text, mac
+
+
+def claimed_release(header: str) -> str:
+    """Return the sender's release without verifying the header, or "" if the header is invalid."""
+    try:
+        return _parse_header(header)[0].sender.release
+    except InvalidSignature:
+        return ""
+
+
+def release_of(boot: bytes) -> str:
+    """Return the release in a boot id that has been verified."""
+    return boot[RANDOM_BYTES:].decode("ascii")
 
 
 def _new_boot(run: bytes = b"") -> bytes:

@@ -126,9 +126,7 @@ class Transport:
             if (link := self._link_by_name.get(name)) is not None:
                 link.move(self.roster.addresses(name))
                 continue
-            peer = Peer(
-                name, self.roster.addresses(name), self._path, ca_file=self._settings.ca_file
-            )
+            peer = Peer(name, self.roster.addresses(name), self._path, settings=self._settings)
             link = PeerLink(self._settings, peer, self.signer, self, self._connection_limits[name])
             self._link_by_name[name] = link
             if self._loop is not None:

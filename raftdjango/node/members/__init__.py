@@ -15,6 +15,7 @@ On the existing members:
     change_order.py    chooses the order of those changes
     info_exchange.py   exchanges replication progress, addresses and format versions
     versions.py        compares the software versions of the machines
+    plain_peers.py     rejects unencrypted peers once all members are able to encrypt
     majority.py        determines from a comparison whether the local database has diverged
     healing.py         requests a snapshot when the local database is corrupt
 """

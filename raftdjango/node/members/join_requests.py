@@ -136,9 +136,7 @@ class JoinRequests(Component):
         """Check which process responds at the address of the member that has the requested name."""
         state = self._state
         if not request.replaces:
-            failure = await offload(
-                probe_address, member.url, request.process, state.settings.ca_file
-            )
+            failure = await offload(probe_address, member.url, request.process, state.settings)
             return Probe(member, failure=failure)
         # The call is expected to fail if the rejoining machine itself is at that address.
         with suppress(CallFailed):

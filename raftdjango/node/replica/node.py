@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from raftdjango.client.local_database import local_state
+from raftdjango.client.peer_trust import is_loopback
 from raftdjango.conf import NODE_ID_VARIABLE, database_arguments
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_marker import record_database, recorded_database
@@ -17,7 +18,6 @@ from raftdjango.fileio import durable
 from raftdjango.messages.advice import instruction
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import StartupError
-from raftdjango.node.link.http.address import is_loopback
 from raftdjango.node.process import Node
 from raftdjango.node.replica.life_cycle import Replica
 from raftdjango.node.replica.state import ReplicaState
@@ -65,6 +65,12 @@ class ReplicaNode(Node[Replica]):
         cert_file = settings.cert_file if url else ""
         http_settings = replace(settings, nodes={settings.node_id: own_url}, cert_file=cert_file)
         super().__init__(settings, databases, http_settings)
+        self.http.admits_plain_peers = self._has_plain_source
+
+    def _has_plain_source(self) -> bool:
+        """Return whether the data arrives unencrypted, in which case it may also leave that way."""
+        links = (group.context.link for group in self.groups.values())
+        return any(link is not None and link.is_plain for link in links)
 
     def _check_files(self) -> None:
         """Reject files that may belong to a member or may hold the only copy of some data.
@@ -114,8 +120,7 @@ def _may_advertise(default_url: str, source_url: str) -> bool:
     own = urlsplit(default_url)
     source = urlsplit(source_url)
     is_reachable = not is_loopback(own.hostname or "") or is_loopback(source.hostname or "")
-    # The default URL uses plain HTTP. If the source uses TLS, the replica must not forward the same
-    # data unencrypted.
+    # Replicas of a cluster with `https://` URLs act as sources only if the operator names a URL.
     return is_reachable and source.scheme != "https"
 
 

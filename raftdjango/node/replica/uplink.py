@@ -23,6 +23,7 @@ from raftdjango.node.replica.channel import (
     Channel,
 )
 from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
+from raftdjango.wire.releases import encrypts
 from raftdjango.wire.replica_pb2 import Frame
 
 if TYPE_CHECKING:
@@ -49,6 +50,8 @@ class Uplink(Channel):
     def __init__(self, opened: OpenedStream, settings: Settings, url: str) -> None:
         super().__init__(frame_keys(opened.request), settings)
         self.url = url
+        self.is_plain = url.startswith("http:") and not encrypts(opened.sender.release)
+        """Whether the stream is unencrypted because the source has yet to be upgraded."""
         self.cluster_id = opened.sender.cluster
         """The id of the source's cluster, or empty if the source has no cluster yet."""
         self.on_frame: Callable[[Uplink, Frame], None] = lambda link, frame: None
@@ -66,7 +69,7 @@ class Uplink(Channel):
         cls, url: str, group: str, settings: Settings, signer: Signer, timeout_s: float
     ) -> Uplink:
         """Connect to the node at `url`. Raise `SourceLost` if the connection fails."""
-        peer = Peer(SOURCE, [url], f"/raft/v1/{group}", ca_file=settings.ca_file)
+        peer = Peer(SOURCE, [url], f"/raft/v1/{group}", settings=settings)
         try:
             opened = await open_stream(
                 peer, "entries", signer, PeerIdentity(REPLICA), b"", timeout_s

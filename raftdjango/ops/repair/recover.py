@@ -217,7 +217,7 @@ def _is_raftnode_running(name: str, address: str) -> bool:
     """
     if not _accepts_connections(address):
         return False
-    with new_session(get_settings().ca_file) as session:
+    with new_session(get_settings()) as session:
         try:
             response = session.get(f"{address}/raft/v1/health/live", timeout=TIMEOUT_S_MAX)
         except requests.Timeout as error:

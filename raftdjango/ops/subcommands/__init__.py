@@ -18,6 +18,7 @@ from raftdjango.ops.subcommands.help import Help
 from raftdjango.ops.subcommands.history import ShowHistory
 from raftdjango.ops.subcommands.members import Add, Promote, Remove, Replace, Transfer
 from raftdjango.ops.subcommands.operation import Operation
+from raftdjango.ops.subcommands.plain_peers import AdmitPlain
 from raftdjango.ops.subcommands.repairs import Recover, Reject, Resync, Verify
 from raftdjango.ops.subcommands.restoring import Adopt, Restore
 from raftdjango.ops.subcommands.services import Alerts, AutoBackup
@@ -33,6 +34,7 @@ OPERATIONS: tuple[type[Operation], ...] = (
     Replace,
     Promote,
     Transfer,
+    AdmitPlain,
     Backup,
     AutoBackup,
     ListBackups,

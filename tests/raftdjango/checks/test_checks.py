@@ -318,7 +318,7 @@ class TestDeployment:
     @pytest.mark.parametrize(
         ("raft", "expected"),
         [
-            ({"NODES": PEERS, "SECRET": "s" * 32}, {"W041"}),
+            ({"NODES": PEERS, "SECRET": "s" * 32}, set()),
             (
                 {
                     "NODES": {k: v.replace("http:", "https:") for k, v in PEERS.items()},

@@ -124,7 +124,7 @@ def test_a_child_does_not_inherit_the_lock_for_injected_faults():
 
 
 def test_a_child_does_not_wait_for_its_parents_probe(monkeypatch):
-    monkeypatch.setattr(peer_probes, "_get_status_code", lambda url, ca_file: 200)
+    monkeypatch.setattr(peer_probes, "_get_status_code", lambda url, settings: 200)
     monkeypatch.setattr(peer_probes, "WAIT_S", TIMEOUT_S)
     monkeypatch.setattr(peer_probes, "RESULT_LIFETIME_S", TIMEOUT_S)
     settings = SimpleNamespace(node_id="n1", nodes={"n2": "http://127.0.0.1"}, ca_file="")

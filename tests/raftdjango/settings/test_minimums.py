@@ -15,7 +15,7 @@ pytestmark = pytest.mark.extended
 
 def test_the_extras_and_the_manual_agree_with_the_table():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    for extra in ("celery", "channels", "tls", "deploy"):
+    for extra in ("celery", "channels"):
         for package in map(Requirement, project["optional-dependencies"][extra]):
             assert f">={minimums.SUPPORTED[package.name]}" in map(str, package.specifier)
     manual = (ROOT / "docs/ref/django.md").read_text()

@@ -120,7 +120,6 @@ def test_the_paths_are_the_ones_that_release_0_5_documented():
     expected = {
         "ARCHIVE": "/mnt/nas/archive",
         "BACKUPS": "/mnt/nas/backups",
-        "CERT_FILE": "/etc/shop/tls/node.crt",
     }
     assert expected.items() <= settings["RAFTDJANGO"].items()
 
@@ -175,7 +174,15 @@ def test_two_files_never_get_the_same_path():
 def test_addresses(address, url):
     options = in_production(project(), machines={"n1": address})["RAFTDJANGO"]
     assert options["NODES"] == {"n1": url}
-    assert ("CERT_FILE" in options) == url.startswith("https")
+    assert "CERT_FILE" not in options
+
+
+def test_only_the_tls_files_that_exist_are_used(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("os.path.exists", lambda path: path == "/etc/shop/tls/ca.crt")
+        options = in_production(project())["RAFTDJANGO"]
+    assert options["CA_FILE"] == "/etc/shop/tls/ca.crt"
+    assert "CERT_FILE" not in options
 
 
 @pytest.mark.parametrize(

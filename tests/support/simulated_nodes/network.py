@@ -320,7 +320,7 @@ class BlockingCalls:
         return Reply(state.transport.identity, answer)
 
 
-def probe_address(url: str, process: str, ca_file: str) -> str | None:
+def probe_address(url: str, process: str, settings: object) -> str | None:
     """Replaces a request to `health/live`."""
     network = the_loop().network
     me = PROCESS.get().machine

@@ -53,7 +53,7 @@ def installations() -> Path:
 
 def package_index() -> Path:
     """Return the files of a package index. The first call needs the internet."""
-    names = [*engine.requirements(), *image.OTHER_PLATFORMS_PACKAGES, "cryptography"]
+    names = [*engine.requirements(), *image.OTHER_PLATFORMS_PACKAGES]
     groups = [names, ["uv", "poetry"], [f"uv=={EARLIER_UV}", f"poetry=={EARLIER_POETRY}"]]
 
     def build(directory: Path) -> None:

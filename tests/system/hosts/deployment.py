@@ -346,6 +346,12 @@ def proxies_are_undisturbed(site: Site) -> Iterator[None]:
     assert observe() == before
 
 
+def authority_file(host: Host) -> str:
+    """Save the nodes' certificate authority as the guide to monitoring does, and return the path."""
+    host.run("mysite-manage raftcerts --authority > /root/ca.crt")
+    return str(host.path("/root/ca.crt"))
+
+
 def environment(host: Host) -> dict[str, str]:
     """Return the variables that the machine's web server has received."""
     pid = host.run("systemctl show --property=MainPID --value mysite-web")

@@ -199,7 +199,7 @@ def _requirements() -> list[str]:
     requirements += pyproject["build-system"]["requires"]
     requirements += pyproject["project"]["dependencies"]
     for extra, packages in pyproject["project"]["optional-dependencies"].items():
-        if extra in ("celery", "deploy", "tls"):
+        if extra == "celery":
             requirements += [name for name in packages if not name.startswith("raftdjango")]
     return requirements
 

@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 
 from raftdjango.hosting.proxy.routing import HEALTH_TIMEOUT
+from raftdjango.wire.authority import node_key_pair
 from tests.raftdjango.ops.databases import rows
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.recipes.machines import HOME, OUTSIDE, PATH, Machine, Network, Sandbox, Service
@@ -96,8 +97,7 @@ def install_units(page: Page, network: Network) -> None:
     (network.project / ".venv/bin").mkdir(parents=True)
     (network.project / ".venv/bin/activate").write_text(f"PATH={PATH}\n")
     printed = network.machines[0].run(page.take("raftctl systemd"), Sandbox(writable=ANYWHERE))
-    script = page.take("node.key")
-    script += "\n".join(re.findall(r"^    (?!systemctl)(.*)$", printed, re.MULTILINE))
+    script = "\n".join(re.findall(r"^    (?!systemctl)(.*)$", printed, re.MULTILINE))
     for number, machine in enumerate(network.machines, 1):
         machine.path("/etc/systemd/system").mkdir(parents=True)
         machine.run(script.replace("n1", f"n{number}"), Sandbox(writable=[*ANYWHERE, "/etc"]))
@@ -124,7 +124,7 @@ def extend_health_timeouts(network: Network) -> None:
 
 def start_load_balancer(network: Network) -> Service:
     # Any certificate will do, because the clients don't verify it.
-    pem = "".join((network.project / "tls" / name).read_text() for name in ("n1.crt", "n1.key"))
+    pem = "".join(node_key_pair("any secret", OUTSIDE))
     network.outside.path("/etc/haproxy").mkdir()
     network.outside.path("/etc/haproxy/mysite.pem").write_text(pem)
     # On a busy computer, a healthy web server can exceed the timeout that the manual sets.

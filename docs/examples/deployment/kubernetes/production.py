@@ -10,7 +10,6 @@ configure_production(
     domain="www.example.com",
     # WhiteNoise serves the static files, because the containers have no proxy.
     proxy=False,
-    # The nodes use plain HTTP, which check W041 reports. Enable TLS unless the network is private.
     machines={f"mysite-{n}": f"http://mysite-{n}.mysite-raft" for n in range(3)},
     alerts="ops@example.com",
     mail="smtp://mail.example.com:587",

@@ -10,7 +10,6 @@ configure_production(
     domain="www.example.com",
     # WhiteNoise serves the static files, because the containers have no proxy.
     proxy=False,
-    # The nodes use plain HTTP, which check W041 reports. Enable TLS unless the network is private.
     machines={"n1": "http://10.0.0.1", "n2": "http://10.0.0.2", "n3": "http://10.0.0.3"},
     alerts="ops@example.com",
     mail="smtp://mail.example.com:587",

@@ -1,7 +1,6 @@
 """Also add these lines if a reverse proxy on each machine terminates TLS for the raftnode.
 
-That proxy is separate from the site's proxy, which cannot pass visitors to other machines without
-CERT_FILE.
+That proxy is separate from the site's proxy, and must connect to the raftnode over loopback.
 """
 
 RAFTDJANGO |= {

@@ -1,4 +1,4 @@
-"""Add these lines to your production settings to make the raftnodes use TLS."""
+"""Add these lines to your production settings to give the raftnodes your own certificates."""
 
 import os
 

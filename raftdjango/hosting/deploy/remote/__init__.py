@@ -28,7 +28,8 @@ layout.py         finds out in that process where the settings store data
 analysis.py       analyzes migrations in the retained releases
 apt.py            installs Debian packages
 needrestart.py    keeps library updates from interrupting jobs and tasks
-provisioning.py   the user and the certificates
+provisioning.py   the site's user
+mixed_versions.py  the files that let raftdjango 0.9 work with later versions
 directories.py    the directories that the site's user writes to
 unit_validation.py  decides whether root may install a release's units
 caddy_package.py  keeps the package of Caddy from starting a service of its own

@@ -1,14 +1,15 @@
-"""Set up what all releases share: the user and the certificates."""
+"""Set up what all releases share: the user, and its access to directories."""
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from . import durable
-from .system import progress, read_text, run, try_run
+from .system import progress, run, try_run
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from .site import Site
 
 
@@ -43,33 +44,3 @@ def has_probe(site: Site, path: str) -> bool:
 def delete_probe(site: Site, path: str) -> None:
     """Delete the file from `create_probe()`."""
     run(["rm", "-f", "--", path], user=site.name)
-
-
-def read_certificates(site: Site, path: str) -> str | None:
-    """Return the certificates in a PEM file without any private key, or None if it is missing."""
-    text = read_text(path)
-    if text is None:
-        return None
-    begin, end = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
-    bodies = [part.partition(end)[0] for part in text.split(begin)[1:]]
-    return "".join(f"{begin}{body}{end}\n" for body in bodies)
-
-
-def add_authorities(site: Site, path: str, certificates: str) -> None:
-    """Append CA certificates to the file of trusted authorities."""
-    existing = read_text(path) or ""
-    durable.write_text(Path(path), f"{existing.rstrip()}\n{certificates}".lstrip())
-
-
-def set_authorities(site: Site, path: str, certificates: str) -> None:
-    """Replace the file of trusted authorities."""
-    durable.write_text(Path(path), certificates)
-
-
-def install_certificate(site: Site, paths: dict[str, str], certificate: str, key: str) -> None:
-    """Install this machine's private key and certificate."""
-    progress("Installing a new TLS certificate.")
-    # If this is interrupted, the next deploy must find no certificate rather than a mismatched one.
-    durable.remove(Path(paths["cert_file"]))
-    durable.write_text(Path(paths["key_file"]), key, mode=0o640, group_of=site.name)
-    durable.write_text(Path(paths["cert_file"]), certificate)

@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-import ipaddress
 import socket
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from raftdjango.client.peer_trust import is_loopback
 from raftdjango.node.errors import StartupError
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether `host` is "localhost" or a loopback address."""
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return False
 
 
 def addresses(host: str, port: int) -> list[tuple[Any, ...]]:
@@ -36,7 +26,7 @@ def addresses(host: str, port: int) -> list[tuple[Any, ...]]:
 def check_address(settings: Settings) -> None:
     """Raise `StartupError` if the host name resolves to loopback even though peers are remote."""
     host, port = settings.listen_address
-    if is_loopback(host) or _is_behind_tls_proxy(settings):
+    if is_loopback(host):
         return
     loopback_address = _resolve_if_loopback(host)
     if loopback_address is None or _are_all_nodes_local(settings):
@@ -46,10 +36,6 @@ def check_address(settings: Settings) -> None:
         f"nodes cannot reach it. Set RAFTDJANGO['LISTEN'] to \"0.0.0.0:{port}\" or to this "
         "machine's address on the cluster's network."
     )
-
-
-def _is_behind_tls_proxy(settings: Settings) -> bool:
-    return not settings.listen and settings.url.startswith("https:") and not settings.serves_tls
 
 
 def _are_all_nodes_local(settings: Settings) -> bool:

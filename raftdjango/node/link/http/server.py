@@ -2,8 +2,8 @@
 
 Views run in threads, as they do in Django, and use `on_loop` to access state that belongs to the
 event loop. The project's middleware is not used. When a peer requests a stream, the server hands
-the connection over and stops using HTTP on it. If a certificate is configured, the server accepts
-requests only over TLS.
+the connection over and stops using HTTP on it. One port serves both TLS and plain HTTP, and
+`plain.py` decides which unencrypted requests are answered.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from functools import partial
 from http import HTTPStatus
 from io import BytesIO
 from typing import TYPE_CHECKING, Any, TypeVar
-from urllib.parse import unquote_to_bytes
+from urllib.parse import unquote_to_bytes, urlsplit
 
 import h11
 from django.core.handlers.wsgi import WSGIRequest
@@ -28,17 +28,26 @@ from django.http import HttpResponse
 from django.urls import Resolver404, get_resolver
 from rest_framework.response import Response
 
+from raftdjango.client.peer_trust import is_loopback, stays_plain
+from raftdjango.data_dir import plain_peers
 from raftdjango.node.errors import StartupError
-from raftdjango.node.link.http.address import addresses, is_loopback
+from raftdjango.node.link.http.address import addresses
 from raftdjango.node.link.http.failed_logins import FailedLogins
+from raftdjango.node.link.http.plain import Admission, admission, describe_rejection
 from raftdjango.node.link.http.staff_logins import PENDING_MAX, StaffLogins
-from raftdjango.node.link.http.tls import TLS_HANDSHAKE_BYTE, ServerCertificate
+from raftdjango.node.link.http.tls import (
+    TLS_HANDSHAKE_BYTE,
+    ServerCertificate,
+    derived_server_context,
+    has_own_certificate,
+)
 from raftdjango.node.link.http.wire import BODY_BYTES_MAX, BodyTooLarge, next_event, read_body
 from raftdjango.node.link.sockets import wrap_in_streams
 from raftdjango.node.link.timeouts import TIMEOUT_S_MAX
 from raftdjango.node.resources import OPEN_FILES_RESERVED_FROM_HTTP, is_descriptor_reserved
 
 if TYPE_CHECKING:
+    import ssl
     from asyncio import StreamReader, StreamWriter
     from collections.abc import Callable, Coroutine
 
@@ -74,6 +83,8 @@ LINGER_TIMEOUT_S = 2.0
 If the server closed the socket while the client was still sending, the client might never receive
 the error response.
 """
+PLAIN_STREAM_CHECK_S = 1.0
+"""Interval between checks of whether a peer's unencrypted stream is still admitted."""
 VIEW_THREADS = 8
 PASSWORD_THREADS = PENDING_MAX + 2
 """The additional threads serve remembered logins while other logins wait to be checked."""
@@ -104,6 +115,10 @@ class HttpServer:
         self.connections: dict[asyncio.Task[None], bool] = {}
         """The task of each open connection, and whether it is handling a request."""
         self.certificate: ServerCertificate | None = None
+        """The operator's certificate. A derived certificate never needs attention."""
+        self.admits_plain_peers: Callable[[], bool] = partial(
+            plain_peers.are_admitted, settings.data_dir
+        )
         self.failed_logins = FailedLogins()
         self.staff_logins = StaffLogins()
         self._resolver = get_resolver(URLCONF)
@@ -120,10 +135,12 @@ class HttpServer:
         """Bind the port and start serving. Raise `StartupError` on failure."""
         settings = self.settings
         self._loop = asyncio.get_running_loop()
-        if settings.serves_tls:
+        if has_own_certificate(settings):
             self.certificate = ServerCertificate(settings)
             self.certificate.log()
-        elif settings.cert_file:
+        elif not stays_plain(settings):
+            self._tls_context()  # Importing `cryptography` later would delay heartbeats.
+        if settings.cert_file and not settings.serves_tls:
             logger.warning("Ignoring CERT_FILE because %s is not an https URL.", settings.url)
         self._listener = bind(*settings.listen_address, secret=settings.secret)
         self._listener.listen(CONNECTIONS_MAX)
@@ -211,18 +228,30 @@ class HttpServer:
             raise
 
     async def _open(self, connection: socket.socket) -> tuple[StreamReader, StreamWriter]:
-        """Perform the TLS handshake if the client starts one.
-
-        Unencrypted connections are kept open so that the server can respond with an HTTP error.
-        """
-        if self.certificate is None or await _first_byte(connection) != TLS_HANDSHAKE_BYTE:
+        """Perform the TLS handshake if the client starts one."""
+        can_encrypt = self.certificate is not None or self.settings.secret
+        if not can_encrypt or await _first_byte(connection) != TLS_HANDSHAKE_BYTE:
             return await wrap_in_streams(connection)
         return await wrap_in_streams(
             connection,
-            ssl=self.certificate.context(),
+            ssl=self._tls_context(),
             ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
             ssl_shutdown_timeout=LINGER_TIMEOUT_S,
         )
+
+    def _tls_context(self) -> ssl.SSLContext:
+        if self.certificate is not None:
+            return self.certificate.context()
+        host = urlsplit(self.settings.url).hostname or ""
+        return derived_server_context(self.settings.secret, host)
+
+    def _close_unless_admitted(self, writer: StreamWriter) -> None:
+        """Close a peer's unencrypted stream as soon as such peers are rejected."""
+        assert self._loop is not None
+        if not self.admits_plain_peers():
+            writer.transport.abort()
+        elif not writer.transport.is_closing():
+            self._loop.call_later(PLAIN_STREAM_CHECK_S, self._close_unless_admitted, writer)
 
     async def _serve_requests(self, reader: StreamReader, writer: StreamWriter) -> bool:
         """Serve requests, and return whether the connection was upgraded to a stream."""
@@ -261,17 +290,33 @@ class HttpServer:
     # -- Views ---------------------------------------------------------------------------------
 
     async def _respond(self, head: h11.Request, body: bytes, writer: StreamWriter) -> HttpResponse:
-        if self.certificate is not None and writer.get_extra_info("sslcontext") is None:
-            detail = f"This node accepts only TLS connections. Use {self.settings.url}."
+        environ = self._build_environ(head, body, writer)
+        kind = self._admission(environ, writer)
+        is_temporary = kind is Admission.WHILE_UPGRADING
+        if kind is Admission.NEVER or (is_temporary and not self.admits_plain_peers()):
+            detail = describe_rejection(self.settings, kind)
             return error_response(HTTPStatus.BAD_REQUEST, "tls_required", detail)
         if len(self.connections) > CONNECTIONS_MAX:
             detail = f"This node is at its limit of {CONNECTIONS_MAX} connections. Try again later."
             return error_response(HTTPStatus.SERVICE_UNAVAILABLE, "busy", detail)
-        environ = self._build_environ(head, body, writer)
         has_password = str(environ.get("HTTP_AUTHORIZATION", "")).lower().startswith("basic")
         pool = self._password_pool if has_password else self._pool
         assert self._loop is not None
-        return await self._loop.run_in_executor(pool, self._call_view, environ, body)
+        response = await self._loop.run_in_executor(pool, self._call_view, environ, body)
+        if is_temporary and isinstance(response, UpgradeResponse):
+            self._loop.call_soon(self._close_unless_admitted, writer)
+        return response
+
+    def _admission(self, environ: dict[str, Any], writer: StreamWriter) -> Admission:
+        if writer.get_extra_info("sslcontext") is not None:
+            return Admission.ALWAYS
+        local_address = writer.get_extra_info("sockname")
+        return admission(
+            self.settings,
+            environ["PATH_INFO"],
+            environ.get("HTTP_AUTHORIZATION", ""),
+            local_host=local_address[0] if local_address else "",
+        )
 
     def _build_environ(
         self, head: h11.Request, body: bytes, writer: StreamWriter

@@ -1,7 +1,9 @@
-"""Creates the TLS contexts for the server and the client, and describes TLS errors.
+"""Creates the server's TLS context, and describes TLS errors.
 
-Certificates can be renewed while a node is running, so each new connection uses the current
-contents of the files.
+A node presents the certificate that it derives from `SECRET` (see `wire/authority.py`), unless the
+operator has given it a certificate. Such a certificate can be renewed while the node is running, so
+each new connection uses the current contents of the files. `client/peer_trust.py` creates the
+clients' contexts.
 """
 
 from __future__ import annotations
@@ -16,11 +18,11 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
-import certifi
-
+from raftdjango.client.peer_trust import UnusableFile, client_context, file_version
 from raftdjango.messages.advice import OWN_TOOLS
 from raftdjango.node.errors import StartupError
-from raftdjango.node.link.direct import create_default_context
+from raftdjango.node.link.http.plain import readmission_advice
+from raftdjango.wire.certificate_names import is_own_file
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
@@ -34,9 +36,14 @@ VERIFICATION_INTERVAL_S = 60.0
 """How often a valid certificate is verified again, for example because its CA may have expired."""
 
 _UNTRUSTED_REMEDY = (
-    "Set RAFTDJANGO['CA_FILE'] on this machine to the certificate of the issuing authority."
+    "Set the same RAFTDJANGO['SECRET'] on every node, and restart any raftnode that was started "
+    "with a different value. If the node has a certificate of its own, set RAFTDJANGO['CA_FILE'] "
+    "on this machine to the certificate of the issuing authority."
 )
-_WRONG_HOST_REMEDY = "Issue a certificate for the host name in the node's URL, or correct NODES."
+_WRONG_HOST_REMEDY = (
+    "Use the URL that the node has in its own NODES. If the node has a certificate of its own, "
+    "issue that certificate for the host in this URL."
+)
 _REMEDIES = {
     9: "Check that the clocks on all machines are correct.",
     10: "Renew the node's certificate or the CA certificate, whichever has expired.",
@@ -52,8 +59,9 @@ _PLAINTEXT_ERRORS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LEN
 """The errors that different OpenSSL versions report if the server responds in plain text."""
 
 
-class UnusableFile(OSError):
-    """A certificate, private key or CA file cannot be loaded."""
+def is_plain_response(error: BaseException) -> bool:
+    """Return whether a TLS handshake failed because the server responded in plain text."""
+    return isinstance(error, ssl.SSLError) and getattr(error, "reason", "") in _PLAINTEXT_ERRORS
 
 
 def describe_tls_error(error: ssl.SSLError) -> str:
@@ -62,39 +70,36 @@ def describe_tls_error(error: ssl.SSLError) -> str:
         remedy = _REMEDIES.get(error.verify_code, _DEFAULT_REMEDY)
         reason = error.verify_message.rstrip(".")
         return f"The node's certificate could not be verified ({reason}). {remedy}"
-    if getattr(error, "reason", "") in _PLAINTEXT_ERRORS:
+    if is_plain_response(error):
         return (
-            "The node has an https URL but serves plain HTTP. Either set RAFTDJANGO['CERT_FILE'] "
-            "on that node and use the https URL in its NODES, or correct NODES on this machine."
+            "The node serves plain HTTP. Check its URL in NODES, and that it has a SECRET. "
+            f"{readmission_advice()}"
         )
     return f"The TLS connection failed: {getattr(error, 'reason', None) or error}."
 
 
-def client_context(ca_file: str) -> ssl.SSLContext:
-    """Return a client context that trusts the CAs in `ca_file`, or certifi's CAs by default."""
-    path = str(ca_file) or certifi.where()
-    return _client_context(path, _file_version(path))
+def has_own_certificate(settings: Settings) -> bool:
+    """Return whether the node presents a certificate that the operator has provided."""
+    return settings.serves_tls and is_own_file(settings.cert_file)
 
 
 @lru_cache(maxsize=2)
-def _client_context(path: str, version: object) -> ssl.SSLContext:
-    try:
-        return create_default_context(cafile=path)
-    except OSError as error:
-        if isinstance(error, ssl.SSLError):
-            message = f"RAFTDJANGO['CA_FILE'] ({path}) does not contain a PEM certificate."
-        else:
-            message = f"Cannot read RAFTDJANGO['CA_FILE'] ({path}): {error.strerror}."
-        raise UnusableFile(message) from error
+def derived_server_context(secret: str, host: str) -> ssl.SSLContext:
+    """Return the context of a node that signs its own certificate."""
+    from raftdjango.wire.authority import node_key_pair
 
-
-def _file_version(path: str) -> object:
-    """Return a value that changes when the file is rewritten, replaced or made readable."""
-    try:
-        stat = os.stat(path)  # noqa: PTH116
-    except OSError:
-        return None
-    return stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    # `ssl` loads only files. Pipes keep the key off the disk, and work even if the disk is full.
+    with contextlib.ExitStack() as stack:
+        paths = []
+        for text in node_key_pair(secret, host):
+            read_end, write_end = os.pipe()
+            stack.callback(os.close, read_end)
+            with os.fdopen(write_end, "w", encoding="ascii") as pipe:
+                pipe.write(text)
+            paths.append(f"/dev/fd/{read_end}")
+        context.load_cert_chain(paths[0], paths[1])
+    return context
 
 
 class Validity(NamedTuple):
@@ -118,7 +123,7 @@ class Validity(NamedTuple):
 
 
 class ServerCertificate:
-    """This node's certificate and key, which are reloaded whenever either file changes."""
+    """The certificate and key in the settings, which are reloaded whenever either file changes."""
 
     def __init__(self, settings: Settings) -> None:
         """Load the files, or raise `StartupError`."""
@@ -126,7 +131,7 @@ class ServerCertificate:
         self._validity = Validity()
         self._validity_key: object = None
         self._files = str(settings.cert_file), str(settings.key_file or settings.cert_file)
-        self._versions = [_file_version(path) for path in self._files]
+        self._versions = [file_version(path) for path in self._files]
         try:
             self._context = _server_context(*self._files)
         except UnusableFile as error:
@@ -141,7 +146,7 @@ class ServerCertificate:
 
     def context(self) -> ssl.SSLContext:
         """Return the context for a new connection. Call this on the event loop only."""
-        versions = [_file_version(path) for path in self._files]
+        versions = [file_version(path) for path in self._files]
         if versions != self._versions:
             self._versions = versions
             try:
@@ -173,7 +178,7 @@ class ServerCertificate:
         A success is cached, because a handshake takes milliseconds and the status needs it often.
         """
         period = time.monotonic() // VERIFICATION_INTERVAL_S
-        key = (self._context, _file_version(str(self._settings.ca_file)), period)
+        key = (self._context, file_version(str(self._settings.ca_file)), period)
         if key != self._validity_key or not self._validity.seconds_left():
             self._validity = self._verify()
             self._validity_key = key
@@ -185,7 +190,7 @@ class ServerCertificate:
         to_client = ssl.MemoryBIO()
         host = urlsplit(self._settings.url).hostname
         try:
-            client = client_context(self._settings.ca_file).wrap_bio(
+            client = client_context(self._settings).wrap_bio(
                 to_client, to_server, server_side=False, server_hostname=host
             )
             server = self._context.wrap_bio(to_server, to_client, server_side=True)

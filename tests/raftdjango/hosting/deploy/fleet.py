@@ -173,6 +173,7 @@ CHANGING_CALLS = {
 }
 IGNORED_CALLS = {
     "build",
+    "readmit_and_describe",
     "end_process",
     "lock",
     "open_ports",
@@ -348,7 +349,6 @@ class Host:
             files[path] = ownership_line("shop", name) + files[path]
         files[str(self.site.env_file)] = release["env_file"]
         files[str(self.site.manage_script)] = release["id"]
-        tls = dict.fromkeys(["ca_file", "cert_file", "key_file"], "")
         if project["port"]:
             files[str(self.unit_directory / WEB)] += f"\n--bind 0.0.0.0:{project['port']}"
         else:
@@ -358,7 +358,7 @@ class Host:
             files[str(self.site.proxy_file)] = self.caddy.generate_config()
         static_root = self.site.releases / release["id"]
         (static_root / f"{project['version']}.css").touch()
-        paths = {"tls": tls, "static_root": str(static_root), "writable": []}
+        paths = {"static_root": str(static_root), "writable": []}
         return {**installation, "files": files, "paths": paths, "warnings": [], "release": release}
 
     def layout_of(self, release):

@@ -1,5 +1,6 @@
 """Tests of logins and remote calls through the real `ssh` client."""
 
+import json
 import shlex
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ from raftdjango.hosting.deploy import machine as machine_module
 from raftdjango.hosting.deploy import ssh
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.machine import Machine
-from raftdjango.hosting.deploy.remote import provisioning
+from raftdjango.hosting.deploy.remote import analysis
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.hosting.deploy.ssh_server import REMOTE_PYTHON, Server, configure_client
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -138,24 +139,23 @@ def test_closed_connection_interrupts_a_running_command(server, tmp_path, side):
 
 
 def test_calls_pass_text_and_errors_outside_the_command_line(machine, server, tmp_path):
-    path = tmp_path / "100% \"é\" '$(x)'\n.pem"
-    assert machine.call(provisioning.read_certificates, str(path)) is None
-    certificate = f"-----BEGIN CERTIFICATE-----{'é' * 20_000}-----END CERTIFICATE-----\n"
-    path.write_text(f"private key\n{certificate}", encoding="utf-8")
-    assert machine.call(provisioning.read_certificates, str(path)) == certificate
+    path = tmp_path / "100% \"é\" '$(x)'\n.json"
+    assert machine.call(analysis.read_record, str(path)) == {}
+    path.write_text(json.dumps({"text": "é" * 20_000}, ensure_ascii=False), encoding="utf-8")
+    assert machine.call(analysis.read_record, str(path)) == {"text": "é" * 20_000}
     with pytest.raises(OperationAborted, match="operating system reported an error"):
-        machine.call(provisioning.read_certificates, str(tmp_path))
+        machine.call(analysis.read_record, str(tmp_path))
     assert str(tmp_path) not in "".join(server.commands)
 
 
 def test_crash_on_the_machine_is_reported_with_its_output(machine):
     with pytest.raises(OperationAborted, match=r"(?s)connection .* was lost.*TypeError"):
-        machine.call(provisioning.read_certificates)
+        machine.call(analysis.read_record)
 
 
 def test_process_exits_when_the_connection_is_closed(machine, server, tmp_path):
-    machine.call(provisioning.read_certificates, str(tmp_path / "missing"))
+    machine.call(analysis.read_record, str(tmp_path / "missing"))
     machine.close()
     assert server.processes[-1].wait() == 0
     with pytest.raises(OperationAborted, match="was lost"):
-        machine.call(provisioning.read_certificates, str(tmp_path / "missing"))
+        machine.call(analysis.read_record, str(tmp_path / "missing"))

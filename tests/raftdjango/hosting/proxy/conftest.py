@@ -5,11 +5,9 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftdjango.hosting.proxy import routing
 from raftdjango.hosting.proxy.options import Forwarding, Proxy
-from raftdjango.ops.certificates import issue_disposable
 from tests.raftdjango.hosting.proxy.machines import Machine
 from tests.support.needs import CURRENT_CADDY, find
 from tests.support.waiting import TIMEOUT_S
@@ -47,14 +45,8 @@ def create(directory, monkeypatch, request):
 
     def create(size=3, *, authority="", **options):
         hosts = {f"n{number + 1}": new_address() for number in range(size)}
-        node_authority, certificates = issue_disposable(hosts, 1)
-        ca_file = directory / "ca.crt"
-        ca_file.write_bytes(node_authority.public_bytes(Encoding.PEM))
         machines = []
         for node in hosts:
-            pem = directory / f"{node}.pem"
-            pem.write_text("".join(certificates[node]))
-            files = {"ca_file": str(ca_file), "cert_file": str(pem), "key_file": str(pem)}
             proxy = Proxy(
                 name="shop",
                 hosts=hosts,
@@ -62,9 +54,7 @@ def create(directory, monkeypatch, request):
                 http_port=6880,
                 https_port=6843,
                 request_timeout_s=60,
-                forwarding=Forwarding(port=6802, tokens=["new", "old"], **files)
-                if size > 1
-                else None,
+                forwarding=Forwarding(port=6802, secrets=["new", "old"]) if size > 1 else None,
                 **options,
             )
             machine = Machine(find("caddy"), proxy, node, directory / node, authority)

@@ -7,9 +7,7 @@ import subprocess
 from contextlib import closing
 from http.client import HTTPSConnection
 
-from cryptography.hazmat.primitives.serialization import Encoding
-
-from raftdjango.ops.certificates import issue_disposable
+from raftdjango.wire.authority import authority_certificates, node_key_pair
 from tests.raftdjango.hosting.proxy.conftest import new_address
 from tests.support.needs import find
 from tests.support.waiting import wait_until
@@ -22,11 +20,10 @@ class Pebble:
         self._directory = directory
         self._cleanup = cleanup
         self._host = new_address()
-        authority, certificates = issue_disposable({"pebble": self._host}, 1)
-        (directory / "pebble.pem").write_text("".join(certificates["pebble"]))
+        (directory / "pebble.pem").write_text("".join(node_key_pair("pebble", self._host)))
         self.url = f"https://{self._host}:6814/dir"
         self.api_authority = directory / "pebble-api.crt"
-        self.api_authority.write_bytes(authority.public_bytes(Encoding.PEM))
+        self.api_authority.write_text(authority_certificates(["pebble"]))
         self.root = directory / "pebble-root.crt"
 
     def start(self, target):

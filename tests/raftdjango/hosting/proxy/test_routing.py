@@ -149,7 +149,7 @@ def test_the_peers_port_requires_a_token_and_never_forwards(start):
         with pytest.raises(ConnectionError):
             n1.request(headers=headers, **peer)
     assert n1.paths == []
-    seen = n1.echo(headers={"Proxy-Authorization": "old"}, **peer)
+    seen = n1.echo(headers={"Proxy-Authorization": n1.proxy.forwarding.tokens[1]}, **peer)
     assert seen["node"] == "n1"
     assert "Proxy-Authorization" not in seen
 

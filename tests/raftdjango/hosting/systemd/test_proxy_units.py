@@ -1,15 +1,19 @@
 """`raftctl systemd` generates the proxy's files from the project's settings."""
 
+import base64
 import json
 import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.ops.certificates import issue_disposable
+from raftdjango.wire.authority import authority_certificates, node_key_pair
+from raftdjango.wire.certificate_names import to_der
 from tests.raftdjango.hosting.systemd.units import as_systemd_reads, out, write
+from tests.raftdjango.node.link.http.certificates import issue
 from tests.support.needs import find
 from tests.support.package_versions import pretend_installed
 
@@ -22,9 +26,9 @@ NODES = {"a": "https://127.0.0.1:7001", "b": "https://[::1]:7001", "c": "https:/
 
 @pytest.fixture
 def configure(write, settings, tmp_path):
-    _, certificates = issue_disposable({"a": "127.0.0.1"}, 1)
+    files = issue(tmp_path / "tls")
     pem = tmp_path / 'node "é".pem'
-    pem.write_text("".join(certificates["a"]))
+    pem.write_text(Path(files["cert_file"]).read_text() + Path(files["key_file"]).read_text())
     base = settings.RAFTDJANGO | {"NODES": NODES, "CERT_FILE": pem, "SECRET": "first secret"}
 
     def configure(deploy, **options):
@@ -74,6 +78,22 @@ def test_visitors_are_not_passed_on_without_tls(configure, write, out):
     write("--proxy")
     assert list(servers(out)) == ["balancer"]
     assert "7002" not in (out / "a.proxy.json").read_text()
+
+
+def test_proxies_ignore_the_files_that_a_deploy_keeps_for_a_rollback(
+    configure, write, out, tmp_path
+):
+    """The files are not updated when the secret is rotated."""
+    revoked = authority_certificates(["revoked secret"])
+    pem = tmp_path / "kept.pem"
+    pem.write_text("".join(node_key_pair("revoked secret", "127.0.0.1")) + revoked)
+    configure({}, CERT_FILE=pem, CA_FILE=pem)
+    write("--proxy")
+    text = (out / "a.proxy.json").read_text()
+    assert "kept.pem" not in text
+    assert base64.b64encode(to_der(revoked)).decode() not in text
+    (pair,) = json.loads(text)["apps"]["tls"]["certificates"]["load_pem"]
+    assert pair["certificate"] == node_key_pair("first secret", "127.0.0.1").certificate
 
 
 def test_peers_accept_each_other_while_the_secret_is_rotated(configure, write, out):

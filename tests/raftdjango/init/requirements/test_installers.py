@@ -85,7 +85,6 @@ def test_celery_is_installed_and_deployed_with_a_django_that_beat_excludes(proje
     set_up(root, "server[standard]")
     expected = {"django": "6.1", "django-celery-beat": "2.9.0+raftdjango", "server": "1"}
     assert expected.items() <= installed().items()
-    assert "cryptography" in installed()
     plan = set_up(root, "server[standard]")
     assert (plan.edits, plan.steps) == ({}, [])
 
@@ -98,7 +97,6 @@ def test_celery_is_installed_and_deployed_with_a_django_that_beat_excludes(proje
     deployed = installed()
     assert expected.items() <= deployed.items()
     assert {"raftdjango", "celery"} <= deployed.keys()
-    assert "cryptography" not in deployed
 
 
 def test_package_that_would_downgrade_django_is_an_error(project, installed):

@@ -14,7 +14,7 @@ def entry(name, version, rest="", group="main"):
     return f'[[package]]\nname = "{name}"\nversion = "{version}"\ngroups = ["{group}"]\n{rest}\n'
 
 
-COMPLETE = entry("cryptography", "46", group="dev") + entry(
+COMPLETE = entry(
     "raftdjango",
     wheels.RAFTDJANGO.version,
     f'source.url = "{WHEEL.removeprefix("./")}"\nextras.channels = ["channels (>=4.3,<5)"]',
@@ -45,7 +45,6 @@ def test_packages_are_added_and_the_lock_file_is_deployed(project, commands):
     assert (plan.manual_lines, plan.deploy_file) == ([], "poetry.lock")
     assert commands == [
         [*ADD, WHEEL, "server"],
-        [*ADD, "--group=dev", "cryptography>=42"],
         ["install", "--no-root"],
     ]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ssl
-import sys
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -11,9 +10,10 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
+from raftdjango.client.peer_trust import client_context
 from raftdjango.conf import Settings
-from raftdjango.node.link.http.tls import ServerCertificate, client_context
-from tests.support.package_versions import pretend_installed
+from raftdjango.node.link.http.tls import ServerCertificate
+from raftdjango.wire.authority import authority_certificates
 
 NODES = {"n1": "https://10.0.0.1:7001", "n2": "https://App2.example:7001", "n3": "http://[::1]:1"}
 
@@ -40,8 +40,8 @@ def days_left(directory: Path, name: str) -> int:
     ca_file, cert_file, key_file = (
         str(directory / f) for f in ("ca.crt", f"{name}.crt", f"{name}.key")
     )
-    client_context(ca_file).verify_flags |= ssl.VERIFY_X509_STRICT
     node = Settings(name, NODES, ca_file=ca_file, cert_file=cert_file, key_file=key_file)
+    client_context(node).verify_flags |= ssl.VERIFY_X509_STRICT
     validity = ServerCertificate(node).validity()
     assert not validity.fault
     return round(validity.seconds_left() / 86400)
@@ -107,17 +107,11 @@ def test_invalid_nodes_or_arguments_are_rejected(
     assert not directory.exists()
 
 
-def test_missing_cryptography_package_is_reported(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delitem(sys.modules, "raftdjango.ops.certificates", raising=False)
-    monkeypatch.setitem(sys.modules, "cryptography", None)
-    with pytest.raises(CommandError, match="pip install cryptography"):
-        raftcerts(directory)
-
-
-def test_an_outdated_cryptography_is_reported(directory: Path, monkeypatch: Any) -> None:
-    pretend_installed(monkeypatch, "cryptography", "41.0.7")
-    with pytest.raises(CommandError, match="Require 'cryptography>=42'"):
-        raftcerts(directory)
-    assert not directory.exists()
+def test_the_derived_authorities_are_printed(settings: Any) -> None:
+    settings.RAFTDJANGO = {"NODES": NODES}
+    with pytest.raises(CommandError, match="either a directory or --authority"):
+        raftcerts()
+    with pytest.raises(CommandError, match="is not set"):
+        raftcerts("--authority")
+    settings.RAFTDJANGO = {"NODES": NODES, "SECRET": "old", "SECRET_FALLBACKS": ["new"]}
+    assert raftcerts("--authority") == authority_certificates(["old", "new"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 
@@ -32,7 +33,8 @@ def files_containing(host: Host, text: str) -> list[str]:
 
 def private_key_line(host: Host) -> str:
     """Return a line of the machine's TLS key that no other key contains."""
-    return host.run("cat /etc/mysite/tls/node.key").splitlines()[2]
+    config = json.loads(host.run("cat /etc/mysite.proxy.json"))
+    return config["apps"]["tls"]["certificates"]["load_pem"][0]["key"].splitlines()[1]
 
 
 def test_first_install_enables_all_units_and_runs_tasks(site: Site) -> None:
@@ -71,7 +73,7 @@ def test_first_install_serves_the_cluster_page_and_its_static_files(site: Site) 
 def test_first_install_gives_each_machine_only_its_own_key_and_env_file(site: Site) -> None:
     for owner in site.hosts:
         assert environment(owner)["RAFTDJANGO_NODE_ID"] == owner.name
-        public = owner.run("find -L /etc/mysite.env /etc/mysite/tls/node.key -perm /o=rwx")
+        public = owner.run("find -L /etc/mysite.env /etc/mysite.proxy.json -perm /o=rwx")
         assert public == ""
         key = private_key_line(owner)
         assignment = owner.run("grep ^RAFTDJANGO_NODE_ID= /etc/mysite.env")

@@ -8,7 +8,7 @@ from contextlib import suppress
 import requests
 
 from tests.system.hosts.clients import TIMEOUT_S
-from tests.system.hosts.deployment import CUTOVER_PLAN, raftnodes_keep_running
+from tests.system.hosts.deployment import CUTOVER_PLAN, authority_file, raftnodes_keep_running
 from tests.system.hosts.growing_shop import GrowingShop
 from tests.system.hosts.waiting import wait_until
 
@@ -43,7 +43,7 @@ def test_one_server_is_updated(site: GrowingShop) -> None:
     response = requests.get(
         f"https://{host.address}:7001/raft/v1/metrics",
         auth=("boss", "right"),
-        verify=str(host.path("/etc/mysite/tls/ca.crt")),
+        verify=authority_file(host),
         timeout=TIMEOUT_S,
     )
     assert response.status_code == 200, response.text

@@ -10,7 +10,7 @@ import requests
 
 from tests.system.hosts import faults
 from tests.system.hosts.clients import TIMEOUT_S, URL, new_session
-from tests.system.hosts.deployment import environment
+from tests.system.hosts.deployment import authority_file, environment
 from tests.system.hosts.host import Host
 from tests.system.hosts.quiet_shop import FAILING_JOB_HOOK, QuietShop
 from tests.system.hosts.waiting import wait_until
@@ -44,7 +44,7 @@ def codes_in_metrics(host: Host) -> set[str]:
     response = requests.get(
         f"https://{host.address}:7001/raft/v1/metrics",
         headers={"Authorization": f"Bearer {token}"},
-        verify=str(host.path("/etc/mysite/tls/ca.crt")),
+        verify=authority_file(host),
         timeout=TIMEOUT_S,
     )
     response.raise_for_status()

@@ -74,11 +74,9 @@ def test_staging_is_created_and_refreshed_and_the_refresh_is_undone(site: Manual
 
 
 def install_by_hand(site: ManualSite, host: Host) -> None:
-    """Give an empty machine a member's code, its CA certificate and the saved secrets."""
+    """Give an empty machine a member's code and the saved secrets."""
     site.type(None, f"rm -f ~/mysite.env; {printed('guides/deploy#', 'raftdjango secrets ~')}")
-    site.hosts[0].run(
-        f"tar -cf /mnt/nas/code.tar --exclude={DATA} /srv/mysite /etc/mysite/tls/ca.crt"
-    )
+    site.hosts[0].run(f"tar -cf /mnt/nas/code.tar --exclude={DATA} /srv/mysite")
     host.run(f"""
         apt-get update; apt-get install --yes --no-install-recommends python3
         useradd --create-home mysite

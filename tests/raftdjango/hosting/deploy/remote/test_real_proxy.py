@@ -33,7 +33,9 @@ def generous_timeouts(monkeypatch):
 @pytest.mark.parametrize("balancer", [None, [], ["10.0.0.9"]])
 def test_deploy_understands_the_generated_configuration(domains, balancer):
     options = {"name": "shop", "port": 8000, "domains": domains, "balancer": balancer}
-    forwarding = Forwarding(port=7002, ca_file="/ca", cert_file="/crt", key_file="/k", tokens=["t"])
+    forwarding = Forwarding(
+        port=7002, ca_file="/ca", cert_file="/crt", key_file="/k", secrets=["s"]
+    )
     hosts = {node: f"{node}.invalid" for node in NODES}
     proxy = Proxy(hosts=hosts, request_timeout_s=60, forwarding=forwarding, **options)
     text = json.dumps(caddy_config(proxy, "n1"))
@@ -46,7 +48,9 @@ def test_deploy_understands_the_generated_configuration(domains, balancer):
 def test_peers_and_probes_accept_the_largest_headers_of_a_visitor(access_log):
     """Caddy's default limit depends on its version."""
     options = {"name": "shop", "port": 8000, "domains": ["shop.test"], "access_log": access_log}
-    forwarding = Forwarding(port=7002, ca_file="/ca", cert_file="/crt", key_file="/k", tokens=["t"])
+    forwarding = Forwarding(
+        port=7002, ca_file="/ca", cert_file="/crt", key_file="/k", secrets=["s"]
+    )
     hosts = {node: f"{node}.invalid" for node in NODES}
     proxy = Proxy(hosts=hosts, request_timeout_s=60, forwarding=forwarding, **options)
     servers = caddy_config(proxy, "n1")["apps"]["http"]["servers"]

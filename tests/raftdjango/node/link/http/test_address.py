@@ -64,7 +64,6 @@ def test_listen_with_same_loopback_hostname_is_rejected(hosts: dict[str, list[st
     [
         Settings(nodes=NAMES, listen="0.0.0.0:7001"),
         Settings(nodes=NAMES, listen="127.0.0.1:7001"),  # The node is behind a proxy.
-        Settings(nodes={**NAMES, "n1": "https://app1:7001"}),
         Settings(nodes={"n1": NAMES["n1"]}),
         Settings(nodes={"n1": NAMES["n1"], "n2": "http://localhost:7002"}),
         Settings(nodes={**NAMES, "n1": "http://unknown:7001"}),  # `bind` reports this error.

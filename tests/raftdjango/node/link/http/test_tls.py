@@ -20,6 +20,8 @@ import requests
 import uvloop
 from cryptography.hazmat.primitives import serialization
 
+from raftdjango.client.peer_trust import client_context
+from raftdjango.conf import Settings
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.client import describe_failure, new_session
 from raftdjango.node.link.http import server, tls
@@ -121,7 +123,7 @@ class TestFaults:
     def test_missing_ca_file_setting_is_reported(self, files: dict[str, str], caplog: Any) -> None:
         fault = named_fault(make_node("n1"), tls_node("n2", **files), caplog)
         assert "unable to get local issuer certificate" in fault
-        assert "Set RAFTDJANGO['CA_FILE']" in fault
+        assert "set RAFTDJANGO['CA_FILE']" in fault
 
     def test_ca_file_without_a_certificate_is_reported(
         self, files: dict[str, str], caplog: Any
@@ -132,7 +134,7 @@ class TestFaults:
     @pytest.mark.parametrize(
         ("mistake", "said"),
         [
-            ({"host": "other.example"}, "not valid for '127.0.0.1'). Issue a certificate for"),
+            ({"host": "other.example"}, "not valid for '127.0.0.1'). Use the URL that"),
             ({"days": -0.5}, "certificate has expired). Renew the"),
         ],
         ids=["wrong-name", "expired"],
@@ -151,15 +153,15 @@ class TestFaults:
         command = f"openssl req -x509 {key} -subj /CN=ours -out ca.crt"
         subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
         files = issue(tmp_path)
-        if sys.version_info < (3, 13):
-            tls.client_context(files["ca_file"]).verify_flags |= ssl.VERIFY_X509_STRICT
         n1 = make_node("n1", ca_file=files["ca_file"])
+        if sys.version_info < (3, 13):
+            client_context(n1.settings).verify_flags |= ssl.VERIFY_X509_STRICT
         fault = named_fault(n1, tls_node("n2", **files), caplog)
         assert "does not include key usage extension). Create a new certificate authority" in fault
 
     def test_https_call_to_http_node_is_reported(self, files: dict[str, str], caplog: Any) -> None:
         n1 = make_node("n1", ca_file=files["ca_file"])
-        assert "serves plain HTTP" in named_fault(n1, make_node("n2", **files), caplog)
+        assert "serves plain HTTP" in named_fault(n1, make_node("n2", secret="", **files), caplog)
 
     def test_http_call_to_https_node_is_reported(self, files: dict[str, str], caplog: Any) -> None:
         fault = named_fault(make_node("n1"), tls_node("n2", **files), caplog, lambda n2: n2.url)
@@ -193,9 +195,9 @@ def test_a_blocking_request_names_the_fault_too(files: dict[str, str]) -> None:
     node = tls_node("n1", **files)
 
     def scenario() -> None:
-        with new_session("") as session, pytest.raises(OSError, match="SSL") as rejected:
+        with new_session(Settings()) as session, pytest.raises(OSError, match="SSL") as rejected:
             session.get(https(node), timeout=TIMEOUT_S)
-        assert "Set RAFTDJANGO['CA_FILE']" in describe_failure(rejected.value)[1]
+        assert "set RAFTDJANGO['CA_FILE']" in describe_failure(rejected.value)[1]
 
     served(node, scenario)
 
@@ -207,7 +209,7 @@ def test_a_renewed_certificate_is_used_and_half_a_renewal_is_not(
     certificate = Path(files["cert_file"])
 
     def days_left() -> int:
-        with new_session(files["ca_file"]) as session:
+        with new_session(node.settings) as session:
             headers = {"Authorization": f"Bearer {TOKEN}"}
             text = session.get(
                 f"{https(node)}/raft/v1/metrics", headers=headers, timeout=TIMEOUT_S

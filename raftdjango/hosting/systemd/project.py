@@ -134,6 +134,7 @@ def inspect_project(
     if any((proxy, static_directories, defaults.requires_proxy)):
         _add_proxy(project, raft_settings, static_directories)
     _add_web_server(project, web, defaults)
+    _check_names_balancer(project, defaults)
     _add_jobs_and_processes(project, defaults, [sys.executable, *manage_arguments])
     package = project.environment[ENVIRONMENT_VARIABLE].partition(".")[0]
     _add_celery(project, celery or defaults.celery or find_celery_app(package, directory), defaults)
@@ -398,6 +399,17 @@ def _check_can_publish(project: Project, static_directory: Path) -> None:
                 f"{static_directory}. Use a directory that contains only static files, as in "
                 'STATIC_ROOT = BASE_DIR / "staticfiles".'
             )
+
+
+def _check_names_balancer(project: Project, deploy: DeploySettings) -> None:
+    # Trusting everyone would let visitors forge the headers. Trusting nobody would make the
+    # redirect to HTTPS loop behind a load balancer.
+    if project.proxy and not deploy.domains and deploy.balancer is None:
+        raise OperationAborted(
+            f"The proxy cannot tell whose forwarded headers to trust on port {project.port}. Set "
+            "RAFTDJANGO['DEPLOY']['BALANCER'] to the addresses from which your load balancer "
+            'connects, as in ["10.0.0.9"], or to [] if visitors connect directly.'
+        )
 
 
 def _add_web_server(project: Project, web_command: str, deploy: DeploySettings) -> None:

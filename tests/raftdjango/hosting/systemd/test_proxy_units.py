@@ -31,7 +31,8 @@ def configure(write, settings, tmp_path):
     pem.write_text(Path(files["cert_file"]).read_text() + Path(files["key_file"]).read_text())
     base = settings.RAFTDJANGO | {"NODES": NODES, "CERT_FILE": pem, "SECRET": "first secret"}
 
-    def configure(deploy, **options):
+    def configure(deploy, *, names_balancer=True, **options):
+        deploy = {"BALANCER": []} | deploy if names_balancer else deploy
         settings.RAFTDJANGO = base | {"DEPLOY": deploy, **options}
 
     configure({})
@@ -43,6 +44,7 @@ def servers(out):
 
 
 def test_without_the_proxy_the_web_server_binds_the_port(configure, write, out):
+    configure({}, names_balancer=False)
     write()
     assert not [*out.glob("*proxy*"), *out.glob("*.socket")]
     assert "0.0.0.0:8000" in (out / "mysite-web.service").read_text()
@@ -58,7 +60,7 @@ def test_without_the_proxy_the_web_server_binds_the_port(configure, write, out):
     ],
 )
 def test_only_the_necessary_ports_are_opened(configure, write, out, deploy, options, ports):
-    configure(deploy)
+    configure(deploy, names_balancer=not deploy)
     printed = write(*options)
     assert [server["listen"][0] for server in servers(out).values()] == ports
     assert "0.0.0.0" not in (out / "mysite-web.service").read_text()
@@ -123,6 +125,15 @@ def test_an_error_names_the_correction(configure, write, out, wrong, message, co
     with pytest.raises(CommandError, match=message):
         write("--proxy")
     configure(corrected)
+    write("--proxy")
+    assert servers(out)
+
+
+def test_the_proxy_never_guesses_whom_to_trust(configure, write, out):
+    configure({}, names_balancer=False)
+    with pytest.raises(CommandError, match=r"Set RAFTDJANGO.*BALANCER.* or to \[\]"):
+        write("--proxy")
+    configure({"BALANCER": []})
     write("--proxy")
     assert servers(out)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftdjango import __version__
 from raftdjango.wire.releases import OLDEST_SUPPORTED, upgrade_path
+from tests.system.hosts import network
 from tests.system.hosts.deployment import PROXY, current_release, nothing_restarts
 from tests.system.hosts.earlier_sites import LEGACY_RELEASE, LegacySite
 
@@ -12,6 +13,7 @@ RAFTDJANGO["DEPLOY"]["LEGACY"] = False
 RAFTDJANGO["DEPLOY"]["READMIT_S"] = 5
 RAFTDJANGO["DEPLOY"]["CADDY"] = "system"  # The machines cannot download the pinned Caddy.
 """
+BALANCER = f'RAFTDJANGO["DEPLOY"]["BALANCER"] = ["{network.ADDRESS}"]'
 
 
 def assert_proxies_serve_the_site(site: LegacySite) -> None:
@@ -73,6 +75,7 @@ def test_legacy_site_is_converted_and_upgraded_as_the_error_advises(site: Legacy
     site.commit_new_version()
     site.deploy()
     site.use_raftdjango(None)
+    checkout.append("mysite/production.py", BALANCER)
     site.commit_new_version()
     site.deploy()
 

@@ -103,7 +103,7 @@ def use_platform_proxy(settings: Namespace) -> None:
         # Behind a CDN, Fly's header has the CDN's address. Such a site lists its own address in
         # `BALANCER`, and gets the visitor's address from `X-Forwarded-For`. A tunnel that passes on
         # a visitor's header would connect from Fly's private network, which has only IPv6.
-        deploy.setdefault("CLIENT_IP_HEADERS", {"Fly-Client-IP": ["172.16.0.0/12"]})
+        deploy.setdefault("CLIENT_IP_HEADERS", {"Fly-Client-IP": ["0.0.0.0/0"]})
 
 
 def parse_networks(argument: str, value: object) -> list[str]:

@@ -89,11 +89,12 @@ def run_on(settings, monkeypatch):
         ("Railway", "10.140.0.3", f"{VISITOR}, 152.233.33.161", "x-real-ip"),
         ("Railway", "2001:db8::5", f"{VISITOR}, 152.233.33.161", "x-real-ip"),
         ("Fly", "172.16.3.2", f"{FORGED}, {VISITOR}, {FLY_APP}", "fly-client-ip"),
+        ("Fly", "10.0.3.2", f"{FORGED}, {VISITOR}, {FLY_APP}", "fly-client-ip"),
         # These requests have bypassed the platform's proxy, for example through a tunnel.
         ("Fly", "fdaa::3", f"{FORGED}, {VISITOR}", None),
         ("other", "100.64.0.15", f"{FORGED}, {VISITOR}", None),
         ("other", "172.16.3.2", f"{FORGED}, {VISITOR}", None),
-        *((platform, VISITOR, FORGED, None) for platform in ("Render", "Fly", "other")),
+        *((platform, VISITOR, FORGED, None) for platform in ("Render", "other")),
     ],
 )
 def test_a_visitor_cannot_choose_an_address_on_any_platform(

@@ -576,6 +576,8 @@ class LockManager:
         message = requester.response or LockMessage(
             token=token, kind=LockMessage.WAITING, request_number=requester.request_number
         )
+        if requester.response is None and self.rows.is_waiting(token):
+            message.unavailable_positions.append(0)  # A commit may be waiting for rows too.
         if requester.response is None and self.holder is not None:
             holder = self._requester_by_token[self.holder]
             message.holder = f"{holder.process_name} on {member_name(holder.node_id)}"

@@ -137,6 +137,12 @@ class _PendingRequest:
         # During a backoff, leave unsent requests to `sweep`, which preserves their arrival order.
         return self.grant is not None or not (self.number or is_backing_off)
 
+    @property
+    def waits_for_rows(self) -> bool:
+        """Whether the request is for rows, or for the write lock of a commit that needs rows."""
+        waiting = self.waiting_message
+        return bool(self.params.rows or (waiting is not None and waiting.unavailable_positions))
+
     def reset(self) -> None:
         """Mark the request as unsent, so that it is sent again under a new number."""
         self.number = 0
@@ -664,7 +670,7 @@ class Locks:
             return f"The local database's write lock is held by {process}."
         if request.grant is not None or not request.number:
             return self._describe_lag()
-        if request.params.rows:
+        if request.waits_for_rows:
             return _describe_wait_for_rows(request)
         waiting = request.waiting_message
         if (

@@ -10,7 +10,8 @@ import pytest
 from django.db import connection, connections, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3 import history, row_requests, watchdog
+from raftdjango.backends.sqlite3 import history, row_requests, voluntary_yields, watchdog
+from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S, WriteLock
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction import transaction_mode, yield_lock
 from raftdjango.wire.application_pb2 import LockEvent
@@ -176,37 +177,34 @@ def test_conflict_after_a_lost_lock_precedes_the_side_effect(mine, theirs, is_no
         pytest.fail("The side effect was reached.")
 
 
-def test_row_whose_lock_request_timed_out_is_not_treated_as_locked(settings):
-    with kept_open(lambda: lock_account(nowait=True)):
-        settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 0.05}
-        with pytest.raises(TransactionConflict, match="could not lock"), transaction.atomic():
+def test_row_that_was_locked_after_the_write_is_not_treated_as_locked(settings):
+    with ExitStack() as other, pytest.raises(TransactionConflict, match="could not lock"):
+        with transaction.atomic():
             deposit()
-            yield_lock()
+            settings.RAFTDJANGO = {"KEEP_LOCK": False}
+            other.enter_context(kept_open(lambda: lock_account(nowait=True)))
+            settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 0.05}
+            with mock.patch.object(voluntary_yields, "ATTEMPTS_MAX", 1):
+                yield_lock()
             pytest.fail("The side effect was reached.")
 
 
-def test_longer_commit_timeout_lets_a_buyer_wait_for_the_row(settings):
-    has_read = threading.Event()
-
+def test_buyer_waits_for_the_row_for_longer_than_a_commit_would():
     @transaction.atomic
     def buy():
         deposit()
         balance()
-        settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 60}
-        has_read.set()
         yield_lock()
 
-    def buy_behind_another_buyer(is_ready):
-        holder = kept_open(lambda: lock_account(nowait=True), lambda account: deposit())
+    request_rows = WriteLock._request_rows
+    with mock.patch.object(WriteLock, "_request_rows", autospec=True) as spy:
+        spy.side_effect = request_rows
+        holder = kept_open(lambda: (lock_account(), yield_lock()), lambda account: deposit())
         with holder as commit, beside(buy):
-            wait_until(lambda: is_ready() and keeper().rows.requested_row_count, "the buyer")
+            wait_until(lambda: keeper().rows.requested_row_count, "the buyer")
+            assert spy.call_args.args[-1] == ACQUIRE_TIMEOUT_S
             commit()
-
-    settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 0.05}
-    with pytest.raises(TransactionConflict, match="increase COMMIT_TIMEOUT_S"):
-        buy_behind_another_buyer(has_read.is_set)
-    buy_behind_another_buyer(lambda: True)
-    assert balance() == 3
+    assert balance() == 2
 
 
 def test_short_idle_limit_does_not_wait_for_the_periodic_check():
@@ -230,6 +228,7 @@ def test_deadlock_fails_one_transaction_before_its_side_effect():
     def transfer(number):
         first, second = [("ada", "bob"), ("bob", "ada")][number]
         lock_account(first, nowait=True)
+        give_way()
         barrier.wait(60)
         lock_account(second)
         yield_lock()
@@ -261,14 +260,13 @@ def test_lock_is_kept_if_the_transaction_cannot_be_replayed(monkeypatch):
     assert balance() == 2
 
 
-def test_too_many_rows_are_not_locked(monkeypatch, caplog):
+def test_transaction_with_too_many_rows_keeps_the_write_lock(monkeypatch):
     monkeypatch.setattr(row_requests, "ROWS_PER_TRANSACTION_MAX", 0)
     with transaction.atomic():
         deposit()
         yield_lock()
-        assert len(keeper().rows) == 0
+        assert has_lock()
     assert balance() == 1
-    assert "too many rows are locked" in caplog.text
 
 
 def test_second_call_does_not_acquire_the_lock_again():

@@ -201,8 +201,21 @@ def test_oversized_and_malformed_row_requests_are_denied(cluster, n2, n3, monkey
     assert (len(n2.answered), locks(cluster)["waiting"], locks(cluster)["rows"]) == (5, 2, 3)
 
 
-def test_two_transactions_that_have_rows_do_not_wait_for_each_others_commit(cluster, n2, n3):
+def test_holder_of_other_rows_does_not_override_a_row_lock(cluster, n2, n3):
     n2.take(b"one", 1)
     n3.take(b"two", 2)
     n2.write(b"one", 2)
-    assert applied(cluster) == [b"one"]
+    assert applied(cluster) == []
+
+
+def test_commit_waits_for_a_locked_row_for_as_long_as_it_is_held(cluster, n2, n3):
+    n2.take(b"job", 1)
+    n3.take(b"writer")
+    n3.write(b"writer")
+    n3.take(b"writer", timeout_s=60)
+    for _ in range(2 * int(ROW_LOCK_TIMEOUT_S)):
+        cluster.pass_time(1)
+        n2.keep_alive(b"job")
+    assert not n3.has(b"writer")
+    n2.end(b"job")
+    assert n3.has(b"writer")

@@ -26,13 +26,13 @@ def holder_of(site: Site, machine: int = 0) -> Worker:
 
 
 @machines
-@pytest.mark.parametrize("mode", ["", "DEFERRED", "IMMEDIATE"])
+@pytest.mark.parametrize("mode", ["DEFERRED", "IMMEDIATE"])
 def test_an_idle_holder_yields_and_keeps_its_keys(
     site: Site, case: str, machines: tuple[int, ...], mode: str
 ) -> None:
-    holder = site.worker(machines[0], mode=mode, timeout=0.5)
+    holder = site.worker(machines[0])
     other = site.worker(machines[1], number=1)
-    holder.call("enter")
+    holder.call("enter", mode, 0.5)
     keys = {f"{case} first": holder.call("create_item", f"{case} first")}
     keys[f"{case} single"] = other.call("create_item", f"{case} single")
     keys[f"{case} second"] = holder.call("create_item", f"{case} second")
@@ -41,6 +41,20 @@ def test_an_idle_holder_yields_and_keeps_its_keys(
     assert site.look("behind", min(keys.values()) - 1) == [
         [key, name] for name, key in keys.items()
     ]
+
+
+def test_writer_keeps_the_lock_for_longer_than_its_busy_timeout(site: Site, case: str) -> None:
+    key = site.prepare("create_account", case)
+    buyer = site.worker(0, timeout=0.1)
+    buyer.call("enter")
+    buyer.call("set_balance", case, buyer.call("balance", case) + 7)
+    second_buyer = site.worker(1).begin("take_one_by_key", case, key)
+    site.await_writers(2)
+    time.sleep(IDLE_S)
+    assert not second_buyer.has_answered
+    buyer.call("leave")
+    second_buyer.result()
+    assert site.look("balance", case) == 6
 
 
 @machines
@@ -215,6 +229,8 @@ def test_holder_that_never_pauses_eventually_loses_the_lock(site: Site, case: st
     waiter = site.worker(1)
     holder.call("enter")
     holder.begin("save_until", str(stop), case)
+    with pytest.raises(WorkerError, match="ClusterUnavailable"):
+        waiter.call("create_item", case)
     waiter.call("create_item", case)
     stop.touch()
     saved = holder.result()

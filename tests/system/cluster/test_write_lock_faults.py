@@ -51,7 +51,7 @@ def test_a_stopped_holder_loses_the_lock_and_commits_later(site: Site, case: str
     site.prepare("create_account", case)
     holder = site.worker(0)
     other = site.worker(1)
-    holder.call("enter")
+    holder.call("enter", "IMMEDIATE", 1)
     holder.call("set_balance", case, 7)
     holder.signal(signal.SIGSTOP)
     write_both_ways(other, case)
@@ -60,16 +60,23 @@ def test_a_stopped_holder_loses_the_lock_and_commits_later(site: Site, case: str
     assert site.look("balance", case) == 7
 
 
-def test_a_holder_commits_under_the_next_leader(site: Site, case: str) -> None:
+def test_an_idle_holder_keeps_the_lock_under_the_next_leader(site: Site, case: str) -> None:
     site.prepare("create_account", case)
     holder = site.worker(0, mode="IMMEDIATE")
+    reader = site.worker(0, number=1)
     other = site.worker(1)
     holder.call("enter")
-    holder.call("take_one_unasked", case, 0)
+    holder.call("set_balance", case, holder.call("balance", case) + 7)
+    survivors = [site.name(0), site.name(1)]
     site.cluster.kill(site.name(2))
-    write_both_ways(other, case)
+    # This read needs the new leader's first entry, which the holder's open transaction blocks.
+    assert reader.call("balance", case) == 0
+    other.begin("take_one_unasked", case, 0)
+    leader = site.cluster.leader(*survivors)
+    wait_until(lambda: site.cluster.await_status(leader)["turns"]["waiting"] == 2, "the writer")
     holder.call("leave")
-    assert holder.call("balance", case) == -1
+    other.result()
+    assert holder.call("balance", case) == 6
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from contextlib import (
     suppress,
 )
 from contextvars import ContextVar
+from dataclasses import replace
 from importlib.util import find_spec
 from random import Random
 from typing import Any
@@ -28,6 +29,7 @@ from django.test import override_settings
 from raftdjango import transaction
 from raftdjango.backends.sqlite3 import executor, large_inserts, modes
 from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S
+from raftdjango.backends.sqlite3.write_lock import WriteLock
 from raftdjango.client.own_writes import recording
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings
@@ -58,7 +60,7 @@ SETTINGS: dict[str, dict[str, float]] = {
     "kill": {"COMMIT_TIMEOUT_S": 1.0},
 }
 TIMEOUTS_S = {"none": HOLD_LIMIT_S, "yields": HOLD_LIMIT_S, "lock": STALL_S - 0.05, "kill": 5}
-"""The value of `OPTIONS["timeout"]` for each fault level."""
+"""The value of `OPTIONS["timeout"]`, and the time that a holder may be idle, by fault level."""
 IS_EARLIER_RELEASE = find_spec("raftdjango.client.work") is None
 """Release 0.9 may read stale data with the default settings."""
 _open_blocks = ExitStack()
@@ -152,7 +154,14 @@ def _instrumented(round_: Round) -> Iterator[None]:
             faults.append("replay after yield_lock()")
         return replay(*arguments, **options)
 
+    def short_limits(*arguments: Any) -> Any:
+        limits = limits_for(*arguments)
+        return replace(limits, idle_s=min(limits.idle_s, TIMEOUTS_S[round_.faults]))
+
     with ExitStack() as patches:
+        if round_.has_faults and not IS_EARLIER_RELEASE:
+            limits_for = WriteLock._limits_for
+            patches.enter_context(mock.patch.object(WriteLock, "_limits_for", short_limits))
         patches.enter_context(mock.patch.object(SocketClient, "propose", recording_propose))
         patches.enter_context(mock.patch.object(executor, "replay", recording_replay))
         if round_.faults != "none":

@@ -7,8 +7,6 @@ from pathlib import Path
 from tests.system.workloads.settings import *  # noqa: F403
 from tests.system.workloads.settings import DATABASES
 
-# With the default timeout, a deadlock would end before `LockMonitor` could tell it from a long wait.
-DATABASES["default"]["OPTIONS"] = {"timeout": 30}
 DATABASES["other"] = DATABASES["default"] | {
     "NAME": Path(DATABASES["default"]["NAME"]).with_name("other.sqlite3")
 }

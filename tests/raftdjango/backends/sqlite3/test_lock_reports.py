@@ -32,7 +32,7 @@ from tests.support.backend.block_support import (
 )
 from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Tag
-from tests.support.backend.yielding import slow_to_yield
+from tests.support.backend.yielding import age_hold, slow_to_yield
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
@@ -164,7 +164,7 @@ def test_ordinary_transaction_reports_no_event(notes):
 
 @with_database
 def test_idle_holder_reports_lost_idle(notes):
-    with transaction.atomic():
+    with transaction_mode("IMMEDIATE", timeout=0.1), transaction.atomic():
         create("bob")
         elsewhere(lambda: create("carl"))
     assert notes.events[0] == "lost_idle"
@@ -173,8 +173,9 @@ def test_idle_holder_reports_lost_idle(notes):
 
 @with_database
 def test_busy_holder_reports_lost_busy(notes):
-    with modes.override(modes.Mode("IMMEDIATE", 60, 0.1), None), transaction.atomic():
+    with transaction.atomic():
         create("bob")
+        age_hold(60)
         with beside(lambda: Tag.objects.create(slug="x")) as other:
             wait_until(lambda: names() and other.done(), "the other write")
     assert notes.events[0] == "lost_busy"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -13,12 +13,14 @@ from django.http import HttpResponse
 from django.test import RequestFactory
 
 from raftdjango.backends.sqlite3 import conflicts, history, transaction_state
+from raftdjango.backends.sqlite3.lock_hold import LockHold
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware import RetryMiddleware
 from raftdjango.transaction import atomic_retry, transaction_mode
 from tests.support.backend.block_support import create, has_lock, keeper, meanwhile, names
 from tests.support.backend.helpers import elsewhere
 from tests.support.backend.models import Account, Tag
+from tests.support.backend.yielding import age_hold
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -47,21 +49,20 @@ class SlowQuery:
         self.let_writer_pass.append(writer.done())
         return key
 
-    def run(self, fetch=list, timeout_s: float = 0) -> list[Account]:
-        with mock.patch.object(self._lock, "timeout_s", timeout_s):
+    def run(self, fetch=list, time_left_s: float = 0) -> list[Account]:
+        """Run the query as if its transaction had this much time left, if it may yield at all."""
+
+        def start_query(hold, **limits):
+            hold.query_deadline = time.monotonic() + time_left_s
+
+        with mock.patch.object(LockHold, "start_query", start_query):
             return fetch(self.rows.all())
 
 
 @pytest.fixture
 def query():
     create("ada")
-    lock = connection.replication.transaction.lock
-    limits_for = lock._limits_for
-
-    def never_idle(*arguments, **options):
-        return replace(limits_for(*arguments, **options), idle_s=600)
-
-    with ThreadPoolExecutor() as threads, mock.patch.object(lock, "_limits_for", never_idle):
+    with ThreadPoolExecutor() as threads:
         yield SlowQuery(threads)
     connection.close()
 
@@ -93,7 +94,7 @@ def test_later_write_replays_the_query_which_then_keeps_the_lock(query):
 
 
 def test_later_write_conflicts_if_a_result_has_changed(query):
-    with pytest.raises(TransactionConflict, match=r'query ran for longer.*mode\("IMMEDIATE"\)'):
+    with pytest.raises(TransactionConflict, match=r'during a query.*mode\("IMMEDIATE"\)'):
         transaction.atomic(count_and_save)(query)
     with transaction_mode("IMMEDIATE"):
         transaction.atomic(count_and_save)(query)
@@ -164,10 +165,19 @@ def test_statement_that_exceeds_the_hold_limit_is_tried_only_twice():
     assert function.call_count == 2
 
 
-def test_query_within_the_timeout_keeps_the_lock(query):
+def test_query_within_the_time_limit_keeps_the_lock_whatever_the_timeout(query, monkeypatch):
+    monkeypatch.setattr(connection.replication.transaction.lock, "timeout_s", 0)
     with transaction.atomic():
-        query.run(timeout_s=600)
+        list(query.rows)
     assert query.let_writer_pass == [False]
+
+
+def test_query_at_the_time_limit_is_not_interrupted(query):
+    with transaction.atomic():
+        names()
+        age_hold(30)
+        assert len(query.rows) == 1
+    assert query.let_writer_pass == [True]
 
 
 def test_query_after_a_write_keeps_the_lock(query):

@@ -11,8 +11,8 @@ import pytest
 from django.db import connection, connections, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3 import lock_hold, row_lease, row_requests, write_lock
-from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
+from raftdjango.backends.sqlite3 import lock_hold, planner, row_lease, row_requests, write_lock
+from raftdjango.exceptions import ClusterUnavailable, TransactionConflict, TransactionTooLarge
 from raftdjango.testing.leader import InProcessLeader
 from raftdjango.transaction import transaction_mode, yield_lock
 from raftdjango.wire.application_pb2 import LockState
@@ -161,23 +161,77 @@ def test_wait_for_a_row_raises_and_a_longer_timeout_helps(settings, timeout_s):
     assert dict(Account.objects.values_list("name", "balance")) == {"ada": 2}
 
 
-def test_row_that_a_write_failed_to_lock_is_still_awaited(settings, timeout_s):
-    with kept_open(take_job):
-        settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 0.05}
+def add_ten():
+    Account.objects.update(balance=F("balance") + 10)
+
+
+def raw_delete_in_implicit_block():
+    with mock.patch.object(planner, "DELETED_ROWS_MIN", 1), transaction.atomic(savepoint=False):
+        Account.objects.filter(balance=0)._raw_delete("default")
+
+
+WRITES = {
+    "in a transaction": transaction.atomic(add_ten),
+    "autocommit": add_ten,
+    "by key": lambda: Account.objects.filter(pk=Account.objects.get(name="ada").pk).update(
+        balance=10
+    ),
+    "delete": lambda: Account.objects.all().delete(),
+    "large delete": raw_delete_in_implicit_block,
+}
+
+
+@pytest.mark.parametrize("has_many_rows", [False, True], ids=["few rows", "many rows"])
+@pytest.mark.parametrize("name", WRITES)
+def test_write_that_cannot_get_a_row_fails_and_the_job_commits(
+    monkeypatch, timeout_s, name, has_many_rows
+):
+    monkeypatch.setattr(leader, "HOLD_BACK_TIMEOUT_S", 0.05)
+    with kept_open(take_job, add_one):
         timeout_s(0.3)
-        with pytest.raises(ClusterUnavailable, match="could not lock"), transaction.atomic():
-            Account.objects.update(balance=5)
-            locked()
+        if has_many_rows:  # Only the commit of such a write waits.
+            monkeypatch.setattr(write_lock, "LOCKED_ROWS_MAX", 0)
+        with pytest.raises(ClusterUnavailable, match=r"Nothing was written.*rows locked"):
+            WRITES[name]()
+    assert balance() == 1
+    timeout_s(60)
+    WRITES[name]()
 
 
-def test_plain_write_waits_only_once_and_then_proceeds(settings, monkeypatch):
-    monkeypatch.setattr(leader, "ROW_LOCK_TIMEOUT_S", 600)
-    with pytest.raises(TransactionConflict), kept_open(take_job, add_one):
-        settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 0.05}
-        with transaction.atomic():
-            Account.objects.update(balance=F("balance") + 10)
-        settings.RAFTDJANGO = {}
-    assert balance() == 10
+def test_write_of_many_rows_is_not_starved_by_workers(monkeypatch):
+    monkeypatch.setattr(write_lock, "LOCKED_ROWS_MAX", 0)
+    create("bob")
+    with kept_open(take_job) as finish, beside(add_ten):
+        wait_until(lambda: keeper().rows.requested_row_count, "the write")
+        assert transaction.atomic(take_job)() is None
+        finish()
+    assert (balance("ada"), balance("bob")) == (10, 10)
+
+
+def test_rows_beyond_the_limit_are_protected_by_the_write_lock(monkeypatch):
+    monkeypatch.setattr(row_requests, "ROWS_PER_TRANSACTION_MAX", 1)
+    create("bob")
+    with transaction.atomic():
+        list(Account.objects.select_for_update())
+        yield_lock()
+        assert keeper().holder == connection.replication.transaction.lock.token
+    with transaction.atomic():
+        locked()
+        yield_lock()
+        assert keeper().holder is None
+
+
+def test_rows_that_nothing_can_protect_are_an_error(monkeypatch):
+    monkeypatch.setattr(row_requests, "ROWS_PER_TRANSACTION_MAX", 1)
+    create("bob")
+    too_many = pytest.raises(TransactionTooLarge, match="smaller transactions")
+    with too_many, transaction_mode("DEFERRED"), transaction.atomic():
+        list(Account.objects.select_for_update(skip_locked=True))
+    too_many = pytest.raises(TransactionTooLarge, match="smaller transactions")
+    with kept_open(lambda: (locked("bob"), yield_lock())), too_many, transaction.atomic():
+        list(Account.objects.select_for_update().order_by("name"))
+    for name in ("ada", "bob"):
+        transaction.atomic(locked)(name)
 
 
 @pytest.mark.parametrize(

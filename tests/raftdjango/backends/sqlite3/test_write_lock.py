@@ -16,8 +16,8 @@ from django.db import connection, connections, models, transaction
 from django.db.models import Count, F, Max
 from django.test.utils import isolate_apps
 
-from raftdjango.backends.sqlite3 import history, lock_hold, modes, write_lock
-from raftdjango.backends.sqlite3.lock_hold import HoldPhase
+from raftdjango.backends.sqlite3 import history, lock_hold, write_lock
+from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable, TransactionConflict
 from raftdjango.transaction import atomic_retry, transaction_mode
 from raftdjango.wire.application_pb2 import LockState
@@ -40,7 +40,7 @@ from tests.support.backend.block_support import (
 )
 from tests.support.backend.helpers import elsewhere, raw, together
 from tests.support.backend.models import Account, Booking, Tag
-from tests.support.backend.yielding import slow_to_yield
+from tests.support.backend.yielding import age_hold, slow_to_yield
 from tests.support.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -123,13 +123,13 @@ def limits_after_a_write() -> tuple[float, HoldPhase, float]:
         create("bob")
         hold = connection.replication.transaction.lock.hold
         transaction.set_rollback(True)
-        return hold.limits.idle_s, hold.phase, hold.limits.total_s
+        return hold.limits.idle_s, hold.phase, hold.total_limit_s
 
 
 @pytest.mark.parametrize("mode", ["IMMEDIATE", None, "DEFERRED"])
-def test_a_holder_that_has_written_may_be_idle_for_as_long_as_on_sqlite(mode):
+def test_a_holder_that_has_written_keeps_the_lock_for_a_minute(mode):
     with options(transaction_mode=mode, timeout=7):
-        assert limits_after_a_write() == (7, HoldPhase.FIRM, 30)
+        assert limits_after_a_write() == (60, HoldPhase.FIRM, 60)
 
 
 def test_explicit_mode_overrides_the_default_limits():
@@ -191,8 +191,9 @@ def test_a_reader_that_was_released_writes_after_a_replay():
 
 @pytest.mark.parametrize("mode", ["IMMEDIATE", None, "DEFERRED"])
 def test_an_idle_holder_yields_to_a_waiter_and_goes_on(mode):
-    with options(transaction_mode=mode, timeout=0.3), transaction.atomic():
+    with options(transaction_mode=mode), transaction.atomic():
         bob = create("bob")
+        age_hold(60)
         carl = elsewhere(lambda: create("carl"))
         assert names() == ["ada", "bob", "carl"]
     assert keys().items() >= {"bob": bob.pk, "carl": carl.pk}.items()
@@ -524,7 +525,10 @@ def test_returned_keys_survive_a_yield_without_autoincrement():
 
 
 def limited() -> Any:
-    return modes.override(modes.Mode(modes.IMMEDIATE, idle_s=60, limit_s=0.3), None)
+    limits = HoldLimits(idle_s=60, total_s=0.3, writer_total_s=0.3, reader_idle_s=60)
+    return mock.patch.object(
+        connection.replication.transaction.lock, "_limits_for", return_value=limits
+    )
 
 
 def test_a_busy_holder_yields_at_its_limit_and_goes_on():

@@ -13,6 +13,7 @@ from raftdjango.exceptions import (
     ReplicationError,
     TransactionConflict,
     TransactionTooLarge,
+    lock_contention,
 )
 from raftdjango.messages.wording import sentence
 from raftdjango.sql.row_names import row_name
@@ -66,7 +67,7 @@ def too_many_rows(row: LockedRow) -> TransactionTooLarge:
 
 def kept_locked(waited_s: float) -> ClusterUnavailable:
     """Return the error for a commit that has found locked rows in each of its attempts."""
-    return ClusterUnavailable(
+    return lock_contention(
         "Nothing was written: Other transactions kept locking rows that this transaction changes, "
         f"for {waited_s:.0f} s. Try again later, or change fewer rows in each transaction."
     )
@@ -82,9 +83,10 @@ def failure(
     """Return the error for rows that a transaction needs, but that the leader has not granted."""
     table, key = rows[0]
     name = row_name(table, key) if len(rows) == 1 else f"rows of {row_name(table, ())}"
+    unavailable = lock_contention if state.waiting or state.denied else ClusterUnavailable
     if wait_policy is not WaitPolicy.WAIT:
         reason = "Too many rows are locked." if state.denied else sentence(state.reason)
-        return ClusterUnavailable(
+        return unavailable(
             f"Nothing was written: The transaction could not lock {name}. {reason} Try again later."
         )
     if state.denied:
@@ -97,7 +99,7 @@ def failure(
         )
     subject = "select_for_update()" if purpose is RowPurpose.SELECT else "A write"
     alternative = ", or use skip_locked or nowait" if purpose is RowPurpose.SELECT else ""
-    return ClusterUnavailable(
+    return unavailable(
         f"Nothing was written: {subject} could not lock {name} within {waited_s:.0f} s. "
         f"{sentence(state.reason)} Try again later{alternative}. To wait longer, increase the "
         "database's OPTIONS['timeout'] beyond that time."

@@ -25,7 +25,7 @@ from raftdjango.backends.sqlite3.row_requests import RowPurpose
 from raftdjango.client import callers, proposal_ids, waits, work
 from raftdjango.conf import get_settings
 from raftdjango.entries import WaitPolicy
-from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.exceptions import ClusterUnavailable, lock_contention
 from raftdjango.messages.wording import sentence
 from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
 from raftdjango.wire.lock_limits import LOCKED_ROWS_MAX
@@ -238,7 +238,7 @@ class WriteLock:
         self.release_write_lock()
         if optional and not state.waiting:
             return
-        raise ClusterUnavailable(_describe_failure(state))
+        raise (lock_contention if state.waiting else ClusterUnavailable)(_describe_failure(state))
 
     def _wait_in_turn(
         self, request: LockRequest, timeout_s: float, deadline: float, *, is_query: bool

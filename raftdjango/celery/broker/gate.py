@@ -113,7 +113,8 @@ class TaskGate:
 
         request.acknowledge = acknowledge_now
         request.on_failure = partial(self._handle_outcome, held, request, record_failure)
-        request.on_success = partial(self._handle_outcome, held, request, request.on_success)
+        record_result = partial(_route_result, request.on_success, record_failure)
+        request.on_success = partial(self._handle_outcome, held, request, record_result)
         request.execute_using_pool = execute_and_watch
         if request.chord:
             # Celery 5.7 considers a task finished once its result is stored, but at that point
@@ -133,8 +134,8 @@ class TaskGate:
     ) -> None:
         """Call Celery's success or failure handler, and record a crash if the handler raises.
 
-        The handler raises after a `MemoryError`, or after `sys.exit()` in a pool without child
-        processes. Celery would then exit or forget the task without acknowledging or rejecting it.
+        The handler raises after a `MemoryError`, for example. Celery would then exit or forget the
+        task without acknowledging or rejecting it.
         """
         try:
             handler(outcome, **kwargs)
@@ -261,6 +262,17 @@ class TaskGate:
                 self._submit(request)
             elif held not in self._waiting:
                 _forget_request(request)
+
+
+def _route_result(
+    on_success: Callable[..., Any], on_failure: Callable[..., Any], outcome: Any, **kwargs: Any
+) -> Any:
+    """Treat `sys.exit()` as the prefork pool does, so that the task's own options decide.
+
+    A pool without child processes passes that exception to `on_success`, which cannot unpack it.
+    """
+    handler = on_failure if isinstance(outcome, ExceptionInfo) else on_success
+    return handler(outcome, **kwargs)
 
 
 def _forget_request(request: Any) -> None:

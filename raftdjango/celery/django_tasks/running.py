@@ -6,11 +6,11 @@ the worker has not imported yet.
 
 from __future__ import annotations
 
-from traceback import format_exc
+from traceback import format_exc, walk_tb
 from typing import Any
 
 from celery import shared_task
-from celery.exceptions import Reject
+from celery.exceptions import Reject, WorkerShutdown, WorkerTerminate
 from django.tasks import TaskContext, TaskResultStatus
 from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
@@ -18,7 +18,7 @@ from django.utils.json import normalize_json
 
 from raftdjango.celery.broker.queues import DEATHS_MAX
 from raftdjango.celery.django_tasks import records
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.exceptions import ClusterUnavailable, is_caused_by_outage
 
 
 @shared_task(
@@ -47,17 +47,31 @@ def run_django_task(self: Any) -> None:
     try:
         task_started.send(type(result.task.get_backend()), task_result=result)
         _succeed(result, _call(result))
-    except MemoryError:
-        raise  # The broker treats this as a crash, and delivers the task again.
-    except Exception as error:
+    except BaseException as error:
+        if _is_interruption(error):
+            raise
         # If only the raftnode dies, or the machine is partitioned, the task sees an exception.
-        if isinstance(error, ClusterUnavailable | CommitUncertain) and result.attempts < DEATHS_MAX:
+        if is_caused_by_outage(error) and result.attempts < DEATHS_MAX:
             raise Reject(repr(error), requeue=True) from error
         records.add_error(result, type(error), format_exc())
         _finish(result, TaskResultStatus.FAILED)
         _announce_end(result)
-        raise
+        if isinstance(error, Exception) and not isinstance(error, MemoryError):
+            raise
+        # Celery would treat the original exception as a crash, and deliver the task again.
+        raise RuntimeError(f"The task has ended with {error!r}.") from error
     _announce_end(result)
+
+
+def _is_interruption(error: BaseException) -> bool:
+    """Return whether the worker has raised an exception in order to stop, or to stop the task."""
+    modules = {frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__)}
+    return (
+        # The signal handler of a pool process calls `sys.exit()`, just as a task might.
+        (isinstance(error, SystemExit) and "billiard.common" in modules)
+        or isinstance(error, WorkerShutdown | WorkerTerminate)
+        or type(error).__name__ == "GreenletExit"
+    )
 
 
 def _start(result: records.Result, worker: str) -> None:

@@ -147,6 +147,19 @@ def test_a_task_that_crashes_is_dead_lettered(app: Celery, pool_class, error) ->
     assert error.__name__ in reasons["crash"]
 
 
+@pytest.mark.parametrize("pool_class", [TaskPool, solo.TaskPool], ids=["threads", "solo"])
+def test_a_task_that_exits_is_repeated_only_on_request(app: Celery, pool_class) -> None:
+    @app.task(shared=False, reject_on_worker_lost=False)
+    def command() -> None:
+        attempts.append(None)
+        sys.exit(0)
+
+    attempts: list[None] = []
+    command.delay()
+    assert work(app, pool_class=pool_class) == {}
+    assert len(attempts) == 1
+
+
 @pytest.mark.parametrize("is_green", [False, True])
 def test_a_pool_of_greenlets_gets_a_warning(app: Celery, caplog, is_green: bool) -> None:
     with patch.object(TaskPool, "is_green", is_green):

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import builtins
 import os
 import signal
+import sys
 from pathlib import Path
 from typing import Any
 
 from django.tasks import TaskContext, task
 
-from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.exceptions import ClusterUnavailable, lock_contention
 from tests.support.project.models import Item
 from tests.support.shop.notes import note
 from tests.support.waiting import wait_until
@@ -29,6 +31,21 @@ async def count_items(name: str) -> int:
 @task
 def divide(dividend: int, divisor: int) -> float:
     return dividend / divisor
+
+
+@task
+def exit_normally() -> None:
+    sys.exit(0)
+
+
+@task
+def raise_builtin(name: str) -> None:
+    raise getattr(builtins, name)
+
+
+@task
+def time_out_behind_a_lock() -> None:
+    raise lock_contention("Another transaction holds the write lock.")
 
 
 @task

@@ -90,15 +90,30 @@ def test_a_task_is_queued_only_if_its_transaction_commits(site: Machines) -> Non
     [
         (["divide", 1, 0], "ZeroDivisionError", 1),
         (["return_object"], "TypeError", 1),
+        (["exit_normally"], "SystemExit", 1),
+        (["raise_builtin", "BaseException"], "BaseException", 1),
+        (["raise_builtin", "MemoryError"], "MemoryError", 1),
+        (["time_out_behind_a_lock"], "ClusterUnavailable", 1),
         (["be_unavailable", 100], "ClusterUnavailable", DEATHS_MAX),
     ],
 )
 def test_a_failed_task_reports_its_error(
     site: Machines, call: list[Any], error: str, attempts: int
 ) -> None:
-    result = await_status(site, enqueue(site, *call), "FAILED")
-    assert result["errors"] == [error]
-    assert result["attempts"] == attempts
+    result_id = enqueue(site, *call)
+    assert await_status(site, result_id, "FAILED")["errors"] == [error]
+    wait_until(lambda: not site.call("n1", "queued"), "the acknowledgment")
+    assert site.call("n1", "result", result_id)["attempts"] == attempts
+
+
+def test_a_task_runs_again_if_its_process_is_terminated(site: Machines, tmp_path: Path) -> None:
+    """The pool's signal handler raises the same exception as a task that calls `sys.exit()`."""
+    result_id = enqueue(site, "work_until", "signaled", str(tmp_path / "end"))
+    (first,) = wait_until(lambda: site.runs("signaled"), "the task to start")
+    os.kill(first["pid"], signal.SIGTERM)
+    wait_until(lambda: len(site.runs("signaled")) == 2, "the second attempt")
+    (tmp_path / "end").touch()
+    assert await_status(site, result_id, "SUCCESSFUL")["errors"] == []
 
 
 def test_a_task_runs_again_after_an_outage(site: Machines) -> None:

@@ -184,12 +184,7 @@ class StoredFile(File):  # type: ignore[type-arg]
         errors: str | None = None,
         newline: str | None = None,
     ) -> None:
-        if mode.replace("b", "").replace("t", "").replace("+", "") not in {"r", "w", "a"}:
-            raise ValueError(
-                f"Invalid mode {mode!r}. Use 'r', 'w' or 'a', optionally combined with 'b' or '+'."
-            )
-        if "b" in mode and (encoding, errors, newline) != (None, None, None):
-            raise ValueError("Binary mode does not accept an encoding, errors or newline argument.")
+        _check_mode(mode, has_text_options=(encoding, errors, newline) != (None, None, None))
         self._draft: Draft | None = None
         self._binary: IO[bytes]
         if "r" in mode and "+" not in mode:
@@ -207,6 +202,10 @@ class StoredFile(File):  # type: ignore[type-arg]
                 self._disable_autosave()
                 self._binary.close()
                 raise
+        self._exit_hook = None
+        if self._draft is not None:
+            # A script may leave a file open. At exit, this runs before the draft's older finalizer.
+            self._exit_hook = weakref.finalize(self.file, _close_if_alive, weakref.ref(self.file))
 
     @property
     def size(self) -> int:
@@ -249,6 +248,11 @@ class StoredFile(File):  # type: ignore[type-arg]
         finally:
             super().close()
 
+    def __enter__(self) -> Self:
+        if self._exit_hook is not None:
+            self._exit_hook.detach()  # A daemon thread may be halfway through the block at exit.
+        return self
+
     def __exit__(self, error_type: object, error: BaseException | None, traceback: object) -> None:
         """Close the file. If the block failed, discard the changes."""
         is_successful_exit = isinstance(error, SystemExit) and not error.code
@@ -259,6 +263,20 @@ class StoredFile(File):  # type: ignore[type-arg]
     def _disable_autosave(self) -> bool:
         """Disable the draft's autosave. Return False if there is no draft left to save."""
         return self._draft is not None and self._draft.disable_autosave()
+
+
+def _check_mode(mode: str, *, has_text_options: bool) -> None:
+    if mode.replace("b", "").replace("t", "").replace("+", "") not in {"r", "w", "a"}:
+        raise ValueError(
+            f"Invalid mode {mode!r}. Use 'r', 'w' or 'a', optionally combined with 'b' or '+'."
+        )
+    if "b" in mode and has_text_options:
+        raise ValueError("Binary mode does not accept an encoding, errors or newline argument.")
+
+
+def _close_if_alive(reference: weakref.ref[IO[Any]]) -> None:
+    if (file := reference()) is not None:
+        file.close()
 
 
 def _log_unsaved(name: str, pid: int, error: str | None = None) -> None:

@@ -14,7 +14,7 @@ from django.core.files.base import ContentFile
 from django.core.files.storage import FileSystemStorage
 from django.core.files.uploadedfile import TemporaryUploadedFile
 
-from raftdjango.storage import bucket
+from raftdjango.storage import ReplicatedStorage, bucket
 from raftdjango.storage.tables import FileTables
 
 pytestmark = [
@@ -122,6 +122,15 @@ def test_overlapping_appends_keep_every_line(storage, disk, mode, original):
         for file in reversed(files):
             file.close()
     assert stored(storage) == stored(disk)
+
+
+def test_appends_in_two_buckets_do_not_mix(storage):
+    private = ReplicatedStorage(database="other", bucket="private")
+    with private.open("a", "ab") as last, private.open("a", "ab") as first:
+        storage.save("a", ContentFile(b"public"))
+        first.write(b"1")
+        last.write(b"2")
+    assert (stored(private), stored(storage)) == (b"12", b"public")
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")

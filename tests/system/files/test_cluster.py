@@ -3,10 +3,13 @@
 import hashlib
 import signal
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 
 import pytest
 
+from tests import ROOT
 from tests.support.harness import Cluster
 from tests.support.waiting import wait_until
 
@@ -59,6 +62,16 @@ def test_files_survive_kills_a_new_machine_and_a_backup(cluster, tmp_path):
     uploader.result()
     reader.result()
     assert sorted(reader.call("read_lines", "log")) == lines
+
+    # A file that is still open when its script exits is saved.
+    script = (
+        "import sys; from django.core.files.storage import default_storage; "
+        "sys.log = default_storage.open('log', 'a'); sys.log.write('end')"
+    )
+    # `cluster.manage()` would fork, and skip the exit handlers.
+    command = [sys.executable, "-m", "django", "shell", "-c", script]
+    subprocess.run(command, cwd=ROOT, env=cluster.environment(first), check=True)
+    assert reader.call("read_lines", "log")[40:] == ["end"]
 
     cluster.lose_disk(leader)
     for path in (tmp_path / leader).glob("files.sqlite3*"):

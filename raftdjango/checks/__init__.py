@@ -49,7 +49,7 @@ from raftdjango.checks.production import check_daily_backups, check_email, check
 from raftdjango.checks.public_files import check_public_files
 from raftdjango.checks.queue_workers import check_queue_workers
 from raftdjango.checks.replaced_database import check_replaced_database
-from raftdjango.checks.security import check_deployment, check_secret
+from raftdjango.checks.security import check_deployment, check_secret, check_secret_length
 from raftdjango.checks.servers import check_servers
 from raftdjango.checks.settings import check_deploy_settings, check_settings
 from raftdjango.checks.sharded_admin import check_sharded_admin
@@ -95,6 +95,7 @@ __all__ = [
     "check_queue_workers",
     "check_replaced_database",
     "check_secret",
+    "check_secret_length",
     "check_servers",
     "check_settings",
     "check_sharded_admin",

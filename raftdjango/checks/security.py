@@ -10,10 +10,12 @@ from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
+from raftdjango.checks.registration import register_by_level
 from raftdjango.checks.validators import (
     is_loopback,
 )
 from raftdjango.conf import NODE_CHECKS
+from raftdjango.manual import help_command
 from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
@@ -28,9 +30,8 @@ GENERATION_HINT = (
 
 @register(Tags.security, NODE_CHECKS)
 def check_secret(**kwargs: Any) -> list[CheckMessage]:
-    """Report a secret that is missing (E041) or too short to prevent impersonation (W046)."""
-    settings = LenientSettings()
-    return [*_check_missing_secret(settings), *_check_short_secrets(settings)]
+    """Report a secret that is missing (E041)."""
+    return list(_check_missing_secret(LenientSettings()))
 
 
 def _check_missing_secret(settings: LenientSettings) -> Iterator[CheckMessage]:
@@ -51,25 +52,34 @@ def _check_missing_secret(settings: LenientSettings) -> Iterator[CheckMessage]:
         )
 
 
-def _check_short_secrets(settings: LenientSettings) -> Iterator[CheckMessage]:
-    secrets = {
-        "SECRET": [settings.secret] if settings.secret else [],
-        # Fallback secrets must be just as strong because nodes accept messages signed with them.
-        "SECRET_FALLBACKS": settings.valid.get("SECRET_FALLBACKS", []),
-    }
-    for key, values in secrets.items():
-        if any(len(value.encode()) < SECRET_BYTES_MIN for value in values):
-            yield warning(
-                "W046",
-                f"RAFTDJANGO[{key!r}] contains a secret shorter than {SECRET_BYTES_MIN} bytes. "
-                "Anyone who can connect to a node could find the secret by brute force.",
-                f"Use the same long random string on every node. {GENERATION_HINT}",
-            )
+@register_by_level(Tags.security)
+def check_secret_length(**kwargs: Any) -> list[CheckMessage]:
+    """Report a secret that is too short to prevent impersonation (W046)."""
+    settings = LenientSettings()
+    # A fallback must be just as strong, because the nodes accept messages that are signed with it.
+    secrets = [*filter(None, [settings.secret]), *settings.valid.get("SECRET_FALLBACKS", [])]
+    short = [secret for secret in secrets if len(secret.encode()) < SECRET_BYTES_MIN]
+    if not short:
+        return []
+    # Each step of a rotation lists both secrets, and must not be stopped.
+    is_rotating = len(short) < len(secrets)
+    is_exposed = not all(is_loopback(url) for _, url in settings.addresses())
+    report = error if is_exposed and not is_rotating else warning
+    return [
+        report(
+            "W046",
+            f"RAFTDJANGO['SECRET'] or SECRET_FALLBACKS has a secret shorter than "
+            f"{SECRET_BYTES_MIN} bytes. Anyone who can connect to a node could find the secret by "
+            "brute force.",
+            "Use the same long random string on every node. If the cluster is running, see "
+            f"'{help_command('guides/security/rotate-the-secret')}'. {GENERATION_HINT}",
+        )
+    ]
 
 
 @register(Tags.security, deploy=True)
 def check_deployment(**kwargs: Any) -> list[CheckMessage]:
-    """Report settings that are not suitable for production (E042, W042-W045)."""
+    """Report settings that are not suitable for production (E042, W042, W044, W045)."""
     settings = LenientSettings()
     node_count = len(settings.nodes)
     messages = [*_check_secret_key()]
@@ -81,15 +91,6 @@ def check_deployment(**kwargs: Any) -> list[CheckMessage]:
                 f"tolerates only {(node_count - 1) // 2} node failure(s), the same as a "
                 f"{node_count - 1}-node cluster.",
                 "Use an odd number of nodes, such as three or five.",
-            )
-        )
-    if django_settings.DEBUG:
-        messages.append(
-            warning(
-                "W043",
-                "DEBUG is set to True. In debug mode, each process keeps its SQL queries in "
-                "memory, and error pages can expose sensitive data.",
-                "Call configure_production(), or set DEBUG = False on every node.",
             )
         )
     if settings.secret and settings.secret == _secret_key():

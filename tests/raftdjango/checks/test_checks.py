@@ -57,6 +57,7 @@ def found(
             *checks.check_models(),
             *checks.check_unadopted_files(),
             *checks.check_secret(),
+            *checks.check_secret_length(),
             *(checks.check_deployment() if deploy else []),
         ]
     return {str(message.id).removeprefix("raftdjango."): message for message in messages}
@@ -373,9 +374,17 @@ class TestDeployment:
                 errors = [item.msg for item in checks.check_local_state() if item.is_serious()]
         assert ("Files uploaded to raftdjango.Invoice.pdf are" in "".join(errors)) == fails
 
-    def test_deploy_checks_warn_of_debug(self, settings: Any) -> None:
-        settings.DEBUG = True
-        assert "W043" in found({}, deploy=True)
+    @pytest.mark.parametrize(
+        ("raft", "is_error"),
+        [
+            ({"NODES": PEERS, "SECRET": "short"}, True),
+            ({"NODES": PEERS, "SECRET": "short", "SECRET_FALLBACKS": [LONG]}, False),
+            ({"NODES": PEERS, "SECRET": LONG, "SECRET_FALLBACKS": ["short"]}, False),
+            ({"SECRET": "short"}, False),
+        ],
+    )
+    def test_a_short_secret_stops_no_step_of_its_rotation(self, raft: Any, is_error: bool) -> None:
+        assert found(raft)["W046"].is_serious() == is_error
 
     def test_secret_equal_to_secret_key_gets_a_warning(self, settings: Any) -> None:
         settings.SECRET_KEY = "k" * 40

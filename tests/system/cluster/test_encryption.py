@@ -16,7 +16,7 @@ from tests.support.harness import ROOT, Cluster, free_ports, releases
 from tests.support.harness.relay import Relay
 from tests.support.waiting import TIMEOUT_S, wait_until
 
-TOKEN = "what monitoring sends"
+TOKEN = "what-monitoring-sends"
 
 
 class Tapped:

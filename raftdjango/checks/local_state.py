@@ -140,10 +140,10 @@ def _check_uploads() -> Iterator[CheckMessage]:
             f"Files uploaded to {', '.join(names)} are stored in a local directory, which is not "
             "replicated. Each file will be available only on the machine that received it.",
             f"{configure_hint('uploads=True')} Choose which files are public (see "
-            f"'{help_command('guides/files')}'). Unless you use 'raftdjango deploy', then restart "
-            "the raftnodes, and import any existing files on each machine with "
-            f"'{command('manage', 'raftfiles', 'import')}'. An object store works too. If a field "
-            "has its own storage, change that storage. If all machines share the directory, or "
+            f"'{help_command('guides/files')}'). Then restart the raftnodes, and import any "
+            f"existing files on each machine with '{command('manage', 'raftfiles', 'import')}'. "
+            "On servers, a deploy does both for you. An object store works too. If a field has "
+            "its own storage, change that storage. If all machines share the directory, or "
             "nothing is ever uploaded, you can silence this check.",
         )
 

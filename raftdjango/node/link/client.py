@@ -158,7 +158,7 @@ class Peer:
         """
         self.node_id = node_id
         self._settings = settings or Settings()
-        self._certified_host = certified_host
+        self.certified_host = certified_host
         self._addresses = tuple(address.rstrip("/") for address in addresses)
         self.url = self._addresses[0] if addresses else ""
         """The URL currently in use, or "" if this node must wait for the peer to connect."""
@@ -203,7 +203,7 @@ class Peer:
     def tls(self, url: str) -> Tls | None:
         """Return how to verify the peer at a URL, or None if the connection is not encrypted."""
         if url.startswith("https:"):
-            return Tls(client_context(self._settings), self._certified_host)
+            return Tls(client_context(self._settings), self.certified_host)
         if stays_plain(self._settings, url):
             return None
         return Tls(derived_context(self._settings), PEER_NAME)

@@ -8,6 +8,7 @@ import pytest
 
 from raftdjango.hosting.proxy import routing
 from raftdjango.hosting.proxy.options import Forwarding, Proxy
+from raftdjango.wire.authority import authority_certificates
 from tests.raftdjango.hosting.proxy.machines import Machine
 from tests.support.needs import CURRENT_CADDY, find
 from tests.support.waiting import TIMEOUT_S
@@ -45,6 +46,9 @@ def create(directory, monkeypatch, request):
 
     def create(size=3, *, authority="", **options):
         hosts = {f"n{number + 1}": new_address() for number in range(size)}
+        secrets = ["new", "old"]
+        ca_file = directory / "ca.crt"  # Only the tests' clients need this file.
+        ca_file.write_text(authority_certificates(secrets))
         machines = []
         for node in hosts:
             proxy = Proxy(
@@ -54,7 +58,9 @@ def create(directory, monkeypatch, request):
                 http_port=6880,
                 https_port=6843,
                 request_timeout_s=60,
-                forwarding=Forwarding(port=6802, secrets=["new", "old"]) if size > 1 else None,
+                forwarding=Forwarding(port=6802, secrets=secrets, ca_file=str(ca_file))
+                if size > 1
+                else None,
                 **options,
             )
             machine = Machine(find("caddy"), proxy, node, directory / node, authority)

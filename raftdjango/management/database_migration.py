@@ -174,9 +174,14 @@ class DatabaseMigration:
     def _recreate_old_triggers(self) -> None:
         connection = connections[self.alias]
         connection.ensure_connection()
-        if triggers := triggers_to_recreate(replication_of(connection).capture.connection):
+        replication = replication_of(connection)
+        if triggers := triggers_to_recreate(replication.capture.connection):
             self._write_message("Recreating the triggers that an earlier release has stored.")
-            with transaction.atomic(self.alias), connection.cursor() as cursor:
+            with (
+                replication.as_statements(),
+                transaction.atomic(self.alias),
+                connection.cursor() as cursor,
+            ):
                 for trigger in triggers:
                     cursor.execute(f"DROP TRIGGER {quote(trigger.name)}")
                     cursor.execute(trigger.sql)

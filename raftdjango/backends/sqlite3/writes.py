@@ -90,8 +90,8 @@ def _replicable_sql(local: LocalTransaction, statement: UserStatement) -> str:
     sql = statement.sql
     if statement.parsed.name == "TRIGGER":
         virtual_names = virtual_tables(local.connection)
-        # Adoption does not check this, because it also restores the backups of earlier releases.
-        if table := table_filled_without_order(sql, virtual_names):
+        # Existing triggers are exempt, whether `migrate` recreates them or adoption restores them.
+        if not statement.as_statement and (table := table_filled_without_order(sql, virtual_names)):
             raise NotReplicable(_UNORDERED_MESSAGE.format(table=table, sql=sql))
         return make_replicable(local.connection, sql, virtual_names)
     reason = nondeterminism_reason(sql) or local.connection.local_function_reason(sql)

@@ -218,18 +218,16 @@ def triggers_to_recreate(connection: LockedConnection) -> list[SchemaObject]:
     """Return the triggers to recreate if an earlier release has stored any without its condition.
 
     SQLite fires triggers in an order that follows from their creation, so the result also includes
-    the current triggers. It omits those that write to full-text tables, which have no condition.
+    the triggers that need no change.
     """
     virtual = virtual_tables(connection)
-    virtual_names = {name.lower() for name in virtual}
     triggers = []
     is_outdated = False
     for trigger in objects(connection, "trigger"):
-        if virtual_names.isdisjoint(CreateTrigger(trigger.sql).written_tables):
-            with suppress(NotReplicable):  # A trigger that is rejected today stays as it is.
-                sql = make_replicable(connection, trigger.sql, virtual)
-                is_outdated |= FULL_CONDITION in sql and FULL_CONDITION not in trigger.sql
-                triggers.append(trigger)
+        with suppress(NotReplicable):  # A trigger that is rejected today stays as it is.
+            sql = make_replicable(connection, trigger.sql, virtual)
+            is_outdated |= FULL_CONDITION in sql and FULL_CONDITION not in trigger.sql
+            triggers.append(trigger)
     return triggers if is_outdated else []
 
 

@@ -126,3 +126,34 @@ def test_migrate_recreates_the_triggers_of_release_0_9(copy_file, settings, monk
     # SQLite fires the newest trigger first.
     assert insert_with_plain_sqlite(path, 1) == [("second",), ("first",)]
     assert insert_with_plain_sqlite(path, 9) == [("second",)]
+
+
+def test_migrate_keeps_the_place_of_full_text_triggers(monkeypatch):
+    raw("CREATE TABLE page (id INTEGER PRIMARY KEY, title)")
+    raw("CREATE VIRTUAL TABLE search USING fts5 (title, content='page', content_rowid='id')")
+    add = "INSERT INTO search (rowid, title) VALUES (NEW.id, NEW.title);"
+    remove = "INSERT INTO search (search, rowid, title) VALUES ('delete', OLD.id, OLD.title);"
+    trim = "UPDATE page SET title = trim(title) WHERE id = NEW.id;"
+    with monkeypatch.context() as patch:
+        patch.setattr(writes, "make_replicable", lambda connection, sql, virtual: sql)
+        raw(f"CREATE TRIGGER trimmed AFTER INSERT ON page WHEN {CONDITION} BEGIN {trim} END")
+    raw(f"CREATE TRIGGER added AFTER INSERT ON page BEGIN {add} END")
+    raw(f"CREATE TRIGGER changed AFTER UPDATE ON page BEGIN {remove} {add} END")
+
+    call_command("migrate", verbosity=0, skip_checks=True)
+    # If `trimmed` fired before `added`, `changed` would remove words that the index does not have.
+    raw("INSERT INTO page VALUES (1, ' raft ')")
+    assert raw("SELECT title FROM search WHERE search MATCH 'raft'") == [("raft",)]
+
+
+@pytest.mark.usefixtures("old_triggers")
+def test_migrate_accepts_an_old_trigger_that_fills_a_full_text_table_without_order(monkeypatch):
+    raw("CREATE VIRTUAL TABLE search USING fts5 (title)")
+    fill = "INSERT INTO search (title) SELECT id FROM item WHERE id = NEW.id;"
+    with monkeypatch.context() as patch:
+        patch.setattr(writes, "table_filled_without_order", lambda sql, names: None)
+        raw(f"CREATE TRIGGER added AFTER INSERT ON item BEGIN {fill} END")
+
+    call_command("migrate", verbosity=0, skip_checks=True)
+    triggers = raw("SELECT name FROM sqlite_master WHERE type = 'trigger' ORDER BY rowid")
+    assert triggers == [("first",), ("skip",), ("second",), ("added",)]

@@ -364,10 +364,13 @@ class Transaction:
         """Let the local applier proceed while an idle writer keeps the cluster's write lock.
 
         The applier's entries, such as a new leader's first, change no rows, so the replay that
-        follows gives the same results. The watchdog calls this method.
+        follows gives the same results, unless SQLite computes random values. A migration keeps the
+        file, because each renewal of its lock is such an entry, and would cost a whole replay.
+
+        The watchdog calls this method.
         """
         state = self.state
-        if not state.mutex.acquire(blocking=False):
+        if self.local.is_migrating or not state.mutex.acquire(blocking=False):
             return
         try:
             is_idle = time.monotonic() - state.idle_since >= RELEASE_FILE_IDLE_S

@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 from django.db import connection, transaction
 from django.db.models import F
+from django.db.models.functions import Random
 
 from raftdjango.backends.sqlite3 import history, write_lock
 from raftdjango.exceptions import TransactionConflict
@@ -156,3 +157,13 @@ def test_writer_that_cannot_be_replayed_keeps_the_file(monkeypatch):
         age_hold(7)
         await_watchdog()
     assert balance() == 4
+
+
+def test_idle_migration_is_not_replayed_for_the_renewals_of_its_lock():
+    running = connection.replication.transaction
+    with running.local.migrating(), transaction.atomic():
+        Account.objects.update(balance=Random() * 10**9)
+        drawn = balance()
+        age_hold(7)
+        running.release_file(running.lock.hold)
+        assert balance() == drawn

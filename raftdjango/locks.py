@@ -40,7 +40,13 @@ from raftdjango.client.own_writes import record_commit, record_possible_side_eff
 from raftdjango.client.waits import waiting
 from raftdjango.client.work import wait_again
 from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.exceptions import LockLost, LockNotAcquired, ReplicationError
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    LockLost,
+    LockNotAcquired,
+    ReplicationError,
+    is_caused_by_outage,
+)
 from raftdjango.messages.advice import command
 from raftdjango.models import LockPlace, NamedLock, State
 from raftdjango.transaction import atomic_retry
@@ -415,7 +421,7 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         yielded: list[Any] = []
         grace = _GracePeriods(held)
         with waiting(held.using):
-            while not held.is_first(grace):
+            while not _is_first(held, grace, deadline):
                 # Otherwise, callers with a short timeout could never replace a dead holder.
                 remaining_s = math.inf if grace.have_all_expired else deadline - time.monotonic()
                 if remaining_s <= 0:
@@ -607,6 +613,16 @@ def lock_database_alias(using: str | None = None) -> str:
             "'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS."
         )
     return alias
+
+
+def _is_first(held: HeldLock, grace: _GracePeriods, deadline: float) -> bool:
+    """Call `is_first()`, but keep waiting if a long transaction has the write lock."""
+    try:
+        return held.is_first(grace)
+    except ClusterUnavailable as error:
+        if is_caused_by_outage(error) or time.monotonic() >= deadline:
+            raise
+        return False
 
 
 def _is_still_taken(held: HeldLock) -> bool:

@@ -13,7 +13,13 @@ from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 
 from raftdjango import locks
-from raftdjango.exceptions import ClusterUnavailable, LockLost, LockNotAcquired, TransactionConflict
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    LockLost,
+    LockNotAcquired,
+    TransactionConflict,
+    lock_contention,
+)
 from raftdjango.locks import HeldLock, leader_only, lock
 from raftdjango.models import LockPlace, NamedLock
 from raftdjango.testing.cluster import InProcessClient
@@ -154,6 +160,16 @@ class TestQueue(TransactionTestCase):
                 clock.return_value += pause_s
             assert waiter.is_first(grace)
             waiter.leave()
+
+    def test_a_waiter_outlasts_a_long_transaction_until_its_own_timeout(self) -> None:
+        probe = self.enterContext(mock.patch.object(locks._GracePeriods, "advance"))
+        probe.side_effect = [lock_contention("locked"), None]
+        with lock("report"):
+            pass
+        for timeout, error in [(0, lock_contention("locked")), (None, ClusterUnavailable("away"))]:
+            probe.side_effect = [error, None]
+            with pytest.raises(ClusterUnavailable), lock("report", timeout=timeout):
+                pass
 
     def test_the_decorator_takes_the_lock_for_each_call(self) -> None:
         held: list[int] = []

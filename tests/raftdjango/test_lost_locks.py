@@ -7,6 +7,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.cache import caches
 from django.core.files.base import ContentFile
+from django.core.management import call_command
 from django.db import connections, transaction
 from django.db.models import F
 
@@ -14,6 +15,7 @@ from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.exceptions import ClusterUnavailable, LockLost, TransactionConflict
 from raftdjango.locks import HeldLock, lock
 from raftdjango.models import LockPlace
+from raftdjango.ops.cron.jobs import Job
 from raftdjango.storage import ReplicatedStorage
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 from raftdjango.system_tables.cache import CACHE_TABLES
@@ -233,3 +235,15 @@ def test_atomic_retry_does_not_repeat_a_block_that_has_committed(alias, payouts)
     with pytest.raises(TransactionConflict):
         pay()
     assert len(calls) == payouts
+
+
+def test_a_job_that_flushes_the_database_keeps_its_lock_and_its_claim():
+    def reset_demo():
+        call_command("flush", interactive=False, verbosity=0)
+        Account.objects.create(name="demo")
+        return 0
+
+    Account.objects.create(name="visitor")
+    job = Job("reset", 3600, warn=pytest.fail)
+    assert [job.run_once(10**9, reset_demo) for _ in range(2)] == [0, None]
+    assert [account.name for account in Account.objects.all()] == ["demo"]

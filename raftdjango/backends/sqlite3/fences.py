@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 SLOTS_TABLE = "raft_lock_place"
+LOCK_TABLES = frozenset({SLOTS_TABLE, "raft_named_lock", "raft_job_run"})
+"""The tables of the named locks, and of the claims on scheduled runs."""
 JOB_LOCK_VARIABLE = "RAFTDJANGO_JOB_LOCK"
 WATCHDOG_DELAY_S_MAX = 1.0
 """If the watchdog has not checked a write lock for this long, the process may have been paused."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import DataError
 from django.db.backends.sqlite3 import operations as sqlite3
 
+from raftdjango.backends.sqlite3 import fences
 from raftdjango.backends.sqlite3.blind.by_key import parse_insert
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.shard_limits import (
@@ -144,6 +145,15 @@ class DatabaseOperations(sqlite3.DatabaseOperations):
         )
         start = auto_increment_range(alias).start
         return [f"UPDATE sqlite_sequence SET seq = {start} WHERE name IN ({tables});"]
+
+    def sql_flush(self, style: Any, tables: Any, **kwargs: Any) -> list[str]:
+        """Return SQL that empties tables, without taking a lock away from the caller.
+
+        A job that resets a demo site could otherwise load no data after its `flush`.
+        """
+        if fences.active():
+            tables = [table for table in tables if table not in fences.LOCK_TABLES]
+        return super().sql_flush(style, tables, **kwargs)
 
     def execute_sql_flush(self, sql_list: Any) -> None:
         """Replicate a flush as SQL, so that the deleted rows do not have to be sent."""

@@ -21,7 +21,7 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from django.db import Error, connections
 
@@ -29,7 +29,14 @@ from raftdjango.backends.sqlite3 import fences
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.conf import get_settings
-from raftdjango.exceptions import CommitUncertain, LockLost, LockNotAcquired, ReplicationError
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    CommitUncertain,
+    LockLost,
+    LockNotAcquired,
+    ReplicationError,
+    is_caused_by_outage,
+)
 from raftdjango.locks import LEASE_S, HeldLock, lock, lock_database_alias
 from raftdjango.messages.advice import command
 from raftdjango.models import JobRun
@@ -39,6 +46,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from django.db.models import QuerySet
+
+R = TypeVar("R")
 
 NOT_RUN_EXIT_STATUS = 75
 """The exit status for a job that could not be started (`EX_TEMPFAIL` in sysexits.h)."""
@@ -121,7 +130,7 @@ class Job:
         with ExitStack() as stack:
             try:
                 job_lock = lock(lock_name(self._name), timeout=LOCK_TIMEOUT_S)
-                self.held_lock = stack.enter_context(job_lock)
+                self.held_lock = _retry_while_locked(lambda: stack.enter_context(job_lock))
             except LockNotAcquired:
                 self._record_exit_status(run, NOT_RUN_EXIT_STATUS)
                 raise JobNotRun(
@@ -170,7 +179,7 @@ class Job:
 
         try:
             if not existing_claims.exists():  # This read is local and works without a majority.
-                claim()
+                _retry_while_locked(claim)
         except CommitUncertain as error:
             if not error.resolve():
                 raise JobNotRun(
@@ -211,3 +220,13 @@ class Job:
 
     def _runs(self) -> QuerySet[JobRun]:
         return JobRun.objects.using(self._alias).filter(job=self._name)
+
+
+def _retry_while_locked(write: Callable[[], R]) -> R:
+    """Call `write` until it gets the write lock, so that a long transaction only delays a run."""
+    while True:
+        try:
+            return write()
+        except ClusterUnavailable as error:
+            if is_caused_by_outage(error):
+                raise

@@ -1,11 +1,13 @@
 """A job runs once per due time, and never overlaps itself."""
 
+from itertools import count
 from unittest.mock import Mock
 
 import pytest
 from django.db.models import F
 
-from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.backends.sqlite3.write_lock import WriteLock
+from raftdjango.exceptions import ClusterUnavailable, lock_contention
 from raftdjango.locks import HeldLock
 from raftdjango.models import JobRun, LockPlace
 from raftdjango.ops.cron import jobs
@@ -56,6 +58,21 @@ def test_wrong_clocks_neither_repeat_nor_block_a_job(start):
 
 def test_jobs_are_independent(start):
     assert start(0, lambda: elsewhere(lambda: start(0, lambda: 4, name="other"))) == 4
+
+
+@pytest.mark.parametrize("blocked_request", [0, 1], ids=["claim", "lock"])
+def test_a_long_transaction_only_delays_a_run(start, monkeypatch, blocked_request):
+    acquire = WriteLock.acquire
+    requests = count()
+
+    def time_out_once(*args, **kwargs):
+        if next(requests) == blocked_request:
+            raise lock_contention("Nothing was written: The database is locked.")
+        return acquire(*args, **kwargs)
+
+    monkeypatch.setattr(WriteLock, "acquire", time_out_once)
+    assert start(0) == 0
+    assert JobRun.objects.get().exit_status == 0
 
 
 def test_a_failed_run_is_not_repeated(start):

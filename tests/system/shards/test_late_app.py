@@ -56,6 +56,7 @@ def test_the_manual_moves_the_rows_of_an_app(tmp_path: Path) -> None:
         for command in ("check", "migrate"):
             output = manage(command, code=1)
             assert "'shop' is sharded, but database 'default' still contains" in output
+        manage("migrate", "--skip-checks")  # The guide silences the check.
         assert "rows of shop.Note are in no shard" in shell(drop, code=1)
         notes = "Note.objects.filter(order__tenant=tenant),"
         for _ in range(2):

@@ -46,7 +46,9 @@ def tolerant_models() -> list[Any]:
 
         models.append(get_image_model().get_rendition_model())
     if apps.is_installed("wagtail.embeds"):
-        models.append(apps.get_model("wagtailembeds", "Embed"))
+        from wagtail.embeds.models import Embed  # type: ignore[import-not-found]
+
+        models.append(Embed)
     return models
 
 

@@ -76,10 +76,9 @@ def test_another_visitor_can_create_the_rendition_while_its_file_is_stored(clien
 
 
 def test_embeds_are_treated_like_renditions(client, monkeypatch):
-    monkeypatch.setattr(apps, "is_installed", lambda name: name == "wagtail.embeds")
-    monkeypatch.setitem(apps.app_configs, "wagtailembeds", mock.Mock())
-    apps.get_app_config("wagtailembeds").get_model.return_value = Booking
-    assert client.get("/").content == b"False"
+    monkeypatch.setitem(sys.modules, "wagtail.embeds.models", mock.Mock(Embed=Booking))
+    with mock.patch.object(apps, "is_installed", lambda name: name == "wagtail.embeds"):
+        assert client.get("/").content == b"False"
 
 
 def test_new_rendition_does_not_make_later_visitors_take_turns(client):

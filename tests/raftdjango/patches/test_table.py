@@ -229,8 +229,7 @@ def test_the_table_has_every_method_that_mypy_sees_replaced() -> None:
     files = sources().keys() - INSPECTING_SCRIPTS
     lines = [line for file in files for line in text_of(file).splitlines()]
     replaced = {last_part(line.split()[0]) for line in lines if "method-assign" in line}
-    replaced.remove("start")  # `threading.Thread` does not belong to Django.
-    replaced.remove("submit")  # Neither does `ThreadPoolExecutor`.
+    replaced -= {"start", "join", "wait", "throttle_success"}  # These don't belong to Django.
     assert replaced <= {
         last_part(name) for feature in FEATURES for name in feature.instance_patches
     }

@@ -74,16 +74,11 @@ def _context(
     from raftdjango.wire.authority import authority_certificates
 
     trusted = authority_certificates(secrets)
-    listed = certificate_names.read_certificates(path) if path else []
+    listed = certificate_names.read_certificates(path)
     if any(map(is_managed, listed)):
         # The file may still list the CA of a secret that has since been revoked.
         path = ""
-        trusted += "".join(
-            certificate
-            for certificate in listed
-            if not is_managed(certificate)
-            or (trusts_deploys and is_issued_by(certificate, DEPLOY_AUTHORITY))
-        )
+        trusted += "".join(item for item in listed if _is_kept(item, trusts_deploys=trusts_deploys))
     try:
         return create_default_context(cafile=path or None, cadata=trusted or None)
     except OSError as error:
@@ -92,6 +87,12 @@ def _context(
         else:
             message = f"Cannot read RAFTDJANGO['CA_FILE'] ({path}): {error.strerror}."
         raise UnusableFile(message) from error
+
+
+def _is_kept(certificate: str, *, trusts_deploys: bool) -> bool:
+    if is_issued_by(certificate, DEPLOY_AUTHORITY):
+        return trusts_deploys  # A replica is upgraded while the members still have these.
+    return not is_managed(certificate)
 
 
 def file_version(path: str) -> object:

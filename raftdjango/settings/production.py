@@ -172,10 +172,14 @@ def _use_machines(settings: Namespace, name: str, machines: object) -> None:
     # A project that names some of the files relies on the defaults of the others.
     has_own_files = not options.keys().isdisjoint(TLS_FILES)
     if not has_own_files and any(url.startswith("https:") for url in nodes.values()):
-        directory = SitePaths(name).tls_directory
-        paths = {key: (directory / file).as_posix() for key, file in TLS_FILES.items()}
-        # A node without these files derives its certificate from the secret.
-        options.update({key: path for key, path in paths.items() if os.path.exists(path)})  # noqa: PTH110
+        options.update(_installed_tls_files(name))
+
+
+def _installed_tls_files(name: str) -> dict[str, str]:
+    """Return the files that exist. A node without them derives its certificate from the secret."""
+    directory = SitePaths(name).tls_directory
+    paths = {key: (directory / file).as_posix() for key, file in TLS_FILES.items()}
+    return {key: path for key, path in paths.items() if os.path.exists(path)}  # noqa: PTH110
 
 
 def _node_url(node: object, address: object) -> str:

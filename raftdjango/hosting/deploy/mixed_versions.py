@@ -13,7 +13,7 @@ A certificate that somebody else has issued is never replaced.
 
 from __future__ import annotations
 
-from itertools import product
+from itertools import chain, product
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import errors_of, on_each
@@ -28,7 +28,7 @@ from raftdjango.wire.certificate_names import (
 from raftdjango.wire.releases import encrypts
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Iterable, Sequence
 
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.machine import Machine
@@ -49,18 +49,30 @@ class MixedVersions:
         """Take both steps. Every machine must have built the release."""
         machines = self._machines
         self._is_upgrade = encrypts(machines[0].call(releases.version_of, self._release_id))
-        versions = on_each(machines, lambda machine: machine.call(installed.find_versions))
-        known = {version for found in versions.values() for version in found if version}
-        if all(encrypts(version) == self._is_upgrade for version in known):
+        if not self._are_mixed():
             return
         described = on_each(machines, self._describe)
         self._files = {node: files for node, files in described.items() if files}
-        outdated = {node: files for node, files in self._files.items() if _is_outdated(files)}
-        if not outdated:
-            return
+        if outdated := {node: files for node, files in self._files.items() if _is_outdated(files)}:
+            self._announce(outdated.values(), skipped)
+            self._replace_certificates(outdated)
+
+    def finish(self) -> None:
+        """After a complete upgrade, let the machines reject unencrypted peers without delay."""
+        for machine in self._machines:
+            if self._is_upgrade and (files := self._files.get(machine.node)):
+                with errors_of(machine.node):
+                    machine.call(mixed_versions.end_readmission, files["readmission_file"])
+
+    def _are_mixed(self) -> bool:
+        found = on_each(self._machines, lambda machine: machine.call(installed.find_versions))
+        known = filter(None, chain(*found.values()))
+        return any(encrypts(version) != self._is_upgrade for version in known)
+
+    def _announce(self, outdated: Iterable[NodeFiles], skipped: Collection[str]) -> None:
+        """Report the first replacement, or raise `OperationAborted` if it would miss a machine."""
         is_first_time = any(
-            is_issued_by(_installed_certificate(files), DEPLOY_AUTHORITY)
-            for files in outdated.values()
+            is_issued_by(_installed_certificate(files), DEPLOY_AUTHORITY) for files in outdated
         )
         if is_first_time and skipped:
             raise OperationAborted(
@@ -73,14 +85,6 @@ class MixedVersions:
                 "The nodes get certificates that are derived from the cluster's secret. If "
                 "Prometheus has a copy of CA_FILE, copy that file again after this deploy."
             )
-        self._replace_certificates(outdated)
-
-    def finish(self) -> None:
-        """After a complete upgrade, let the machines reject unencrypted peers without delay."""
-        for machine in self._machines:
-            if self._is_upgrade and (files := self._files.get(machine.node)):
-                with errors_of(machine.node):
-                    machine.call(mixed_versions.end_readmission, files["readmission_file"])
 
     def _describe(self, machine: Machine) -> NodeFiles | None:
         """Take step 1 with the machine's most relevant release that is later than 0.9, if any."""

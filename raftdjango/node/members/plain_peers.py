@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client.peer_trust import stays_plain
 from raftdjango.data_dir import plain_peers
+from raftdjango.entries import MemberRole
 from raftdjango.node.context import Component
 from raftdjango.node.link.calls import AdmitPlainPeers, Declined
 from raftdjango.node.members.versions import PACKAGE
@@ -40,12 +41,14 @@ class PlainPeersGuard(Component):
 
     def _do_all_members_encrypt(self) -> bool:
         state = self._state
-        members = state.roster.rows.keys()
+        rows = state.roster.rows.values()
+        members = {row.node_id for row in rows if row.role is not MemberRole.EXPECTED}
+        return bool(members) and all(map(self._encrypts, members - {state.node_id}))
+
+    def _encrypts(self, member: str) -> bool:
         # A member that has not reported may return with the previous release.
-        reported = (state.peers.get(member) for member in members - {state.node_id})
-        return bool(members) and all(
-            peer and peer.versions and encrypts(peer.versions.get(PACKAGE, "")) for peer in reported
-        )
+        peer = self._state.peers.get(member)
+        return bool(peer and peer.versions and encrypts(peer.versions.get(PACKAGE, "")))
 
     async def _readmit(self, call: AdmitPlainPeers, caller: object) -> None:
         try:

@@ -67,6 +67,12 @@ class Replica(LifeCycle[ReplicaState]):
         self._tasks = Tasks()
 
     @property
+    def has_plain_source(self) -> bool:
+        """Whether the entries arrive unencrypted, because the source has yet to be upgraded."""
+        link = self._state.link
+        return link is not None and link.is_plain
+
+    @property
     def served(self) -> Replica:
         """The object that handles requests from other nodes, even while the database is closed."""
         return self

@@ -69,8 +69,7 @@ class ReplicaNode(Node[Replica]):
 
     def _has_plain_source(self) -> bool:
         """Return whether the data arrives unencrypted, in which case it may also leave that way."""
-        links = (group.context.link for group in self.groups.values())
-        return any(link is not None and link.is_plain for link in links)
+        return any(group.has_plain_source for group in self.groups.values())
 
     def _check_files(self) -> None:
         """Reject files that may belong to a member or may hold the only copy of some data.

@@ -6,8 +6,8 @@ and blocks the loop until they finish. Values are still pickled on the caller's 
 queryset raises `SynchronousOnlyOperation` as usual.
 
 The helper threads have their own connections and never need the loop. A helper may wait for the
-write lock of a transaction that is itself waiting for the loop. That transaction is idle, so the
-backend's watchdog makes it yield the lock.
+write lock of a transaction that is itself waiting for the loop. The backend's watchdog makes that
+transaction yield the lock (see `client/event_loops.py`).
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, ParamSpec
 
 from django.db import connections
 
+from raftdjango.client.event_loops import blocking_event_loop
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -31,8 +33,9 @@ def outside_event_loop(function: Callable[P, None]) -> Callable[P, None]:
         if asyncio._get_running_loop() is None or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
             function(*args, **kwargs)
             return
-        with ThreadPoolExecutor(1) as executor:
-            future = executor.submit(copy_context().run, partial(function, *args, **kwargs))
+        context = copy_context()
+        with blocking_event_loop(), ThreadPoolExecutor(1) as executor:
+            future = executor.submit(context.run, partial(function, *args, **kwargs))
             executor.submit(connections.close_all)
         future.result()
 

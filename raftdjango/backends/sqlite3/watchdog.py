@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from django.db import OperationalError
 
+from raftdjango.client.event_loops import waits_for_blocked_loop
 from raftdjango.wire.application_pb2 import LockEvent, LockState
 
 if TYPE_CHECKING:
@@ -161,7 +162,8 @@ def _enforce_limits(hold: LockHold, holder: WriteLock, state: LockState, held_s:
     if hold.is_lost or (state.should_yield and (held_s >= hold.total_limit_s or may_deadlock)):
         holder.ask_to_yield(hold, None)
     elif state.should_yield:
-        holder.ask_to_yield(hold, max(hold.limits.idle_s, PRECISION_S))
+        idle_s = 0 if waits_for_blocked_loop(hold.thread_id) else hold.limits.idle_s
+        holder.ask_to_yield(hold, max(idle_s, PRECISION_S))
         if state.blocks_applier:
             holder.ask_to_release_file(hold)
 

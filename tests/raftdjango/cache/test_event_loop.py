@@ -15,9 +15,9 @@ from django.template import Context, Template
 from django.views.decorators.cache import cache_page
 
 from raftdjango.cache import event_loop
+from raftdjango.client import event_loops
 from raftdjango.consistency import at_least, last_write
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.transaction import transaction_mode
 from tests.raftdjango.cache.event_loop import on_a_loop
 
 in_test_case = pytest.mark.django_db(databases=["default", "other"])
@@ -94,7 +94,8 @@ def test_a_write_finishes_while_the_lock_holder_waits_for_the_loop(
     # As in production, the cache must not borrow this thread's connection.
     monkeypatch.setitem(event_loop.test_runner_connections, "other", connections["default"])
     cache.set("key", 1)
-    with transaction_mode("IMMEDIATE", timeout=0.001), transaction.atomic("other"):
+    monkeypatch.setattr(event_loops, "DEADLOCK_S", 0)
+    with transaction.atomic("other"):
         cache.set("uncommitted", 1)
         assert on_a_loop(cache.get, "uncommitted") is None
         assert on_a_loop(cache.incr, "key") == 2

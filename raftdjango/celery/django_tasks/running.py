@@ -56,11 +56,15 @@ def run_django_task(self: Any) -> None:
         records.add_error(result, type(error), format_exc())
         _finish(result, TaskResultStatus.FAILED)
         _announce_end(result)
-        if isinstance(error, Exception) and not isinstance(error, MemoryError):
-            raise
-        # Celery would treat the original exception as a crash, and deliver the task again.
-        raise RuntimeError(f"The task has ended with {error!r}.") from error
+        if _looks_like_crash(error):
+            raise RuntimeError(f"The task has ended with {error!r}.") from error
+        raise
     _announce_end(result)
+
+
+def _looks_like_crash(error: BaseException) -> bool:
+    """Return whether Celery would treat an exception as a crash, and deliver the task again."""
+    return isinstance(error, MemoryError) or not isinstance(error, Exception)
 
 
 def _is_interruption(error: BaseException) -> bool:

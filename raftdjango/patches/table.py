@@ -176,6 +176,7 @@ FEATURES = (
                 "bulk_batch_size",
                 "compiler_module",
                 "execute_sql_flush",
+                "sql_flush",
             ),
             *_prefixed(
                 "db.backends.base.base#", "atomic_blocks", "commit_on_exit", "needs_rollback"

@@ -376,6 +376,7 @@ class Transaction:
             is_idle = time.monotonic() - state.idle_since >= RELEASE_FILE_IDLE_S
             is_writing = state.phase is Phase.ACTIVE and self.local.state is LocalState.WRITING
             if hold is self.lock.hold and is_idle and is_writing and state.history.is_complete:
+                state.record_outage()
                 self.executor.close_local()
         finally:
             state.mutex.release()

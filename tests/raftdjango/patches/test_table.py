@@ -70,7 +70,7 @@ INSPECTING_SCRIPTS = {
 NAMES = sorted({name for feature in FEATURES for name in feature.names})
 KNOWN = set(map(last_part, NAMES))
 REMOVABLE = sorted(
-    KNOWN - {"ready", "compile", "run", "__init__", "send", "handle", "connection_created"}
+    KNOWN - {"ready", "compile", "run", "__init__", "send", "handle", "connection_created", "using"}
 )
 """The names that the tests can remove from Django.
 

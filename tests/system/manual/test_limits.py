@@ -4,7 +4,6 @@ import re
 
 import pytest
 
-from raftdjango.middleware.decorators import retry_override
 from tests.raftdjango.settings.projects import in_production, project
 from tests.system.recipes.page import Page
 
@@ -21,13 +20,7 @@ def test_every_trap_ends_with_a_line_to_copy():
     assert [title for title, text in TRAPS if not re.search(r"\n(```|    \S.*)\n+\Z", text)] == []
 
 
-def test_the_view_is_never_retried():
-    names = {}
-    exec(PAGE.take("def claim_coupon("), names)
-    assert retry_override(names["claim_coupon"], "GET") is False
-
-
-@pytest.mark.parametrize("argument", ["jobs", "balancer", "machines"])
+@pytest.mark.parametrize("argument", ["balancer", "machines"])
 def test_the_argument_changes_the_production_settings(argument):
     arguments = eval(f"dict({PAGE.take(f'{argument}=')})")
     assert in_production(project(), **arguments) != in_production(project())

@@ -18,7 +18,7 @@ GUIDES = [
     for name in PAGES
     if not name.startswith(("ref/", "internals/")) and name not in LOW_LEVEL_PAGES
 ]
-ABOUT_EARLIER_VERSIONS = {"guides/upgrades", "internals/formats"}
+ABOUT_EARLIER_VERSIONS = {"guides/upgrades", "internals/formats", "internals/peer-protocol"}
 
 
 @pytest.mark.parametrize("name", GUIDES)

@@ -5,12 +5,14 @@ storages, routers and models. An app that starts a scheduler while it loads woul
 each of them. A running thread cannot be stopped, so the rule is: **a thread that is started by an
 import or by `AppConfig.ready()` is held**, which means that `start()` returns without running it.
 
-The rule does not apply to the settings or to `logging`, because our processes depend on both. It
+The rule does not apply to the settings or to logging, because our processes depend on both. It
 also leaves alone the threads that a library starts when we call it, such as a storage's uploads.
 
 An app may wait for its own thread while it loads. Two kinds of thread then run after all: a thread
 that the app joins without a timeout, and the threads of an executor. Any other thread may go on to
-run jobs after it has sent the signal that the app waits for, so that wait fails instead.
+run jobs after it has sent the signal that the app waits for, so that wait fails instead, and
+`management/isolation.py` skips the step. In `raftonce`, which skips nothing, the failure would
+prevent every job. The threads start there instead, as they do in the job's own process.
 """
 
 from __future__ import annotations
@@ -29,8 +31,12 @@ if TYPE_CHECKING:
 
 OWN_COMMANDS = (*OPERATOR_COMMANDS, "raftonce")
 LOADING_MODULES = frozenset({"django.apps.registry", "importlib._bootstrap"})
-EXEMPT_MODULES = frozenset({"django.conf", "logging", "logging.config", "logging.handlers"})
+EXEMPT_MODULES = frozenset(
+    {"django.conf", "logging", "logging.config", "logging.handlers", "loguru._handler"}
+)
 EXECUTOR_MODULE = "concurrent.futures.thread"
+FUTURE_MODULES = frozenset({"concurrent.futures._base", "asgiref.sync"})
+"""The modules in which a thread waits for the work that it has given to an executor."""
 WAIT_TIMEOUT_S = 5.0
 """How long an app that is loading may wait for a signal that a held thread might have sent."""
 
@@ -52,6 +58,8 @@ class _HeldThreads:
     def __init__(self, start: Callable[[threading.Thread], None]) -> None:
         self._start = start
         self._threads: list[threading.Thread] = []
+        self._skips_failed_steps = sys.argv[1] in OPERATOR_COMMANDS
+        self._has_released_executor = False
 
     def start(self, thread: threading.Thread) -> None:
         callers = [] if is_own_thread(thread) else _loading_modules()
@@ -72,11 +80,19 @@ class _HeldThreads:
         # An executor polls a semaphore whenever work is submitted, which is not a wait.
         if not self._threads or timeout == 0 or not _is_app_waiting():
             return wait(timeout)
-        for thread in self._threads.copy():
-            if _target_module(thread) == EXECUTOR_MODULE:
-                self._release(thread)
-        if timeout is not None or not self._threads:
+        self._release_executors()
+        # An executor's work, such as a download, may take any amount of time.
+        awaits_future = not FUTURE_MODULES.isdisjoint(_loading_modules())
+        awaits_executor = awaits_future and self._has_released_executor
+        if timeout is not None or not self._threads or awaits_executor:
             return wait(timeout)
+        return self._wait_for_signal(wait)
+
+    def _wait_for_signal(self, wait: Callable[[float | None], bool]) -> bool:
+        if not self._skips_failed_steps:
+            while self._threads:
+                self._release(self._threads[0])
+            return wait(None)
         if wait(WAIT_TIMEOUT_S):
             return True
         raise RuntimeError(
@@ -84,6 +100,12 @@ class _HeldThreads:
             f"processes don't start the project's threads, such as {self._threads[-1].name!r}. "
             "Wait for the thread where its result is used, or pass a timeout."
         )
+
+    def _release_executors(self) -> None:
+        for thread in self._threads.copy():
+            if _target_module(thread) == EXECUTOR_MODULE:
+                self._has_released_executor = True
+                self._release(thread)
 
     def _release(self, thread: threading.Thread) -> None:
         self._threads.remove(thread)

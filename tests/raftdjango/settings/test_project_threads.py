@@ -49,6 +49,8 @@ APPS = {
             listener = logging.handlers.QueueListener(queue.Queue())
             listener.start()
             records.threads["log queue"] = listener._thread
+            # loguru's handler starts the thread that empties its pipe.
+            exec("records.start('loguru')", {"__name__": "loguru._handler", "records": records})
         """,
     },
     "patient": {
@@ -60,12 +62,15 @@ APPS = {
     },
     "pooled": {
         "ready": """
-            import asyncio, records
+            import asyncio, records, time
             from asgiref.sync import async_to_sync
             from concurrent.futures import ThreadPoolExecutor
-            records.results.append(ThreadPoolExecutor().submit(str, "future").result())
+            from raftdjango.settings import project_threads
+            project_threads.WAIT_TIMEOUT_S = 0.01
+            download = ThreadPoolExecutor().submit(lambda: time.sleep(0.1) or "future")
+            records.results.append(download.result())
             records.results.append(asyncio.run(asyncio.to_thread(str, "asyncio")))
-            records.results.append(async_to_sync(asyncio.sleep)(0, "asgiref"))
+            records.results.append(async_to_sync(asyncio.sleep)(0.1, "asgiref"))
         """
     },
     "signaled": {
@@ -94,7 +99,7 @@ records.start("upload")
 started = [name for name, thread in records.threads.items() if thread.ident]
 print(json.dumps([started, list(records.threads), records.results]))
 """
-NEEDED = {"settings", "LOGGING", "log queue", "raftdjango-readers", "joined", "upload"}
+NEEDED = {"settings", "LOGGING", "log queue", "loguru", "raftdjango-readers", "joined", "upload"}
 
 
 def load(directory, command, apps=APPS):
@@ -130,6 +135,11 @@ def test_only_the_threads_that_our_process_needs_are_started(tmp_path, command):
 def test_the_process_that_supervises_a_job_starts_no_scheduler(tmp_path):
     started, _, _ = load(tmp_path, "raftonce", APPS.keys() - {"signaled"})
     assert started == NEEDED
+
+
+def test_an_app_that_waits_for_its_thread_does_not_prevent_a_job(tmp_path):
+    started, _, _ = load(tmp_path, "raftonce")
+    assert "signals" in started
 
 
 def test_the_projects_own_commands_start_every_thread(tmp_path):

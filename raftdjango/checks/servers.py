@@ -80,6 +80,8 @@ def _is_local(address: object) -> bool:
     if not address:
         return True
     if isinstance(address, dict):
+        if pool := address.get("connection_pool"):
+            return hasattr(pool, "connection_kwargs") and _is_local(pool.connection_kwargs)
         return _is_local([address[key] for key in address if str(key).lower() in ADDRESS_KEYS])
     if isinstance(address, list | tuple):
         return _is_local(address[0])
@@ -119,7 +121,9 @@ def _find_servers() -> Iterator[Server | None]:
             )
             yield Server(f"RQ_QUEUES[{alias!r}]", "Redis", config, hint)
     yield from _queue_servers()
-    if apps.is_installed("constance"):
+    # A connection class replaces the address, usually with the connection of a cache.
+    has_own_connection = getattr(settings, "CONSTANCE_REDIS_CONNECTION_CLASS", None)
+    if apps.is_installed("constance") and not has_own_connection:
         yield find_server(
             "CONSTANCE_BACKEND",
             [str(getattr(settings, "CONSTANCE_BACKEND", "redis"))],

@@ -2,13 +2,14 @@
 
 import os
 import re
+from types import SimpleNamespace
 
 import celery
 import pytest
 from django.core.cache.backends.locmem import LocMemCache
 
 from raftdjango import checks
-from raftdjango.checks import local_state
+from raftdjango.checks import local_state, servers
 from raftdjango.conf import ENGINE
 from raftdjango.settings import configure
 from tests import ROOT
@@ -256,6 +257,18 @@ def test_settings_helpers_resolve_every_message(tmp_path_factory):
         "backups=BASE_DIR.parent, alerts='you@example.com', mail='smtp://me@localhost:587'",
         "key",
     ) == (0, "")
+
+
+@pytest.mark.parametrize(("host", "expected"), [("a.test", ""), ("localhost", "W107")])
+def test_the_address_of_a_connection_pool_is_checked(check, host, expected):
+    pool = SimpleNamespace(connection_kwargs={"host": host})
+    assert ids(check(site(HUEY={"connection": {"connection_pool": pool}}))) == expected
+
+
+def test_constance_needs_no_address_if_it_has_a_connection_class(check, monkeypatch):
+    monkeypatch.setattr(servers, "apps", SimpleNamespace(is_installed=lambda name: True))
+    assert ids(check(site())) == "W107"
+    assert not check(site(CONSTANCE_REDIS_CONNECTION_CLASS="django_redis.get_redis_connection"))
 
 
 def test_other_task_queues_use_redis_by_default(check):

@@ -119,13 +119,17 @@ class ReplicatedStorage(Storage):
         if not self._allow_overwrite:
             get_available_name = partial(self.get_available_name, max_length=_max_length.get())
         store = partial(self._bucket().store, name, get_available_name=get_available_name)
-        if not hasattr(content, "temporary_file_path"):
+        try:
+            path = Path(content.temporary_file_path())  # type: ignore[attr-defined]
+        except AttributeError:  # This includes an upload whose `file` is now a buffer.
+            return store(content)
+        if not path.exists():  # Another storage has moved the file, which is still open.
             return store(content)
         # Like `FileSystemStorage`, save the file that is at this path now. A program that edits an
         # upload, for example to remove its metadata, may have replaced the file that is open.
         with suppress(AttributeError, ValueError):  # The upload need not be open.
             content.flush()
-        with Path(content.temporary_file_path()).open("rb") as file:
+        with path.open("rb") as file:
             return store(File(file))
 
 

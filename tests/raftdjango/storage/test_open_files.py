@@ -244,3 +244,12 @@ def test_an_upload_that_was_replaced_on_the_disk_is_saved_as_edited(storage, dis
             edited.write_bytes(b"without")
             edited.replace(upload.temporary_file_path())
             assert stored(backend, backend.save("a", upload)) == b"without"
+
+
+def test_an_upload_that_is_no_longer_at_its_path_is_saved(storage, disk):
+    with TemporaryUploadedFile("a", "image/jpeg", 8, None) as upload:
+        upload.write(b"original")
+        disk.save("a", upload)
+        assert stored(storage, storage.save("moved", upload)) == b"original"
+    upload.file = io.BytesIO(b"resized")
+    assert stored(storage, storage.save("buffer", upload)) == b"resized"

@@ -75,8 +75,9 @@ def _context(
 
     trusted = authority_certificates(secrets)
     listed = certificate_names.read_certificates(path)
-    if any(map(is_managed, listed)):
-        # The file may still list the CA of a secret that has since been revoked.
+    # A file that a deploy has written may list the CA of a secret that has since been revoked, and
+    # may be deleted while the node is running. The system checks report a wrong path at startup.
+    if any(map(is_managed, listed)) or (secrets and version is None):
         path = ""
         trusted += "".join(item for item in listed if _is_kept(item, trusts_deploys=trusts_deploys))
     try:

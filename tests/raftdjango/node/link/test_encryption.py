@@ -205,6 +205,16 @@ def test_a_file_that_a_deploy_has_kept_does_not_revive_a_revoked_secret(tmp_path
     assert not accepts(client_context(settings), "revoked")
 
 
+def test_the_files_that_a_deploy_has_kept_can_be_deleted_while_the_node_runs(tmp_path):
+    ca_file = tmp_path / "ca.crt"
+    ca_file.write_text(authority_certificates([SECRET]))
+    settings = Settings(secret=SECRET, ca_file=str(ca_file), cert_file=str(tmp_path / "node.crt"))
+    trusted = client_context(settings).get_ca_certs()
+    ca_file.unlink()
+    assert accepts(client_context(settings), SECRET)
+    assert client_context(settings).get_ca_certs() == trusted
+
+
 def test_public_authorities_are_trusted_only_if_the_nodes_could_have_their_certificates():
     settings = Settings(secret=SECRET)
     assert len(client_context(settings).get_ca_certs()) == 1

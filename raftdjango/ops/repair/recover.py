@@ -275,7 +275,7 @@ def check_node_is_stopped() -> None:
     """
     data_dir = get_settings().data_dir
     try:
-        _check_user()
+        check_user()
         if is_locked(data_dir / layout.LOCK):
             raise OperationAborted(_describe_running_node())
         for alias in replicated_aliases():
@@ -296,7 +296,7 @@ def files_locked(error_message: str | None) -> Iterator[None]:
 
     Raise `OperationAborted` if a raftnode is running. `error_message` replaces the default message.
     """
-    _check_user()
+    check_user()
     lock = DataDirLock(get_settings().data_dir)
     try:
         lock.acquire()
@@ -335,7 +335,7 @@ def _start_over() -> str:
     )
 
 
-def _check_user() -> None:
+def check_user() -> None:
     """Raise `OperationAborted` if root would create files that the raftnode cannot use."""
     # The raftnode creates the lock file, whereas DATA_DIR may be a volume with any owner.
     lock = get_settings().data_dir / layout.LOCK

@@ -9,6 +9,7 @@ from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import get_overview
+from raftdjango.ops.repair.recover import check_user
 from raftdjango.ops.subcommands.operation import Operation
 
 UNKNOWN_CALL = "http_404"
@@ -25,6 +26,7 @@ class AdmitPlain(Operation):
     accepts_database = False
 
     def run(self) -> None:
+        check_user()
         settings = get_settings()
         # This comes first, so that it also works if this machine cannot reach any other.
         plain_peers.readmit(settings.data_dir)

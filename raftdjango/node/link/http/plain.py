@@ -65,8 +65,8 @@ def _is_loopback_socket(host: str) -> bool:
 def readmission_advice() -> str:
     """Return the advice for a node that cannot connect because it does not encrypt."""
     return (
-        "Upgrade any node that runs raftdjango 0.9. To roll back to 0.9 instead, "
-        f"{instruction('admit-plain')}."
+        "If members run raftdjango 0.9 during a rollback or an upgrade, "
+        f"{instruction('admit-plain')}. If a replica runs 0.9, upgrade it."
     )
 
 

@@ -178,15 +178,16 @@ def test_clone_from_a_backup_explains_how_to_replace_an_unusable_database(site, 
     assert site.names() == {"pen", "ink", "pad"}
 
 
-@pytest.mark.parametrize("command", ["recover", "clone"])
-def test_root_may_not_create_a_cluster_that_the_raftnode_cannot_open(site, command):
+@pytest.mark.parametrize("command", ["recover --yes", "clone --yes", "admit-plain"])
+def test_root_may_not_create_files_that_the_raftnode_cannot_open(site, command):
     [lock] = site.root.glob("*/lock")
     if os.geteuid() == 0:
         os.chown(lock, 65534, 65534)
     identities = site.files("identity.json")
-    output = site.raftctl(f"{command} --yes", setup="import os; os.geteuid = lambda: 0", status=1)
+    output = site.raftctl(command, setup="import os; os.geteuid = lambda: 0", status=1)
     assert "Run the command as that user" in output
     assert site.files("identity.json") == identities
+    assert not site.files("_plain-peers")
 
 
 @pytest.fixture

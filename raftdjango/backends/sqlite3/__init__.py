@@ -24,6 +24,7 @@ replay.py             executes the history again, and compares the results
 Locks and consistency:
 
 modes.py              the transaction modes
+safe_requests.py      decides whether a GET request takes the write lock first
 write_lock.py         requests and releases the write lock and row locks
 lock_queue.py         lets one thread ask for the write lock, while the others sleep
 lock_hold.py          the phase and time limits of a granted write lock
@@ -62,6 +63,7 @@ replication.py        assembles the components of a connection
 django_state.py       the backend's view of Django's autocommit state and `atomic()` blocks
 connection.py         a thread-safe `sqlite3` connection that cannot bypass replication
 database_file.py      detects a corrupt or replaced file
+last_write.py         the values of `last_insert_rowid()` and `changes()`
 iterator.py           the cursors for `QuerySet.iterator()`
 reuse.py              keeps the SQLite connection open between requests
 tracing.py            hides raftdjango's own polling from tracers and query logs

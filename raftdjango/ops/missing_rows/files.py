@@ -1,7 +1,7 @@
 """Reports how restoring rows affects uploaded files.
 
 A `FileField` stores only the name of its file. After the file is deleted, a later upload can reuse
-the name, so a restored row may end up pointing to someone else's file.
+the name. A restored row would then expose someone else's file, so such a row is a conflict.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import open_database, open_for_editing
 from raftdjango.messages.advice import command
+from raftdjango.ops.missing_rows.plan import ValueConflicts
 from raftdjango.ops.missing_rows.scratch_tables import TO_RESTORE
 from raftdjango.ops.missing_rows.values import ValuePlan
 from raftdjango.ops.text.times import format_time
@@ -33,10 +34,11 @@ if TYPE_CHECKING:
 
     from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.missing_rows.scratch_tables import MissingRows
+    from raftdjango.ops.missing_rows.values import SavedTable
     from raftdjango.sql.schema import TableDefinition
 
 NAMES_SHOWN_MAX = 20
-"""Maximum number of file names in a list. Warnings about reused names are never truncated."""
+"""Maximum number of file names in a list."""
 
 
 class Upload(NamedTuple):
@@ -51,40 +53,87 @@ class _References(NamedTuple):
 
     table_name: str
     field: Any
-    names_by_row: Iterable[tuple[str, str]]
-    """The display label and the file name of each row."""
+    names: Iterable[str]
     is_restored: Callable[[str], bool] = lambda name: False
     """Returns whether the same plan restores a deleted file."""
+
+    def deleted_names(self) -> list[str]:
+        """Return the names of the files that neither exist nor are restored by the plan."""
+        return [
+            name
+            for name in self.names
+            if _modification_time_ms(self.field.storage, name) is None
+            and not self.is_restored(name)
+        ]
 
 
 def _references(plan: RowPlan | ValuePlan, alias: str) -> Iterator[_References]:
     if isinstance(plan, ValuePlan):
-        for saved in plan.saved_tables:
-            for _, field in _file_fields({fold_case(saved.table.name): saved.table}):
-                if field.column in saved.columns:
-                    names = plan.earlier_texts(saved, field.column)
-                    yield _References(saved.table.name, field, names)
+        for saved, field in _saved_file_fields(plan):
+            yield _References(saved.table.name, field, plan.earlier_texts(saved, field.column))
         return
     missing = plan.missing
+    for table, field in _restored_file_fields(missing):
+        yield _References(
+            missing.current_tables[table].name,
+            field,
+            _restored_file_names(missing, table, field.column),
+            partial(_restores_file, missing, alias, field.storage),
+        )
+
+
+def _saved_file_fields(plan: ValuePlan) -> Iterator[tuple[SavedTable, Any]]:
+    for saved in plan.saved_tables:
+        for _, field in _file_fields({fold_case(saved.table.name): saved.table}):
+            if field.column in saved.columns:
+                yield saved, field
+
+
+def _restored_file_fields(missing: MissingRows) -> Iterator[tuple[str, Any]]:
     for table, field in _file_fields(missing.current_tables):
         if table in missing.scratch_names_by_table and missing.count(table, TO_RESTORE):
-            yield _References(
-                missing.current_tables[table].name,
-                field,
-                _restored_file_names(missing, table, field.column),
-                partial(_restores_file, missing, alias, field.storage),
-            )
+            yield table, field
+
+
+def find_reused_names(missing: MissingRows, since_ms: int) -> Iterator[ValueConflicts]:
+    """Yield the file names of the restored rows that may now refer to other files."""
+    for table, field in _restored_file_fields(missing):
+        owners, shared_names = _current_owners(missing, table, field)
+        names = set(_restored_file_names(missing, table, field.column)) - shared_names
+        reasons = _replaced_files(field, names, since_ms)
+        message = gettext("The file name %(name)s now belongs to %(owner)s.")
+        for name in names.intersection(owners):
+            reasons[name] = message % {"name": name, "owner": owners[name]}
+        yield ValueConflicts(table, field.column, reasons)
+
+
+def exclude_reused_names(plan: ValuePlan, since_ms: int) -> None:
+    """Mark the rows whose earlier file names now refer to other files as conflicts."""
+    for saved, field in _saved_file_fields(plan):
+        names = set(plan.earlier_texts(saved, field.column))
+        if reasons := _replaced_files(field, names, since_ms):
+            plan.exclude(saved, field.column, reasons)
+
+
+def _replaced_files(field: Any, names: set[str], since_ms: int) -> dict[str, str]:
+    """Return a message for each file that was written after `since_ms`, keyed by its name."""
+    message = gettext("The file %(name)s was replaced at %(time)s.")
+    reasons = {}
+    for name in names:
+        modified_ms = _modification_time_ms(field.storage, name) or 0
+        if modified_ms > since_ms and name != field.default:
+            reasons[name] = message % {"name": name, "time": format_time(modified_ms)}
+    return reasons
 
 
 def find_deleted_uploads(plan: RowPlan | ValuePlan, alias: str) -> dict[str, set[Upload]]:
     """Return the uploads that the restored rows would be missing, by database."""
     uploads: dict[str, set[Upload]] = {}
-    for _, field, names_by_row, is_restored in _references(plan, alias):
-        if bucket := bucket_of(field.storage):
-            for _, name in names_by_row:
-                if _modification_time_ms(field.storage, name) is None and not is_restored(name):
-                    upload = Upload(bucket.name, posixpath.normpath(name))
-                    uploads.setdefault(bucket.database, set()).add(upload)
+    for references in _references(plan, alias):
+        if bucket := bucket_of(references.field.storage):
+            for name in references.deleted_names():
+                upload = Upload(bucket.name, posixpath.normpath(name))
+                uploads.setdefault(bucket.database, set()).add(upload)
     return uploads
 
 
@@ -117,17 +166,13 @@ def file_notes(
     plan: RowPlan | ValuePlan, alias: str, restore_point_ms: int, *, includes_uploads: bool
 ) -> Iterator[str]:
     """Yield messages about the restored files, and about the files that restored rows refer to."""
-    missing = None if isinstance(plan, ValuePlan) else plan.missing
-    if missing and FILE_TABLE in missing.scratch_names_by_table:
-        yield from _replicated_storage_notes(missing)
+    if not isinstance(plan, ValuePlan) and FILE_TABLE in plan.missing.scratch_names_by_table:
+        yield from _replicated_storage_notes(plan.missing)
     for references in _references(plan, alias):
-        field = references.field
-        yield from _field_notes(
-            references,
-            _new_owners(missing, fold_case(references.table_name), field) if missing else {},
-            restore_point_ms,
-            restores_files=includes_uploads and bucket_of(field.storage) is not None,
-        )
+        bucket = bucket_of(references.field.storage)
+        if not (bucket and includes_uploads) and (names := references.deleted_names()):
+            database = bucket.database if bucket else None
+            yield _deleted_files_note(references.table_name, names, database, restore_point_ms)
 
 
 def find_file_storage_aliases(alias: str, backup: Path) -> list[str]:
@@ -150,39 +195,6 @@ def find_unreplicated_file_fields() -> list[str]:
         for field in model._meta.local_fields
         if isinstance(field, models.FileField) and not isinstance(field.storage, ReplicatedStorage)
     ]
-
-
-def _field_notes(
-    references: _References,
-    new_owners_by_file_name: dict[str, str],
-    restore_point_ms: int,
-    *,
-    restores_files: bool,
-) -> Iterator[str]:
-    """Yield warnings about the restored rows whose file has been replaced or deleted."""
-    table_name, field, names_by_row, is_restored = references
-    bucket = bucket_of(field.storage)
-    deleted_files = []
-    for row, name in names_by_row:
-        modified_ms = _modification_time_ms(field.storage, name)
-        if modified_ms is None and not is_restored(name):
-            deleted_files.append(name)
-        values = {"row": row, "name": name, "field": field.name}
-        if owner := new_owners_by_file_name.get(name):
-            yield gettext(
-                "The restored row %(row)s will refer to the file %(name)s, which now belongs to "
-                "%(owner)s. If this is the wrong file, update the row's %(field)s field after the "
-                "restore."
-            ) % {**values, "owner": owner}
-        elif modified_ms is not None and modified_ms > restore_point_ms:
-            yield gettext(
-                "The restored row %(row)s will refer to the file %(name)s, which was replaced at "
-                "%(time)s. If this is the wrong file, update the row's %(field)s field after the "
-                "restore."
-            ) % {**values, "time": format_time(modified_ms)}
-    database = bucket.database if bucket else None
-    if deleted_files and not restores_files:
-        yield _deleted_files_note(table_name, deleted_files, database, restore_point_ms)
 
 
 def _deleted_files_note(
@@ -259,24 +271,21 @@ def _restored_rows_sql(missing: MissingRows, table: str) -> str:
     )
 
 
-def _restored_file_names(
-    missing: MissingRows, table: str, column: str
-) -> Iterator[tuple[str, str]]:
-    """Yield the display label and the file name of each restored row that has a file."""
+def _restored_file_names(missing: MissingRows, table: str, column: str) -> Iterator[str]:
+    """Yield the file name of each restored row that has a file."""
     column_sql = f"n.{quote(column)}"
-    sql = (
-        f"SELECT {missing.key_text_sql(table, 'n')}, {column_sql}"
-        f" {_restored_rows_sql(missing, table)} AND {column_sql} != ''"
-    )
-    for key, name in missing.connection.execute(sql):
-        yield f"{missing.current_tables[table].name} {key}", str(name)
+    sql = f"SELECT {column_sql} {_restored_rows_sql(missing, table)} AND {column_sql} != ''"
+    for (name,) in missing.connection.execute(sql):
+        yield str(name)
 
 
-def _new_owners(missing: MissingRows, table: str, restored_field: Any) -> dict[str, str]:
-    """Find the existing rows that have reused a restored row's file name, keyed by that name.
+def _current_owners(
+    missing: MissingRows, table: str, restored_field: Any
+) -> tuple[dict[str, str], set[str]]:
+    """Return the existing rows that have a restored row's file name, and the shared names.
 
-    Shared files, such as a default picture, are omitted. A file is considered shared if it is a
-    field's default, or if an existing row already referred to it in the earlier database.
+    The rows are keyed by the file name. A file is considered shared if it is a field's default,
+    such as a placeholder picture, or if an existing row referred to it in the earlier database too.
     """
     names_sql = f"SELECT n.{quote(restored_field.column)} {_restored_rows_sql(missing, table)}"
     location = _storage_location(restored_field.storage)
@@ -291,7 +300,7 @@ def _new_owners(missing: MissingRows, table: str, restored_field: Any) -> dict[s
             owners[name] = f"{definition.name} {key}"
             if is_unchanged or name == field.default:
                 shared_names.add(name)
-    return {name: owner for name, owner in owners.items() if name not in shared_names}
+    return owners, shared_names
 
 
 def _file_references_sql(missing: MissingRows, table: str, column: str, names_sql: str) -> str:

@@ -43,7 +43,7 @@ from raftdjango.system_tables.cache import is_cache_table
 from raftdjango.system_tables.transient import CHANNEL_TABLE
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
     from raftdjango.sql.schema import SchemaObject, TableDefinition
 
@@ -62,6 +62,14 @@ class TablePlan(NamedTuple):
     """Number of rows that cannot be restored."""
 
 
+class ValueConflicts(NamedTuple):
+    """The values of a column that must not be restored, although they violate no constraint."""
+
+    table: str
+    column: str
+    reasons_by_value: dict[str, str]
+
+
 def table_name(name: str) -> str:
     """Return the table name for a model label such as "shop.Order". Return other names as is."""
     try:
@@ -78,8 +86,14 @@ class RowPlan:
     """
 
     def __init__(
-        self, connection: sqlite3.Connection, names: Sequence[str], *, is_one_change: bool = False
+        self,
+        connection: sqlite3.Connection,
+        names: Sequence[str],
+        *,
+        is_one_change: bool = False,
+        find_conflicts: Callable[[MissingRows], Iterable[ValueConflicts]] = lambda _: (),
     ) -> None:
+        self._find_conflicts = find_conflicts
         self.missing = MissingRows(connection, is_one_change=is_one_change)
         self._execute = connection.execute
         self._requested_tables = self._resolve_tables(names)
@@ -412,7 +426,28 @@ class RowPlan:
         failed_tables = {table for table in tables if self._exclude_violations(table)}
         if failed_tables:
             return failed_tables
-        return {link.child for link in links if self._exclude_orphans(link)}
+        if failed_tables := {link.child for link in links if self._exclude_orphans(link)}:
+            return failed_tables
+        found = self._find_conflicts(self.missing)
+        return {conflicts.table for conflicts in found if self._exclude_values(conflicts)}
+
+    def _exclude_values(self, conflicts: ValueConflicts) -> bool:
+        """Exclude the rows that have any of these values, and return whether there were any."""
+        table, column, reasons = conflicts
+        if not reasons:
+            return False
+        self.missing.connection.create_function("conflict_reason", 1, reasons.get)
+        reason_sql = f"conflict_reason(n.{quote(column)})"
+        examples = self._execute(
+            f"SELECT {self.missing.key_text_sql(table, 'n')}, {reason_sql}"
+            f" FROM {self.missing.scratch_table(table)} AS g JOIN main.{quote(table)} AS n"
+            f" ON {self.missing.same_key_sql(table, 'n', 'g')}"
+            f" WHERE {TO_RESTORE} AND {reason_sql} IS NOT NULL"
+            f" ORDER BY {ROW_NUMBER} LIMIT {EXAMPLES_MAX}"
+        )
+        messages = [f"{self._display_name(table)} {key}: {reason}" for key, reason in examples]
+        where = self._exists_in_copy_sql(table, f"{reason_sql} IS NOT NULL")
+        return self._exclude(table, where, messages)
 
     def _exclude_violations(self, table: str) -> bool:
         """Exclude the rows that violate a constraint, and return whether there were any."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing, contextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
@@ -16,7 +17,12 @@ from raftdjango.ops.backups.database_mark import check_source_database
 from raftdjango.ops.backups.full_disk import reporting_full_disk
 from raftdjango.ops.backups.shard_files import check_source_shard
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.missing_rows.files import Upload, file_notes, keep_only_uploads
+from raftdjango.ops.missing_rows.files import (
+    Upload,
+    file_notes,
+    find_reused_names,
+    keep_only_uploads,
+)
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from raftdjango.ops.missing_rows.migration_effects import check_effects
 from raftdjango.ops.missing_rows.plan import RowPlan
@@ -45,6 +51,7 @@ def plan_missing_rows(
     includes_uploads: bool = False,
     only_uploads: set[Upload] | None = None,
     deleted_keys: Path | None = None,
+    deleted_at_ms: int | None = None,
 ) -> Iterator[RowPlan]:
     """Yield a plan that restores the missing rows of `tables`, using the backup `source`.
 
@@ -52,6 +59,7 @@ def plan_missing_rows(
     the backup, and defaults to the modification time of `source`. `includes_uploads` means that
     another plan will restore the rows' files. That plan is limited to them by `only_uploads`.
     `deleted_keys` is a file that limits the plan to one change (see `ops/history/reverting.py`).
+    `deleted_at_ms` is the time of that change, until which the rows' files were still their own.
     """
     old_path = directory / "old.sqlite3"
     current_path = directory / "now.sqlite3"
@@ -73,14 +81,15 @@ def plan_missing_rows(
             scratch.execute("ATTACH ? AS old", (str(old_path),))
             if deleted_keys:
                 scratch.execute("ATTACH ? AS change", (str(deleted_keys),))
-            plan = RowPlan(scratch, tables, is_one_change=deleted_keys is not None)
-            check_effects(effects, plan, is_trusted=trust_migrations)
-            plan.notes += file_notes(
-                plan,
-                live.alias,
-                restore_point_ms or int(source.stat().st_mtime * 1000),
-                includes_uploads=includes_uploads,
+            time_ms = restore_point_ms or int(source.stat().st_mtime * 1000)
+            plan = RowPlan(
+                scratch,
+                tables,
+                is_one_change=deleted_keys is not None,
+                find_conflicts=partial(find_reused_names, since_ms=deleted_at_ms or time_ms),
             )
+            check_effects(effects, plan, is_trusted=trust_migrations)
+            plan.notes += file_notes(plan, live.alias, time_ms, includes_uploads=includes_uploads)
             plan.notes += notes
             yield plan
     except (sqlite3.Error, OSError) as error:

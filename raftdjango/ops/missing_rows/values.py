@@ -202,6 +202,18 @@ class ValuePlan:
             if CONDITION in trigger.sql and fold_case(trigger.table) in written
         ]
 
+    def exclude(self, saved: SavedTable, column: str, reasons_by_text: dict[str, str]) -> None:
+        """Mark the rows whose column would get one of these texts as conflicts."""
+        self.connection.create_function(
+            "conflict_reason", 1, lambda text: reasons_by_text.get(_decode(text or b""))
+        )
+        value = f"g.old{saved.columns.index(column)}"
+        self._execute(
+            f"UPDATE {saved.name} AS g SET conflict = conflict_reason(CAST({value} AS BLOB))"
+            f" WHERE {self._restores_sql(saved, [column])}"
+        )
+        self.update()
+
     def _can_check(self, link: Link) -> bool:
         """Return whether this database can show that a link's parent does not exist.
 
@@ -272,14 +284,14 @@ class ValuePlan:
             ):
                 yield Step(self._row(saved, number), bool(is_temporary))
 
-    def earlier_texts(self, saved: SavedTable, column: str) -> Iterator[tuple[str, str]]:
-        """Yield the label and the restored value of each row that gets a nonempty value."""
+    def earlier_texts(self, saved: SavedTable, column: str) -> Iterator[str]:
+        """Yield the restored value of each row that gets a nonempty value."""
         value = f"g.old{saved.columns.index(column)}"
-        for key, text in self._execute(
-            f"SELECT {_display_sql(key_text('g', saved.key))}, CAST({value} AS BLOB)"
+        for (text,) in self._execute(
+            f"SELECT CAST({value} AS BLOB)"
             f" FROM {saved.name} AS g WHERE {self._restores_sql(saved, [column])} AND {value} != ''"
         ):
-            yield f"{saved.table.name} {_decode(key)}", _decode(text)
+            yield _decode(text)
 
     # The trial
 

@@ -24,7 +24,12 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.history.overwriting import OverwrittenValues
 from raftdjango.ops.history.reverting import COPY_ADVICE, IndexRange, revert_change
-from raftdjango.ops.missing_rows.files import Upload, file_notes, find_deleted_uploads
+from raftdjango.ops.missing_rows.files import (
+    Upload,
+    exclude_reused_names,
+    file_notes,
+    find_deleted_uploads,
+)
 from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.missing_rows.values import ValuePlan
 from raftdjango.ops.missing_rows.writing import RowWriter, ValueWriter
@@ -159,6 +164,18 @@ def _find_change(
     return point, end.position.timeline
 
 
+def _change_time_ms(request: RestoreRequest) -> int | None:
+    """Return when the change to undo began. On a quiet site, its restore point is much earlier."""
+    change = request.deleted_by or request.updated_by
+    if not change:
+        return None
+    source = request.source_of(request.alias)
+    archive = open_archive(group_of(request.alias), source.archive)
+    resolver = TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)
+    index = str(IndexRange.parse(change).first)
+    return find_restore_point(request.alias, archive, resolver, index, now_ms()).position.time_ms
+
+
 def _plan_values(
     request: RestoreRequest, listener: RowsListener, copies: ExitStack
 ) -> tuple[ValuePlan, Callable[[], WriteResult]]:
@@ -212,6 +229,7 @@ def _plan_values(
         values = ValuePlan(
             overwritten.copy, overwritten.tables, includes_rewritten=request.include_rewritten
         )
+        exclude_reused_names(values, _change_time_ms(request) or point.position.time_ms)
     listener.general.archive_replayed(alias, describe_skipped_files(timeline))
     values.notes += file_notes(
         values, alias, point.position.time_ms, includes_uploads=request.includes_uploads
@@ -357,6 +375,7 @@ def _plan_rows(
             includes_uploads=request.includes_uploads,
             only_uploads=only_uploads,
             deleted_keys=deleted_keys,
+            deleted_at_ms=_change_time_ms(request) if deleted_keys else None,
         )
     )
     listener.rows_previewed(alias, rows)

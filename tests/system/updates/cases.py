@@ -208,6 +208,22 @@ def a_replaced_file_returns_with_its_name():
     assert Book.objects.get().cover.read() == b"art"
 
 
+def a_reused_file_name_stops_the_undo():
+    Product.objects.all().delete()
+    storage = Book.cover.field.storage
+    book = Book.objects.create(position=0, cover="reused")
+    storage.save("reused", ContentFile(b"saved after its row"))
+    raftctl("history", "--database=files")  # Waits for the archive.
+    (command,) = undo_commands(lambda: Book.objects.update(cover=""))
+    assert "was replaced" not in run(command, "--dry-run")
+    storage.delete("reused")
+    storage.save("reused", ContentFile(b"of somebody else"))
+    with pytest.raises(CommandError, match="The file reused was replaced at"):
+        run(command)
+    book.refresh_from_db()
+    assert not book.cover
+
+
 def later_writes(count):
     """Yield random row numbers, each with its later writes and its amount after the undo."""
     rng = random.Random(count)

@@ -44,6 +44,7 @@ def python(tmp_path_factory):
         "an_archive_that_is_behind_stops_the_undo",
         "a_failure_of_the_last_check_does_not_hide_the_restore",
         "a_replaced_file_returns_with_its_name",
+        "a_reused_file_name_stops_the_undo",
     ],
 )
 def test_case(python, case):

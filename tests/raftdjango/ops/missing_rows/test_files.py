@@ -1,8 +1,10 @@
-"""`restore --missing-rows` restores complete uploaded files and reports reused file names."""
+"""`restore --missing-rows` restores complete uploaded files and never another row's file."""
 
 from __future__ import annotations
 
 import os
+import sqlite3
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -12,6 +14,9 @@ from django.core.files.storage import default_storage as storage
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
+from raftdjango.ops.missing_rows.files import exclude_reused_names
+from raftdjango.ops.missing_rows.scratch_tables import ordinary_tables
+from raftdjango.ops.missing_rows.values import SavedTable, ValuePlan
 from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.storage import bucket, tables
 from raftdjango.storage.backend import bucket_of
@@ -59,30 +64,68 @@ def scan(m: Any, name: str, content: bytes = b"x") -> Any:
     return m.Scan.objects.create(file=ContentFile(content, name))
 
 
-def test_preview_reports_rows_whose_file_was_replaced_or_deleted(m, then) -> None:
+def test_rows_whose_file_was_replaced_are_conflicts(m, then) -> None:
     rows = [scan(m, name) for name in ("taken", "recreated", "gone", "kept", "shared")]
     stays = m.Scan.objects.create(file="shared")
     m.Scan.objects.create()
     earlier = then()
     m.Scan.objects.exclude(pk=stays.pk).delete()
-    for name in ("taken", "recreated", "gone"):
+    for name in ("taken", "recreated", "gone", "shared"):
         storage.delete(name)
+    storage.save("shared", ContentFile(b"a new version for all its rows"))
     other = scan(m, "taken", b"of somebody else")
     m.Scan.objects.create(file="shared")
     storage.save("recreated", ContentFile(b"of a row in another database"))
 
     earlier.restore("store.Scan")
 
-    taken, recreated, gone = earlier.notes.splitlines()
-    assert taken.startswith(
-        f"The restored row store_scan {rows[0].pk} will refer to the file taken, which now belongs "
-        f"to store_scan {other.pk}."
+    taken, recreated = earlier.conflicts
+    assert taken == (
+        f"store_scan {rows[0].pk}: The file name taken now belongs to store_scan {other.pk}."
     )
-    assert recreated.startswith(
-        f"The restored row store_scan {rows[1].pk} will refer to the file recreated, which was replaced"
-    )
-    assert "no longer exist: gone. " in gone
-    assert "raftctl history --database default --since 2023-11-14T" in gone
+    assert recreated.startswith(f"store_scan {rows[1].pk}: The file recreated was replaced at ")
+    restored = m.Scan.objects.filter(pk__in=[row.pk for row in rows])
+    assert {row.file.name for row in restored} == {"gone", "kept", "shared"}
+    assert "no longer exist: gone. " in earlier.notes
+    assert "raftctl history --database default --since 2023-11-14T" in earlier.notes
+
+
+def test_moving_the_newer_file_resolves_the_conflict(m, then) -> None:
+    first = scan(m, "cv.pdf", b"of Ada")
+    earlier = then()
+    storage.delete("cv.pdf")
+    m.Scan.objects.all().delete()
+    other = scan(m, "cv.pdf", b"of Bob")
+    assert earlier.restore("store.Scan").rows == 0
+
+    other.file.save("moved.pdf", storage.open("cv.pdf"))
+    storage.delete("cv.pdf")
+    earlier.restore("store.Scan", "raft_file")
+
+    assert m.Scan.objects.get(pk=first.pk).file.read() == b"of Ada"
+    assert m.Scan.objects.get(pk=other.pk).file.read() == b"of Bob"
+
+
+def test_an_earlier_name_whose_file_was_replaced_is_a_conflict(clock) -> None:
+    storage.save("kept", ContentFile(b"x"))
+    clock.append(THEN_S + 10)
+    storage.save("taken", ContentFile(b"of somebody else"))
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as copy:
+        copy.execute("ATTACH ':memory:' AS saved")
+        copy.execute("CREATE TABLE store_scan (id integer PRIMARY KEY, file text)")
+        saved = SavedTable("scans", ordinary_tables(copy, "main")["store_scan"], ("file",))
+        for statement in saved.create_sql():
+            copy.execute(statement)
+        for row in enumerate(["taken", "kept", None]):
+            copy.execute("INSERT INTO store_scan VALUES (?, '')", row[:1])
+            copy.execute("INSERT INTO scans (k0, state0, old0, new0) VALUES (?, 0, ?, '')", row)
+        plan = ValuePlan(copy, [saved], includes_rewritten=False)
+
+        exclude_reused_names(plan, THEN_S * 1000)
+
+        (conflict,) = plan.conflicts
+        assert conflict.startswith("store_scan 0: The file taken was replaced at ")
+        assert [step.values for step in plan.independent_steps()] == [(None,), ("kept",)]
 
 
 def test_reused_file_name_is_detected_in_any_storage(m, then, settings) -> None:
@@ -94,7 +137,8 @@ def test_reused_file_name_is_detected_in_any_storage(m, then, settings) -> None:
     first.delete()
     scan(m, "cv.pdf")
     earlier.restore("store.Scan")
-    assert "will refer to the file cv.pdf, which now belongs to" in earlier.notes
+    assert "The file name cv.pdf now belongs to" in earlier.conflicts[0]
+    assert m.Scan.objects.count() == 1
 
 
 @pytest.mark.parametrize("is_cleared", [False, True])

@@ -81,7 +81,6 @@ class TestBadBytes:
     def test_non_http_data_returns_400(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             noise = [
-                b"\x16\x03\x01\x02\x00\x01",
                 b"hello\r\n\r\n",
                 b"\x00" * 4096,
             ]

@@ -83,6 +83,7 @@ def test_which_container_is_in_charge(node_count, events, is_in_charge, settings
     nodes = {f"n{n + 1}": f"http://127.0.0.1:{n + 1}" for n in range(node_count)}
     settings.RAFTDJANGO = {"NODE_ID": "n1", "NODES": nodes}
     follower = Mock()
+    follower.find_request.return_value = None
     monkeypatch.setattr(coordinator.pause, "Follower", lambda: follower)
     monkeypatch.setattr(coordinator, "read_site_records", dict)
     gate = Mock()

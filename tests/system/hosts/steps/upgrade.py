@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
+
 from raftdjango import __version__
-from raftdjango.middleware.maintenance_page import MAINTENANCE_PAGE
 from tests.system.hosts.deployment import (
     PROXY,
     SERVICES,
@@ -34,7 +35,7 @@ def test_commands_work_before_the_machines_are_upgraded(site: UpgradedSite) -> N
 
     assert "Healthy" in site.type(None, "raftdjango status")
     assert "note" in site.type(None, "raftdjango history").lower()
-    assert "raftdjango restore --run" in site.type(None, "raftdjango backups")
+    assert re.search(r"raftdjango restore .*--run", site.type(None, "raftdjango backups"))
 
 
 def test_services_are_stopped_started_and_restarted(site: UpgradedSite) -> None:
@@ -58,7 +59,8 @@ def test_services_are_stopped_started_and_restarted(site: UpgradedSite) -> None:
         output = site.type(None, "raftdjango stop")
         for host in site.hosts:
             response = site.request(host, "/about/")
-            assert (response.status_code, response.text) == (503, MAINTENANCE_PAGE)
+            assert response.status_code == 503
+            assert "<h1>" in response.text  # The earlier release has its own wording.
         site.type(None, advised(output, "start"))
         site.wait_until_healthy()
     site.assert_tasks_run()

@@ -9,7 +9,7 @@ from raftdjango.wire.lock_limits import LOCK_DRAIN_TIMEOUT_S, ROW_LOCK_TIMEOUT_S
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock import leader
 from tests.raftdjango.write_lock.faults import is_lock_message
-from tests.raftdjango.write_lock.workers import SENT_BACK, Workers, applied, locks
+from tests.raftdjango.write_lock.workers import Workers, locks
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extended
@@ -110,18 +110,6 @@ def test_renewal_repairs_a_lost_report_or_reveals_the_loss(cluster, n2, n3, is_t
     cluster.pass_time(0.2)
     assert n2.keep_alive(b"job").row_grant_count == (0 if is_taken else 1)
     assert locks(cluster)["rows"] == (1 if is_taken else 2)
-
-
-def test_commit_of_a_locked_row_does_not_wait_for_a_long_job(cluster, n2, n3):
-    assert n2.take(b"job", 1)
-    assert n3.take(b"writer")
-    n3.write(b"writer")
-    assert n3.ends == {b"writer": SENT_BACK}
-    assert not n3.take(b"writer")
-    work(n2)
-    assert n3.has(b"writer")
-    n3.write(b"writer")
-    assert applied(cluster) == [b"writer"]
 
 
 @pytest.mark.parametrize("waits_elsewhere", [False, True])

@@ -3,7 +3,7 @@
 The write lock's watchdog rolls back transactions from its own thread. SQLite allows this, but it
 could deadlock in Python: one thread holds SQLite's connection mutex and needs the GIL to call the
 authorizer, while the other thread holds the GIL and waits for the mutex. To prevent this, every
-method that may invoke the authorizer or that sets a callback first acquires the connection's lock.
+method that may invoke the authorizer or needs that mutex first acquires the connection's lock.
 
 The connection also rejects the `sqlite3` methods that could write without going through the guard
 and the journal. `tests/raftdjango/backends/sqlite3/test_connection.py` lists every method and
@@ -167,6 +167,10 @@ class LockedConnection(sqlite3.Connection):
     close = _locked(sqlite3.Connection.close)
     __exit__ = _locked(sqlite3.Connection.__exit__)
     set_trace_callback = _locked(sqlite3.Connection.set_trace_callback)
+    # Recent versions of SQLite, such as 3.54, take the connection's mutex even to read these.
+    in_transaction: Any = property(_locked(vars(sqlite3.Connection)["in_transaction"].__get__))
+    total_changes: Any = property(_locked(vars(sqlite3.Connection)["total_changes"].__get__))
+    getlimit = _locked(sqlite3.Connection.getlimit)
     create_function = _tracking_registration(sqlite3.Connection.create_function)
     create_aggregate = _tracking_registration(sqlite3.Connection.create_aggregate)
     create_window_function = _tracking_registration(sqlite3.Connection.create_window_function)
@@ -318,7 +322,8 @@ class LockedConnection(sqlite3.Connection):
                 "The trigger depth limit cannot be changed, because raftdjango uses it to prevent "
                 "writes outside of transactions."
             )
-        return super().setlimit(category, limit)
+        with self.lock:
+            return super().setlimit(category, limit)
 
     def setconfig(self, op: int, enable: bool = True, /) -> None:  # noqa: FBT001, FBT002
         """Set an option that does not affect triggers, keys or the schema (Python 3.12+)."""
@@ -327,7 +332,8 @@ class LockedConnection(sqlite3.Connection):
                 "Options that replication depends on cannot be changed with setconfig(). To "
                 "disable foreign key checks, use connection.disable_constraint_checking()."
             )
-        super().setconfig(op, enable)  # type: ignore[misc]
+        with self.lock:
+            super().setconfig(op, enable)  # type: ignore[misc]
 
     @property
     def isolation_level(self) -> Any:

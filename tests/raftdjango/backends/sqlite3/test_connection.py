@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from operator import attrgetter, methodcaller
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 from django.db import DatabaseError, connection, transaction
@@ -202,3 +204,15 @@ class TestOwnConnectionOfAnIterator(TransactionTestCase):
                 cursor.execute("SELECT nothing FROM backend_account")
             cursor.execute("SELECT name FROM backend_account")
             assert cursor.fetchall() == [("bob",)]
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    "read",
+    [attrgetter("in_transaction"), attrgetter("total_changes"), methodcaller("getlimit", 0)],
+)
+def test_reading_the_state_waits_for_the_connections_lock(read) -> None:
+    """Waiting for SQLite's mutex instead would hold the GIL, which the mutex's holder needs."""
+    with mock.patch.object(driver(), "lock") as lock:
+        read(driver())
+    lock.__enter__.assert_called_once()

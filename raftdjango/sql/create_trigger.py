@@ -73,9 +73,11 @@ class CreateTrigger:
         if when.symbol != "WHEN":
             return f"{sql[:body_offset]}WHEN {condition}\n{sql[body_offset:]}"
         # Put the closing parenthesis on a new line in case the existing condition ends with a
-        # comment.
+        # comment. Unlike AND, whose operands newer versions of SQLite reorder, CASE guarantees that
+        # the applier never evaluates the existing condition.
         old_condition = sql[when.end : body_offset]
-        return f"{sql[: when.end]} {condition} AND ({old_condition}\n)\n{sql[body_offset:]}"
+        guarded = f"CASE WHEN {condition} THEN ({old_condition}\n) END"
+        return f"{sql[: when.end]} {guarded}\n{sql[body_offset:]}"
 
     def without_condition(self, condition: str) -> str:
         """Undo `with_condition()`. The result may differ from the original in whitespace."""
@@ -84,7 +86,12 @@ class CreateTrigger:
         rest = rest.strip()
         if not rest:
             return head.removesuffix("WHEN") + self.sql[body_offset:]
-        return head + rest.removeprefix("AND (").removesuffix(")") + self.sql[body_offset:]
+        if rest.startswith("AND ("):  # This is the form that release 0.9 stored.
+            original = rest.removeprefix("AND (").removesuffix(")")
+        else:
+            head = head.removesuffix(" CASE WHEN")
+            original = rest.removeprefix("THEN (").removesuffix(") END")
+        return head + original + self.sql[body_offset:]
 
     @property
     def _body_offset(self) -> int:

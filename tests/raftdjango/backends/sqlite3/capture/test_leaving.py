@@ -17,6 +17,7 @@ from raftdjango.backends.sqlite3 import writes
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.checks import stock_engine
 from raftdjango.ops.backups.plain_sqlite import make_ordinary
+from raftdjango.sql.pinning import IS_PLAIN_CONNECTION_SQL, Pinning
 from tests.support.backend.helpers import elsewhere, raw
 from tests.support.flushing import dropping_new_objects
 
@@ -79,17 +80,13 @@ def test_backup_keeps_the_order_of_the_triggers(copy_file):
     assert insert_with_plain_sqlite(path, 9) == []
 
 
-@pytest.mark.skipif(
-    sqlite3.sqlite_version_info < (3, 45), reason="JSONField may need a trusted schema."
-)
-def test_trigger_works_with_an_untrusted_schema():
-    def write():
-        raw("PRAGMA trusted_schema = OFF")
-        raw(TRIGGER.format("first", ""))
-        raw("INSERT INTO item VALUES (1)")
-
-    elsewhere(write)
-    assert raw(LOG) == [("first",)]
+def test_condition_works_with_an_untrusted_schema():
+    # Before SQLite 3.45, the JSONField of the test models would need a trusted schema too.
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("PRAGMA trusted_schema = OFF")
+        Pinning(database).install()
+        database.execute(f"CREATE VIEW is_plain AS SELECT {IS_PLAIN_CONNECTION_SQL}")
+        assert database.execute("SELECT * FROM is_plain").fetchall() == [(0,)]
 
 
 @pytest.fixture

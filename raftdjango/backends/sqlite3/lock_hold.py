@@ -73,6 +73,7 @@ class LockHold:
     holder: WriteLock
     """A weak proxy to the `WriteLock`, so that a thread's locks are released when it exits."""
     thread_id: int
+    thread: threading.Thread = field(default_factory=threading.current_thread)
     caller: str
     """The view, task or command that holds the lock. Other threads need this to report events."""
     granted_at: float

@@ -162,7 +162,9 @@ def _enforce_limits(hold: LockHold, holder: WriteLock, state: LockState, held_s:
     if hold.is_lost or (state.should_yield and (held_s >= hold.total_limit_s or may_deadlock)):
         holder.ask_to_yield(hold, None)
     elif state.should_yield:
-        idle_s = 0 if waits_for_blocked_loop(hold.thread_id) else hold.limits.idle_s
+        # The connection of a thread that has exited may not be freed for a long time.
+        is_stuck = not hold.thread.is_alive() or waits_for_blocked_loop(hold.thread_id)
+        idle_s = 0 if is_stuck else hold.limits.idle_s
         holder.ask_to_yield(hold, max(idle_s, PRECISION_S))
         if state.blocks_applier:
             holder.ask_to_release_file(hold)

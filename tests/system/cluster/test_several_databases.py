@@ -90,10 +90,10 @@ def conflicting_request(
     cluster.assert_equal()
     started = directory / "started"
     go_on = directory / "go_on"
-    mine.begin("request", "put", f"/held/{name}?started={started}&go_on={go_on}")
+    alias = "default" if model == "Order" else "ledger"
+    mine.begin("request", "put", f"/held/{name}?started={started}&go_on={go_on}&lose={alias}")
     wait_until(started.exists, "a request that has written")
     theirs.call("change", model, name)
-    # The request's node can apply that write only after the transaction has yielded the lock.
     cluster.assert_equal()
     go_on.touch()
     return mine, mine.result()

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from django.db import transaction
+from django.db import connections, transaction
 from django.db.models import F
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.urls import path
@@ -67,6 +67,8 @@ def held(request: HttpRequest, name: str) -> HttpResponse:
     """Pause after writing to all databases, before any transaction commits."""
     runs.append(name)
     write(name)
+    for alias in request.GET.getlist("lose"):
+        connections[alias].replication.transaction.yield_lock()  # As at the time limit.
     wait(request)
     return HttpResponse(name)
 

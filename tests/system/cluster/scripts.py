@@ -17,7 +17,7 @@ from django.db.models import F
 
 from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.exceptions import NotReplicable
-from raftdjango.transaction import atomic_retry
+from raftdjango.transaction import atomic_retry, transaction_mode
 from tests.support.project.models import Account, Item, Note, Tag
 from tests.support.waiting import wait_until
 from tests.system.cluster.connecting import *  # noqa: F403
@@ -231,7 +231,7 @@ def stop_in_block(name: str) -> None:
 def swallow_everything(started_file: str, go_file: str) -> list[str]:
     """Run a transaction that conflicts midway, in code that catches all errors."""
     errors = []
-    with transaction.atomic():
+    with transaction_mode("IMMEDIATE", timeout=0.1), transaction.atomic():
         for step in ("first", "second", "third"):
             try:
                 contended = Item.objects.get(name="contended")

@@ -42,7 +42,9 @@ logger = logging.getLogger("raftdjango.node")
 HOLD_S = 1.5
 """The usual limit of a hold. A page waits longer than this for current data."""
 LONG_HOLD_S = 5.0
-"""The limit of a hold once the files have twice their allowed size."""
+"""The limit of a hold once the files have reached `LONG_HOLD_FULLNESS`."""
+LONG_HOLD_FULLNESS = 1.5
+"""A multiple of the allowed size. It leaves time for a drain before the files have doubled."""
 HOLD_POLL_INTERVAL_S = 0.02
 """Pause between the attempts of one hold."""
 PROBE_INTERVAL_S = 0.1
@@ -102,7 +104,7 @@ class ReaderDrain:
             withdraw_drain_request(context.directory)
 
     def _hold_limit_s(self) -> float:
-        return HOLD_S if self._log.fullness() < 2 else LONG_HOLD_S
+        return HOLD_S if self._log.fullness() < LONG_HOLD_FULLNESS else LONG_HOLD_S
 
     def _hold(self, limit_s: float) -> CheckpointProgress | None:
         """Try to empty the log for a limited time. This runs in the applier thread."""

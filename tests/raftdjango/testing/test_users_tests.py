@@ -109,6 +109,8 @@ PROJECT = {
             databases = BOTH
 
             def test_a_conflict(self):
+                from raftdjango.transaction import yield_lock
+
                 Order.objects.create(name="contended")
 
                 def other():
@@ -118,6 +120,7 @@ PROJECT = {
                 thread = threading.Thread(target=other)
                 with self.assertRaises(TransactionConflict), transaction.atomic():
                     order = Order.objects.get()
+                    yield_lock()
                     thread.start()
                     thread.join()
                     order.save()

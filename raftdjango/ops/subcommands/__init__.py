@@ -10,6 +10,7 @@ from __future__ import annotations
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.subcommands.alerts import Alerts
 from raftdjango.ops.subcommands.backup_runs import ListBackups
 from raftdjango.ops.subcommands.backups import Backup
 from raftdjango.ops.subcommands.cloning import Clone
@@ -21,7 +22,7 @@ from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.ops.subcommands.plain_peers import AdmitPlain
 from raftdjango.ops.subcommands.repairs import Recover, Reject, Resync, Verify
 from raftdjango.ops.subcommands.restoring import Adopt, Restore
-from raftdjango.ops.subcommands.services import Alerts, AutoBackup
+from raftdjango.ops.subcommands.services import AutoBackup
 from raftdjango.ops.subcommands.setting_aside import SetAside
 from raftdjango.ops.subcommands.vacuum import Vacuum
 

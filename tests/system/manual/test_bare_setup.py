@@ -81,11 +81,19 @@ def test_the_bare_setup_replicates_existing_data_and_survives_a_crash(machines: 
     machines.terminal.run(
         "python manage.py migrate\n"
         "python manage.py shell -c \"User.objects.create(username='old')\"\n"
-        "mv db.sqlite3 old.sqlite3\n"
     )
     machines.add_settings(page.take("NODES"))
+    adopt = page.take(" adopt ")
+    machines.terminal.run("cp -r ../mysite ../unrenamed\n")
+    advice = machines.run("unrenamed", "RAFTDJANGO_NODE_ID=n1 python manage.py raftnode || true")
+    (renamed,) = re.findall(r"rename it, for example to (\S+)\. ", advice)
+    assert f"rename the file to `{renamed}`" in page.text
+    advised = advice.partition("into the cluster with: ")[2].splitlines()[0]
+    assert adopt.endswith(re.sub(r"\S+/unrenamed/", "", advised) + "\n")
+
+    machines.terminal.run(f"cd ../mysite; mv db.sqlite3 {renamed}\n")
     machines.start()
-    machines.run("n1", page.take("raftdjango adopt"))
+    machines.run("n1", adopt)
     machines.run("n2", page.take("manage.py migrate\n"))
 
     machines.run("n1", "kill -9 $(cat raft/lock)")

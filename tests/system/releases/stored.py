@@ -11,6 +11,8 @@ from typing import Any
 
 SETTINGS = "tests.system.releases.shop.settings"
 BROKER_SETTINGS = "tests.system.releases.shop.broker_settings"
+BACKUP_SETTINGS = "tests.system.releases.shop.backup_settings"
+BACKUP_ALIASES = ["default", "other"]
 STORED_JOB = ("--name", "report", "--every", "999999d")
 """The `raftonce` options of a job whose interval is so long that it is never due again."""
 METADATA = "facts.json"

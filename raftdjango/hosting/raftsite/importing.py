@@ -102,7 +102,7 @@ def import_backup(
         secret_key.confirm_for_new_site(sessions, copied, installed, session.console)
 
     def load(machine: Machine) -> None:
-        arguments = [_upload_all(machine, files, dialog), *_restore_options(options)]
+        arguments = [upload_all(machine, files, dialog), *_restore_options(options)]
         restore_steps.restore_before_deploy(session, machine, arguments, dialog)
 
     restore_steps.start_with_data(session, deploy, dialog, load, command_name="import")
@@ -137,7 +137,7 @@ def _prepare(
     sessions = read_from_all(files, secret_key.read_sessions)
     if not options.new_secret_key:
         secret_key.confirm_for_running_site(sessions, _installed_values(session), session.console)
-    directory = _upload_all(chosen, files, dialog)
+    directory = upload_all(chosen, files, dialog)
     with errors_of(chosen.node):
         _keep_cutover_records(chosen, files, directory)
     return directory
@@ -199,7 +199,7 @@ def _restore_options(options: Namespace) -> list[str]:
     return format_options([EXCLUDE, *ANSWERS], options)
 
 
-def _upload_all(machine: Machine, files: dict[str, Path], dialog: Dialog) -> str:
+def upload_all(machine: Machine, files: dict[str, Path], dialog: Dialog) -> str:
     """Upload the files to a temporary directory, and return its path."""
     with errors_of(machine.node):
         directory = machine.call(transfers.create)

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings
 from raftdjango.messages.advice import command
-from raftdjango.ops.alerts.policy import Condition
 from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
@@ -16,7 +15,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.health.site_view import SiteView
 
 SUBJECTS: dict[str, str] = {
-    Health.HEALTHY: "Backups are overdue",
+    Health.HEALTHY: "The cluster has recovered",
     Health.DEGRADED: "The cluster is degraded",
     Health.READ_ONLY: "The cluster is unavailable",
     Health.DOWN: "The cluster is down",
@@ -35,20 +34,9 @@ class Email(NamedTuple):
     body: str
 
 
-def compose_alert(site: SiteView, check_problems: list[Problem]) -> Email:
+def compose_cluster_email(site: SiteView, check_problems: list[Problem]) -> Email:
     """Compose an email that says what is wrong, what still works and what to do next."""
     subject = SUBJECTS.get(site.state, "The state of the cluster is unknown")
-    return Email(subject, _format_body(site, check_problems))
-
-
-def compose_recovery(
-    site: SiteView, check_problems: list[Problem], resolved: frozenset[Condition]
-) -> Email:
-    """Compose an email that says what has recovered, and lists any remaining problems."""
-    if Condition.UNHEALTHY in resolved:
-        subject = "The cluster has recovered"
-    else:
-        subject = "Backups have resumed"
     return Email(subject, _format_body(site, check_problems))
 
 

@@ -234,8 +234,12 @@ CHECKS = (
         recovery="The job {} has run to its end again",
         targets=services.declared_jobs,
     ),
-    # The emails about the cluster report this problem.
-    Check("backup", backup_age.check_backups),
+    Check(
+        "backup",
+        backup_age.check_backups,
+        alerts={ProblemKind.OVERDUE_BACKUP: "Backups are overdue"},
+        recovery="Backups have resumed",
+    ),
     Check(
         "rehearsal",
         services.check_rehearsals,

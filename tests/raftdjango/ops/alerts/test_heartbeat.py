@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.alerts import heartbeat, monitor
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands import services
+from raftdjango.ops.subcommands import alerts
 from tests.raftdjango.ops.alerts.fake_service import run_immediately
 
 pytestmark = pytest.mark.extended
@@ -72,7 +72,7 @@ def test_error_does_not_reveal_the_url(url):
 
 def test_command_tries_the_url(server, settings, monkeypatch):
     settings.ADMINS = ["ops@shop.test"]
-    monkeypatch.setattr(services, "send_to_admins", lambda subject, body: "smtp")
+    monkeypatch.setattr(alerts, "send_to_admins", lambda subject, body: "smtp")
     call_command("raftctl", "alerts", "--test", stdout=io.StringIO())
     assert server.paths == ["/secret"]
     server.status = 404

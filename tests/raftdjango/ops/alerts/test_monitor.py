@@ -12,11 +12,12 @@ from raftdjango.conf import get_settings
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.models import JobRun
 from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.node.status.audit_trail.files import new_event
 from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.alerts import monitor, recorder
 from raftdjango.ops.health import checks, services
-from raftdjango.ops.health.audit_trail import record_backup
+from raftdjango.ops.health.audit_trail import read_audit_trail, record_backup, submit
 from raftdjango.ops.health.site_view import build_site_view
 from tests.raftdjango.ops.alerts.fake_service import DAY_S, HEALTHY, replace_check
 
@@ -83,6 +84,33 @@ def test_missing_and_overdue_backups_are_reported(site, settings):
     site.now += 2 * DAY_S
     assert site.run_new_service() == ["Backups are overdue"]
     assert "default was last backed up at 2027-01-17" in site.emails[0][1]
+
+
+def test_cluster_and_backups_share_their_reports_with_release_0_9(site, monkeypatch):
+    def last_words():
+        newest = next(event for event in read_audit_trail("default") if event.kind == "alert")
+        return newest.key.split(".")[1:]
+
+    findings = [Problem.create(ProblemKind.OVERDUE_BACKUP, "There is no backup.")]
+    replace_check(monkeypatch, "backup", lambda site: findings)
+    problems = [Problem.create(ProblemKind.DOWN, machine="n2").to_health_json()]
+    site.status["health"] = HEALTHY | {"state": "degraded", "problems": problems}
+    key = "0f-235e03.backup-overdue.unhealthy"  # As release 0.9 reports these two problems.
+    submit("default", new_event("alert", "n3", "", key=key))
+    assert site.run_new_service() == []
+    site.now += DAY_S
+    assert site.run_new_service() == ["The cluster is degraded"]
+    assert "There is no backup." in site.emails[0][1]
+    findings.clear()
+    assert site.run_new_service() == ["Backups have resumed"]
+    assert last_words() == ["unhealthy"]
+    findings.append(Problem.create(ProblemKind.OVERDUE_BACKUP, "There is no backup."))
+    site.status["health"] = site.status["health"] | {"state": "read-only"}
+    assert site.run_new_service() == ["The cluster is unavailable", "Backups are overdue"]
+    assert last_words() == ["backup-overdue", "no-writes", "unhealthy"]
+    site.status["health"] = HEALTHY
+    assert site.run_new_service() == ["The cluster has recovered"]
+    assert last_words() == ["backup-overdue"]
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.locks import lock
 from raftdjango.models import JobRun, LockPlace
 from raftdjango.node.problems import Problem, ProblemKind
-from raftdjango.ops.alerts import keys, monitor
+from raftdjango.ops.alerts import monitor, policy
 from raftdjango.ops.cron.jobs import Job, lock_name
 from raftdjango.ops.health import checks, services, untaken_tasks
 from raftdjango.ops.health.audit_trail import record_backup
@@ -225,6 +225,6 @@ def test_second_problem_of_a_degraded_cluster_is_emailed_once(shop):
 
 
 def test_more_problems_than_an_event_can_list_cause_no_flood(shop):
-    degrade(shop, *((ProblemKind.CLOCK, f"n{number}") for number in range(3 * keys.DIGESTS_MAX)))
+    degrade(shop, *((ProblemKind.CLOCK, f"n{number}") for number in range(3 * policy.PROBLEMS_MAX)))
     assert shop.run_new_service() == [DEGRADED]
     assert shop.run_new_service() == []

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.utils.translation import gettext
 
 from raftdjango.admin import site_backup
+from raftdjango.cli.operation import AdminResult
 from raftdjango.conf import backed_up_aliases
 from raftdjango.entries import MEMBERS_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
@@ -17,17 +18,30 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import status_timeout_s
 from raftdjango.ops.health.site_view import describe_scope
 from raftdjango.ops.health.status import Unreachable
-from raftdjango.ops.subcommands import OPERATIONS, SUBCOMMANDS, check_node_can_run
-from raftdjango.ops.subcommands.members import MemberChange, Transfer
-from raftdjango.ops.subcommands.operation import AdminResult
+from raftdjango.ops.subcommands.backups import Backup
+from raftdjango.ops.subcommands.members import Add, MemberChange, Promote, Remove, Replace, Transfer
+from raftdjango.ops.subcommands.repairs import Reject, Resync, Verify
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
+    from raftdjango.cli.operation import Offer, Operation
     from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.health.site_view import SiteView
-    from raftdjango.ops.subcommands.operation import Offer
 
+OPERATIONS: tuple[type[Operation], ...] = (
+    Add,
+    Remove,
+    Replace,
+    Promote,
+    Transfer,
+    Backup,
+    Verify,
+    Resync,
+    Reject,
+)
+"""The operations that have a button."""
+SUBCOMMANDS = {operation.name: operation for operation in OPERATIONS}
 SINGLE_DATABASE_SUBCOMMANDS = {"backup", "reject"}
 """Subcommands that run on one database at a time.
 
@@ -141,7 +155,7 @@ def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple
     results: list[AdminResult] = []
     for alias in aliases:
         try:
-            check_node_can_run(operation_class)
+            operation_class.check_node_can_run()
             operation = operation_class(alias, Dialog(), timeout=status_timeout_s(), **options)
             results.append(operation.run_in_admin())
         except (OperationAborted, Unreachable, ReplicationError) as error:

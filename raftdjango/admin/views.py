@@ -18,6 +18,7 @@ from django.utils.translation import gettext
 
 from raftdjango.admin import site_backup
 from raftdjango.admin.actions import (
+    OPERATIONS,
     SINGLE_DATABASE_SUBCOMMANDS,
     changes_members,
     run_action,
@@ -30,15 +31,14 @@ from raftdjango.consistency.cluster_page_access import unproven_aliases
 from raftdjango.messages.advice import HERE, command
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health.overview import get_overview, run_concurrently
-from raftdjango.ops.subcommands import OPERATIONS
 from raftdjango.ops.subcommands.repairs import Reject
 
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin
     from django.http import HttpRequest, HttpResponse, QueryDict
 
+    from raftdjango.cli.operation import AdminResult
     from raftdjango.models import Cluster
-    from raftdjango.ops.subcommands.operation import AdminResult
 
 BUTTONS = {
     operation.name: operation.button for operation in OPERATIONS if operation.button is not None

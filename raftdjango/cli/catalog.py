@@ -1,9 +1,8 @@
-"""The commands of the console script. This module imports none of them until it is asked to."""
+"""The commands, and where each of them runs. This module imports a command only on request."""
 
 from __future__ import annotations
 
 import difflib
-import keyword
 import textwrap
 from enum import Enum, auto
 from importlib import import_module
@@ -11,92 +10,115 @@ from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from types import ModuleType
+    from raftdjango.cli.command import Command
 
 
-class Needs(Enum):
-    """The settings that are loaded before a command runs."""
+class Runs(Enum):
+    """Where a command runs. `commands/__init__.py` describes each value."""
 
-    NOTHING = auto()
+    ALONE = auto()
     DEVELOPMENT = auto()
-    SITE = auto()
+    LOCAL = auto()
+    NODE = auto()
+    COMPUTER = auto()
 
 
-class Command(NamedTuple):
+class Entry(NamedTuple):
+    """What is known about a command before its module is imported."""
+
     name: str
+    path: str
+    """The module in `commands/`, and the class in that module."""
     summary: str
-    needs: Needs = Needs.SITE
-
-    @property
-    def module(self) -> ModuleType:
-        """The module that implements the command."""
-        name = "low_level" if self in LOW_LEVEL else self.name
-        suffix = "_" if keyword.iskeyword(name) else ""
-        return import_module(f"raftdjango.cli.commands.{name}{suffix}")
+    runs: Runs = Runs.NODE
+    is_light: bool = False
+    """Whether the module can be imported without settings, and on Windows."""
 
     @property
     def works_locally(self) -> bool:
         """Whether the command can act on this machine's node instead of using SSH."""
-        return hasattr(self.module, "local_arguments")
+        return self.runs in {Runs.NODE, Runs.LOCAL}
+
+    @property
+    def uses_ssh(self) -> bool:
+        """Whether the command can act on a deployed site from the developer's computer."""
+        return self.runs in {Runs.NODE, Runs.COMPUTER}
+
+    def load(self) -> type[Command]:
+        """Import the command. Unless it is light, Django must have been set up."""
+        if not self.path:
+            from raftdjango.cli import legacy
+
+            return legacy.load(self)
+        module, _, name = self.path.rpartition(".")
+        command: type[Command] = getattr(import_module(f"raftdjango.cli.commands.{module}"), name)
+        return command
 
 
-RECOVER = Command("recover", "Continue from one machine's data after losing a majority.")
-VERIFY = Command("verify", "Check that all machines have the same data.")
+def _light(name: str, path: str, summary: str, runs: Runs) -> Entry:
+    return Entry(name, path, summary, runs, is_light=True)
+
+
 GROUPS = {
     "On this computer": [
-        Command("init", "Set up a Django project.", Needs.NOTHING),
-        Command("load", "Replace your databases with a backup of the site.", Needs.DEVELOPMENT),
-        Command("help", "Explain a command or a problem.", Needs.NOTHING),
+        _light("init", "", "Set up a Django project.", Runs.ALONE),
+        _light("load", "", "Replace your databases with a backup of the site.", Runs.DEVELOPMENT),
+        _light("help", "help.Help", "Explain a command or a problem.", Runs.ALONE),
     ],
     "Deploy the site": [
-        Command("deploy", "Install or update the site on its machines."),
-        Command("rollback", "Return to the previous release."),
-        Command("run", "Run the whole site in a container.", Needs.NOTHING),
-        Command("import", "Upload a backup, and deploy the site if it is new."),
+        _light("deploy", "", "Install or update the site on its machines.", Runs.COMPUTER),
+        _light("rollback", "", "Return to the previous release.", Runs.COMPUTER),
+        _light("run", "", "Run the whole site in a container.", Runs.ALONE),
+        _light("import", "", "Upload a backup, and deploy the site if it is new.", Runs.NODE),
     ],
     "Operate the site": [
-        Command("status", "Show whether the site is healthy, and what to do if not."),
-        Command("logs", "Show the logs of all machines."),
-        Command("manage", "Run a management command on one machine."),
-        Command("secrets", "Save the site's secrets on this computer."),
-        Command("restart", "Restart the services, one machine at a time."),
-        Command("stop", "Stop the site or one machine, and keep it stopped."),
-        Command("start", "Start a site or a machine that is stopped."),
+        _light("status", "", "Show whether the site is healthy, and what to do if not.", Runs.NODE),
+        _light("logs", "", "Show the logs of all machines.", Runs.COMPUTER),
+        _light("manage", "", "Run a management command on one machine.", Runs.NODE),
+        _light("secrets", "", "Save the site's secrets on this computer.", Runs.COMPUTER),
+        _light("restart", "", "Restart the services, one machine at a time.", Runs.NODE),
+        _light("stop", "", "Stop the site or one machine, and keep it stopped.", Runs.NODE),
+        _light("start", "", "Start a site or a machine that is stopped.", Runs.NODE),
     ],
     "Protect the site's data": [
-        Command("backup", "Download a backup of the whole site."),
-        Command("backups", "List the backups that you can restore."),
-        Command("history", "Show when rows were changed or deleted."),
-        Command("restore", "Restore the whole site, or undo a deletion or an update."),
-        VERIFY,
-        RECOVER,
+        _light("backup", "", "Download a backup of the whole site.", Runs.NODE),
+        _light("backups", "", "List the backups that you can restore.", Runs.NODE),
+        _light("history", "", "Show when rows were changed or deleted.", Runs.NODE),
+        _light(
+            "restore", "", "Restore the whole site, or undo a deletion or an update.", Runs.NODE
+        ),
+        Entry("verify", "", "Check that all machines have the same data."),
+        Entry("recover", "", "Continue from one machine's data after losing a majority."),
     ],
 }
+"""The commands that `raftdjango --help` describes."""
 RARE = [
-    Command("convert", "Copy a PostgreSQL or MySQL database to SQLite.", Needs.NOTHING),
-    Command("releases", "List the releases that you can return to."),
-    Command("reset", "Continue after you deleted or replaced a database.", Needs.DEVELOPMENT),
+    Entry("add", "", "Allow a new machine to join the cluster."),
+    Entry("admit-plain", "", "Accept unencrypted peers again, before a rollback to 0.9."),
+    Entry("adopt", "", "Bring an existing SQLite database into the cluster."),
+    Entry("alerts", "", "Watch the site and send alerts, or send a test email with --test."),
+    Entry("autobackup", "", "Make a daily backup now, or test the backup locations with --test."),
+    Entry("clone", "", "Turn a backup or a copy of a machine's data into a separate site."),
+    _light("convert", "", "Copy a PostgreSQL or MySQL database to SQLite.", Runs.ALONE),
+    Entry("members", "", "List the members of the cluster."),
+    Entry("promote", "", "Turn an observer into a voter."),
+    Entry("reject", "", "Skip a log entry that no node can apply."),
+    _light("releases", "", "List the releases that you can return to.", Runs.COMPUTER),
+    Entry("remove", "", "Permanently remove a machine from the cluster."),
+    Entry("replace", "", "Let an empty machine replace a lost machine."),
+    _light("reset", "", "Continue after you deleted or replaced a database.", Runs.DEVELOPMENT),
+    Entry("resync", "", "Replace a machine's database with another machine's copy."),
+    Entry("set-aside", "", "Move a machine's data out of the way, so that it can join again."),
+    Entry("systemd", "", "Generate systemd units that you install yourself.", Runs.LOCAL),
+    Entry("transfer", "", "Make another machine the leader."),
+    Entry("vacuum", "vacuum.Vacuum", "Shrink a machine's database file after deleting rows."),
 ]
-LOW_LEVEL = [
-    Command("add", "Let a machine join under the id of a removed machine."),
-    Command("admit-plain", "Accept unencrypted peers again, before a rollback to 0.9."),
-    Command("adopt", "Bring an existing SQLite database into the cluster."),
-    Command("alerts", "Watch the site and send alerts, or send a test email with --test."),
-    Command("autobackup", "Make a daily backup now, or test the backup locations with --test."),
-    Command("clone", "Turn a backup or a copy of a machine's data into a separate site."),
-    Command("promote", "Turn an observer into a voter."),
-    RECOVER,
-    Command("reject", "Skip a log entry that no node can apply."),
-    Command("remove", "Remove a machine from the cluster."),
-    Command("replace", "Let an empty machine at another address replace a lost machine."),
-    Command("resync", "Replace a machine's database with another machine's copy."),
-    Command("set-aside", "Move a machine's data out of the way, so that it can join again."),
-    Command("transfer", "Make another machine the leader."),
-    Command("vacuum", "Shrink a machine's database file after rows have been deleted."),
-    VERIFY,
-]
-"""The subcommands of `raftctl` that the guides need."""
-COMMANDS = {command.name: command for command in chain(*GROUPS.values(), RARE, LOW_LEVEL)}
+"""The commands that `raftdjango --help` only names."""
+COMMANDS = {entry.name: entry for entry in chain(*GROUPS.values(), RARE)}
+INTERNAL = {
+    "await-restore": Entry("await-restore", "", "Wait for the outcome of a restore.", Runs.LOCAL),
+}
+"""The commands that only raftdjango itself runs, through `raftctl`."""
 SYNONYMS = {
     "init": "setup install",
     "load": "pull clone",
@@ -123,10 +145,9 @@ SYNONYMS = {
 def format_overview() -> str:
     """Return the text of `raftdjango --help`, whose lines fit a terminal of 80 columns."""
     lines = ["Usage: raftdjango COMMAND [OPTIONS]    or: raftdjango --version"]
-    for title, commands in GROUPS.items():
-        lines += [f"{title}:", *(f"  {name:<10}{summary}" for name, summary, _ in commands)]
-    listed = {command.name for command in chain(*GROUPS.values())}
-    others = ", ".join(sorted(COMMANDS.keys() - listed))
+    for title, entries in GROUPS.items():
+        lines += [f"{title}:", *(f"  {entry.name:<10}{entry.summary}" for entry in entries)]
+    others = ", ".join(entry.name for entry in RARE)
     lines += textwrap.wrap(f"More: {others}", 79, break_on_hyphens=False)
     lines.append("For examples and options, run: raftdjango COMMAND --help")
     return "\n".join(lines)

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 from django.conf import settings
 from django.core.management.base import CommandError
 
-from raftdjango.cli.catalog import Needs
+from raftdjango.cli.catalog import Runs
+from raftdjango.cli.command import local_path
 from raftdjango.fileio.output import flush_each_line
 from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.hosting.deploy.config import read_config
@@ -19,26 +20,31 @@ from raftdjango.hosting.deploy.console import Console
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.management.site_errors import site_errors
 from raftdjango.management.terminal import Terminal
-from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.errors import OperationAborted, UsageError
 
 if TYPE_CHECKING:
     from argparse import Namespace
-    from pathlib import Path
+    from collections.abc import Sequence
 
-    from raftdjango.cli.catalog import Command
+    from raftdjango.cli.catalog import Entry
+    from raftdjango.cli.command import Command
     from raftdjango.hosting.deploy.config import Config
+    from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.raftsite.relay import EventHandlers, Result
     from raftdjango.hosting.raftsite.session import Session
 
 
 class Context:
-    """What a command works with."""
+    """What a command works with on the developer's computer."""
 
-    def __init__(self, terminal: Terminal, directory: Path, options: Namespace) -> None:
+    def __init__(self, command: type[Command], options: Namespace, terminal: Terminal) -> None:
         self.terminal = terminal
         self.console = Console(terminal)
-        self.directory = directory
+        """Writes to the terminal without showing the machines' secrets."""
+        self.directory = local_path(".")
         """The directory in which the user typed the command."""
         self.cleanup = ExitStack()
+        self._command = command
         self._options = options
 
     @cached_property
@@ -51,9 +57,69 @@ class Context:
             read_config(),
             self.console,
             self.cleanup,
-            getattr(self._options, "node", None),
+            self._options.machine,
             trust_new_hosts=self._options.trust_new_hosts,
         )
+
+    def run_on_machine(self) -> None:
+        """Run the command line on the best machine, and finish as it does."""
+        self.finish(self.send(self.session.choose(self.session.machines())))
+
+    def repair_machine(self, words: Sequence[str] | None = None) -> None:
+        """Run the command line on the selected machine, while its services are stopped."""
+        from raftdjango.hosting.raftsite.repairing import Repair
+
+        name = self._command.name
+        if len(self.session.nodes) > 1:
+            raise UsageError(
+                f"{name} acts on the files of one machine. Select it with --node, from: "
+                f"{', '.join(self.session.nodes)}."
+            )
+        # The machine must pass its question on, so that this computer learns when files change.
+        asking = [
+            word for word in (self._options.words if words is None else words) if word != "--yes"
+        ]
+        repair = Repair(self.session, name, self._options)
+        self.check_release(repair.machine)
+        repair.run(
+            self.terminal,
+            lambda events: self.finish(self.send(repair.machine, asking, events=events)),
+        )
+
+    def send(
+        self,
+        machine: Machine,
+        words: Sequence[str] | None = None,
+        *,
+        events: EventHandlers | None = None,
+    ) -> Result:
+        """Run this command on a machine, with the words as typed unless `words` replaces them."""
+        from raftdjango.hosting.raftsite.relay import run_raftctl
+
+        self.check_release(machine)
+        arguments = [self._command.name, *(self._options.words if words is None else words)]
+        return run_raftctl(self.session, machine, arguments, self.terminal, events=events)
+
+    def check_release(self, machine: Machine) -> None:
+        """Raise `OperationAborted` if a machine would give this command another meaning."""
+        if not self._command.works_with_previous_release:
+            self.session.check_is_upgraded(machine, self._command.name)
+
+    def finish(self, result: Result) -> None:
+        """Print a machine's result for `--json`, and raise its error."""
+        if result.report is not None:
+            self.terminal.report(self._redact(result.report))
+        result.check()
+
+    def _redact(self, value: Any) -> Any:
+        match value:
+            case str():
+                return self.console.redact(value)
+            case list():
+                return [self._redact(item) for item in value]
+            case dict():
+                return {key: self._redact(item) for key, item in value.items()}
+        return value
 
 
 class Invocation(OperatorCommand):
@@ -61,11 +127,16 @@ class Invocation(OperatorCommand):
 
     requires_system_checks = ()  # The checks need the machines' secrets and files.
 
-    def __init__(self, command: Command, options: Namespace, directory: Path) -> None:
+    def __init__(self, entry: Entry, options: Namespace) -> None:
         super().__init__()
-        self._command = command
+        self._entry = entry
         self._options = options
-        self._directory = directory
+
+    def execute(self, *args: Any, **django_options: Any) -> Any:
+        """Apply the options for colors, which Django's parser has not seen."""
+        for name in ("no_color", "force_color"):
+            django_options[name] |= getattr(self._options, name)
+        return super().execute(*args, **django_options)
 
     def handle(self, **django_options: Any) -> None:
         """Run the command, and exit if it fails."""
@@ -75,20 +146,22 @@ class Invocation(OperatorCommand):
             self, wants_json=bool(values.get("json")), assume_yes=bool(values.get("yes"))
         )
         try:
-            self._run(Context(terminal, self._directory, self._options))
+            self._run(terminal)
         except CommandError as error:
             terminal.warn(str(error), is_error=True)
             sys.exit(error.returncode)
         finally:
             terminal.end_progress()
 
-    def _run(self, context: Context) -> None:
-        module = self._command.module
-        interrupt_message = getattr(module, "INTERRUPT_MESSAGE", "")
-        with site_errors(context.console, interrupt_message), context.cleanup:
-            if self._command.needs is Needs.SITE:
+    def _run(self, terminal: Terminal) -> None:
+        command = self._entry.load()
+        context = Context(command, self._options, terminal)
+        with site_errors(context.console, command.interrupt_message), context.cleanup:
+            if self._entry.runs is Runs.DEVELOPMENT:
+                command.run_here(self._options, terminal)
+            else:
                 context.console.warn(_describe_site(context.session.config))
-            module.run(context, self._options)
+                command.run_on_site(self._options, context)
 
 
 def _check_computer() -> None:
@@ -104,8 +177,3 @@ def _describe_site(config: Config) -> str:
     name = config.domains[0] if config.domains else config.name
     hosts = ", ".join(map(config.host, config.nodes))
     return f"Site: {name} on {hosts} ({settings.SETTINGS_MODULE})"
-
-
-def run_in_project(command: Command, options: Namespace, directory: Path) -> None:
-    """Run a command after Django has been set up."""
-    Invocation(command, options, directory).run_from_argv(["raftdjango", command.name])

@@ -1,4 +1,4 @@
-"""Run a command on this machine's own node, by replacing this process with `manage.py`."""
+"""Run a command on this machine's own node, by replacing this process with `manage.py raftctl`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
-from raftdjango.cli.project import find_manage_py
+from raftdjango.cli.catalog import Runs
+from raftdjango.cli.command import Origin
+from raftdjango.cli.sites import has_any_site
 from raftdjango.hosting.container import user
 from raftdjango.messages import advice
 from raftdjango.ops.errors import UsageError
@@ -15,30 +17,46 @@ from raftdjango.ops.errors import UsageError
 if TYPE_CHECKING:
     from argparse import Namespace
 
-    from raftdjango.cli.catalog import Command
+    from raftdjango.cli.catalog import Entry
 
 
-def is_selected(command: Command, options: Namespace) -> bool:
-    """Return whether to act on the local node. Never guess, because CI jobs are containers too."""
-    if not command.works_locally:
+def is_selected(entry: Entry, target: Namespace, manage_py: Path) -> bool:
+    """Return whether to act on the local node. A CI job is a container too, so that is no sign."""
+    if not entry.works_locally:
         return False
-    if options.local and options.site:
+    if target.local or entry.runs is Runs.LOCAL:
+        check_no_site(target)
+        return True
+    if target.site:
+        return False
+    if os.environ.get(advice.LOCAL_VARIABLE):
+        return True
+    return not (target.settings or target.machine or has_any_site(manage_py.parent))
+
+
+def check_no_site(target: Namespace) -> None:
+    """Raise `UsageError` if a command for this machine's own node also names a site."""
+    if target.site:
         raise UsageError(
-            "--local cannot be combined with --site or --settings, which select a site to reach "
-            "over SSH. To use other settings on this machine, set DJANGO_SETTINGS_MODULE."
+            "--local and raftctl cannot be combined with --site, which selects a site to reach "
+            "over SSH. To use other settings on this machine, pass --settings."
         )
-    return bool(options.local or (os.environ.get(advice.LOCAL_VARIABLE) and not options.site))
 
 
-def run(command: Command, options: Namespace) -> NoReturn:
-    arguments = command.module.local_arguments(options)
-    manage_py = find_manage_py(Path.cwd())
-    # The undo command of a restore names the node that has the undo backup, and fails elsewhere.
-    if getattr(options, "node", None) and not getattr(options, "undo", None):
+def run(entry: Entry, words: list[str], manage_py: Path, options: Namespace) -> NoReturn:
+    """Run a command. Only a light command's `options` are complete."""
+    arguments = entry.load().prepare_local(options) if entry.is_light else None
+    if arguments is None:
+        arguments = ["raftctl", entry.name, *words]
+        os.environ[Origin.VARIABLE] = str(Path.cwd())
+    elif options.machine:
         raise UsageError("--node needs SSH. Omit it, and run the command on that node instead.")
-    if arguments[0] == "raftctl" and advice.STORING_SUBCOMMANDS.isdisjoint(arguments):
+    elif options.settings:
+        os.environ["DJANGO_SETTINGS_MODULE"] = options.settings
+    if advice.is_read_by_operator(arguments):
         # This makes the messages advise the console script.
-        option = advice.site_option() if os.environ.get(advice.LOCAL_VARIABLE) else "--local"
+        is_default = os.environ.get(advice.LOCAL_VARIABLE)
+        option = advice.site_option() if is_default else advice.LOCAL_OPTION
         os.environ[advice.SITE_OPTION_VARIABLE] = option
     user.become_user()
     os.chdir(manage_py.parent)

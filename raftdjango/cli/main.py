@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango import __version__
-from raftdjango.cli.catalog import COMMANDS, Needs, explain_unknown, format_overview
-from raftdjango.cli.parser import Parser
+from raftdjango.cli.catalog import COMMANDS, Runs, explain_unknown, format_overview
+from raftdjango.cli.command import Origin
+from raftdjango.cli.parser import Parser, split_target
+from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.ops.errors import (
     EXIT_FAILED,
     EXIT_INTERRUPTED,
@@ -18,7 +20,9 @@ from raftdjango.ops.errors import (
 )
 
 if TYPE_CHECKING:
-    from raftdjango.cli.catalog import Command
+    from argparse import Namespace
+
+    from raftdjango.cli.catalog import Entry
 
 
 def main() -> None:
@@ -58,21 +62,60 @@ def _put_command_first(words: list[str]) -> list[str]:
     return words
 
 
-def _run(command: Command, words: list[str]) -> None:
-    options = Parser(command).parse(words)
-    if command.needs is Needs.NOTHING:
-        command.module.run(options)
+def _run(entry: Entry, words: list[str]) -> None:
+    if entry.is_light:
+        options = Parser(entry).parse(words)
+    elif not IS_UNIX:
+        _explain_without_unix(entry, words)
         return
-    from raftdjango.cli import local
-    from raftdjango.cli.project import load_for
+    else:
+        options, own_words = split_target(entry, words)
+        if {"-h", "--help"}.intersection(own_words):
+            _check_without_project(entry, words)
+    if entry.runs is Runs.ALONE:
+        entry.load().run_alone(options)
+    else:
+        _run_in_project(entry, words, options)
 
-    if local.is_selected(command, options):
-        local.run(command, options)
-    directory = Path.cwd()
-    load_for(command, options, words)
-    from raftdjango.cli.context import run_in_project
 
-    run_in_project(command, options, directory)
+def _run_in_project(entry: Entry, words: list[str], target: Namespace) -> None:
+    from raftdjango.cli import local, project
+
+    try:
+        manage_py = project.find_manage_py(Path.cwd())
+        is_local = local.is_selected(entry, target, manage_py)
+        module = None if is_local else project.select_module(entry, target, manage_py)
+    except UsageError:
+        _check_without_project(entry, words)  # A mistake in the command line comes first.
+        raise
+    if is_local:
+        local.run(entry, words, manage_py, target)
+    Origin.directory = Path.cwd()
+    project.load_for(entry, target, words, manage_py, module)
+    from raftdjango.cli.context import Invocation
+
+    Invocation(entry, Parser(entry).parse(words)).run_from_argv(["raftdjango", entry.name])
+
+
+def _check_without_project(entry: Entry, words: list[str]) -> None:
+    """Show the help or raise `UsageError`, if the words call for it. No project loads afterward."""
+    if entry.is_light:
+        return  # The words have been parsed.
+    import django
+    from django.apps import apps
+    from django.conf import settings
+
+    if not apps.ready:
+        settings.configure(INSTALLED_APPS=["raftdjango"])
+        django.setup()
+    Parser(entry).parse(words)
+
+
+def _explain_without_unix(entry: Entry, words: list[str]) -> None:
+    """Show the manual as the help of a command that Windows cannot import."""
+    if {"-h", "--help"}.isdisjoint(words):
+        raise OperationAborted("This command requires Linux or macOS. On Windows, use WSL.")
+    _run(COMMANDS["help"], [f"ref/cli/{entry.name}"])
 
 
 def _run_unlisted(name: str) -> None:

@@ -1,89 +1,117 @@
-"""Parse the arguments of one command, and format its help."""
+"""Parse a command line, and format a command's help.
+
+A few options say where a command runs and how Django starts. They are taken out of the command
+line first, because most commands can only be imported once those options have selected the
+settings. The remaining words belong to the command, and a machine receives them as they are.
+"""
 
 from __future__ import annotations
 
 import difflib
 import shutil
 import textwrap
-from argparse import SUPPRESS, ArgumentParser
-from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, NoReturn
+from argparse import REMAINDER, SUPPRESS, ArgumentParser
+from typing import TYPE_CHECKING, NoReturn
 
-from raftdjango.cli.catalog import LOW_LEVEL, Needs
+from raftdjango.cli.catalog import Runs
+from raftdjango.cli.command import local_path  # noqa: F401 - TRANSITIONAL
 from raftdjango.messages.upgrades import REMOVAL_ADVICE
 from raftdjango.ops.errors import UsageError
 
 if TYPE_CHECKING:
     from argparse import Namespace
 
-    from raftdjango.cli.catalog import Command
+    from raftdjango.cli.catalog import Entry
 
 WIDTH_MAX = 100
-REMOVED_OPTIONS = frozenset({"--keep-lock", "--no-keep-lock"})
+REMOVED_OPTIONS = frozenset({"--keep-lock", "--no-keep-lock", "--legacy"})
 
 
-class Help(NamedTuple):
-    """The parts of a command's help that come before its own options."""
+class _Parser(ArgumentParser):
+    """A parser that accepts no abbreviations, and whose errors are `UsageError`."""
 
-    examples: list[str]
-    description: str
-    arguments: str = ""
+    def __init__(self, entry: Entry, *, add_help: bool) -> None:
+        prog = f"raftdjango {entry.name}"
+        super().__init__(prog=prog, usage=SUPPRESS, allow_abbrev=False, add_help=add_help)
+        self.entry = entry
+
+    def error(self, message: str) -> NoReturn:
+        raise UsageError(f"{self.prog}: {message}\nFor examples, run: {self.prog} --help")
 
 
-def local_path(text: str) -> Path:
-    """Make a path absolute, because commands run in the directory of manage.py."""
-    return Path(text).expanduser().absolute()
+def _add_target_arguments(parser: ArgumentParser, entry: Entry, *, accepts_node: bool) -> None:
+    """Add the options that say where a command runs, and the standard options of Django."""
+    if entry.runs is Runs.ALONE:
+        return
+    group = parser.add_argument_group("where the command runs")
+    if entry.uses_ssh:
+        group.add_argument(
+            "--site",
+            help="Act on another site than production. Pass a name such as staging, or a settings "
+            "module.",
+        )
+        group.add_argument(
+            "--trust-new-hosts",
+            action="store_true",
+            help="Accept an unknown SSH host key without asking.",
+        )
+    if entry.uses_ssh and accepts_node:
+        group.add_argument("--node", dest="machine", metavar="NODE", help="Use only this machine.")
+    if entry.works_locally:
+        group.add_argument(
+            "--local",
+            action="store_true",
+            help="Act on this machine's own node instead of using SSH. This is the default in a "
+            "container, and in a project without a production site.",
+        )
+    settings_help = SUPPRESS if entry.uses_ssh else "Use other settings than manage.py does."
+    group.add_argument("--settings", metavar="MODULE", help=settings_help)
+    group.add_argument("--pythonpath", help=SUPPRESS)
+    for name in ("--traceback", "--skip-checks", "--no-color", "--force-color"):
+        group.add_argument(name, action="store_true", help=SUPPRESS)
+    parser.set_defaults(site=None, machine=None, local=False)
 
 
-class Parser(ArgumentParser):
-    """A parser whose help starts with examples, and whose errors are `UsageError`."""
+def split_target(
+    entry: Entry, words: list[str], *, accepts_node: bool = True, wraps_command: bool = False
+) -> tuple[Namespace, list[str]]:
+    """Return the options that say where a command runs, and the command's own words."""
+    parser = _Parser(entry, add_help=False)
+    _add_target_arguments(parser, entry, accepts_node=accepts_node)
+    if wraps_command:
+        parser.add_argument("wrapped", nargs=REMAINDER)
+    target, own_words = parser.parse_known_args(words)
+    return target, [*own_words, *vars(target).pop("wrapped", [])]
 
-    def __init__(self, command: Command) -> None:
-        super().__init__(prog=f"raftdjango {command.name}", usage=SUPPRESS, allow_abbrev=False)
-        self._command = command
-        self._module = command.module
-        for argument in getattr(self._module, "ARGUMENTS", ()):
-            argument.add_to(self)
-        if add_arguments := getattr(self._module, "add_arguments", None):
-            add_arguments(self)
-        if command.needs is Needs.SITE:
-            self.add_argument(
-                "--site",
-                help="Act on another site than production. Pass a name such as staging, or a "
-                "settings module.",
-            )
-            self.add_argument("--settings", dest="site", help=SUPPRESS)  # For Django's habit.
-            self.add_argument(
-                "--trust-new-hosts",
-                action="store_true",
-                help="Accept an unknown SSH host key without asking.",
-            )
-        elif command.needs is Needs.DEVELOPMENT:
-            self.add_argument(
-                "--settings", metavar="MODULE", help="Use other settings than manage.py does."
-            )
-        if command.works_locally:
-            self.add_argument(
-                "--local",
-                action="store_true",
-                help="Act on this machine's own node instead of using SSH. In a container, the "
-                "variable RAFTDJANGO_LOCAL makes this the default.",
-            )
-        if command.needs is not Needs.NOTHING:
-            # The errors that have a traceback name this option.
-            self.add_argument("--traceback", action="store_true", help=SUPPRESS)
+
+class Parser(_Parser):
+    """The parser of one command, whose help starts with examples."""
+
+    def __init__(self, entry: Entry) -> None:
+        super().__init__(entry, add_help=True)
+        self.command = entry.load()
+        self.command.add_arguments(self)
+        if entry.runs is not Runs.ALONE:
+            self.add_argument("-v", "--verbosity", type=int, default=1, help=SUPPRESS)
+        _add_target_arguments(self, entry, accepts_node=self.command.accepts_node)
 
     def parse(self, words: list[str]) -> Namespace:
         """Return the validated options."""
-        options, unknown = self.parse_known_args(words)
-        if self._command in LOW_LEVEL:
-            options.raftctl_arguments = [self._command.name, *unknown]
-        elif unknown and unknown[0] in REMOVED_OPTIONS:
+        command = self.command
+        target, words = split_target(
+            self.entry,
+            words,
+            accepts_node=command.accepts_node,
+            wraps_command=command.wraps_command,
+        )
+        options, unknown = self.parse_known_args(words, target)
+        if unknown and unknown[0] in REMOVED_OPTIONS:
             self.error(f"{unknown[0]} has been removed. {REMOVAL_ADVICE}")
         elif unknown:
             self.error(f"unexpected argument {unknown[0]!r}.{self._suggest(unknown[0])}")
-        if check := getattr(self._module, "check", None):
-            check(options)
+        options.words = words
+        options.is_raftctl = False
+        command.check(options)
         return options
 
     def _suggest(self, word: str) -> str:
@@ -91,20 +119,11 @@ class Parser(ArgumentParser):
         matches = difflib.get_close_matches(word.partition("=")[0], names, n=1, cutoff=0.7)
         return f" Did you mean {matches[0]}?" if matches else ""
 
-    def describe(self) -> Help:
-        """Return the command's examples and description."""
-        if self._command in LOW_LEVEL:
-            return Help(*self._module.describe(self._command))
-        return Help(self._module.EXAMPLES, self._module.DESCRIPTION)
-
     def format_help(self) -> str:
         width = max(min(shutil.get_terminal_size().columns - 2, WIDTH_MAX), 1)
-        lines, description, arguments = self.describe()
-        examples = "\n  ".join(["examples:", *lines])
+        examples = "\n  ".join(["examples:", *self.command.examples])
+        description = self.command.description or self.entry.summary
         paragraphs = [
             textwrap.fill(text, width, break_on_hyphens=False) for text in description.split("\n\n")
         ]
-        return "\n\n".join(filter(None, [examples, *paragraphs, arguments, super().format_help()]))
-
-    def error(self, message: str) -> NoReturn:
-        raise UsageError(f"{self.prog}: {message}\nFor examples, run: {self.prog} --help")
+        return "\n\n".join([examples, *paragraphs, super().format_help()])

@@ -14,7 +14,7 @@ import django
 from django.apps import apps
 from django.conf import ENVIRONMENT_VARIABLE, settings
 
-from raftdjango.cli.catalog import Needs
+from raftdjango.cli.sites import select_settings
 from raftdjango.init.manage_py import run_until_command
 from raftdjango.management.isolation import isolation
 from raftdjango.messages.advice import SITE_OPTION_VARIABLE
@@ -25,7 +25,7 @@ from raftdjango.settings import missing_variables
 if TYPE_CHECKING:
     from argparse import Namespace
 
-    from raftdjango.cli.catalog import Command
+    from raftdjango.cli.catalog import Entry
 
 
 def find_manage_py(start: Path) -> Path:
@@ -86,21 +86,33 @@ def enter(manage_py: Path, arguments: list[str]) -> None:
     sys.argv = [str(manage_py), *arguments]
 
 
-def load_for(command: Command, options: Namespace, words: list[str]) -> None:
-    """Set up Django with the settings that a command needs."""
-    manage_py = find_manage_py(Path.cwd())
-    is_remote = command.needs is Needs.SITE
-    module = _select_site(manage_py, command, options.site) if is_remote else options.settings
+def select_module(entry: Entry, target: Namespace, manage_py: Path) -> str | None:
+    """Return the settings module that a command needs, or None for the choice of `manage.py`."""
+    module: str | None = target.settings
+    if not entry.uses_ssh:
+        return module
+    if target.site and module:
+        raise UsageError("--site and --settings both select the site. Omit one of them.")
+    return _select_site(manage_py, entry, target.site or module)
+
+
+def load_for(
+    entry: Entry, target: Namespace, words: list[str], manage_py: Path, module: str | None
+) -> None:
+    """Set up Django with the settings that `select_module()` has returned."""
+    is_remote = entry.uses_ssh
     # Settings and apps recognize an operator command by the name `raftctl`. If manage.py passes its
     # arguments to another process, the invalid option keeps that process from running a command.
     marks = [missing_variables.REMOTE_SITE_OPTION] if is_remote else []
-    enter(manage_py, ["raftctl", *marks, "--needs-the-project-virtualenv", command.name, *words])
+    enter(manage_py, ["raftctl", *marks, "--needs-the-project-virtualenv", entry.name, *words])
+    if target.pythonpath:
+        sys.path.insert(0, target.pythonpath)
     isolation.begin()
     isolation.command = "raftdjango"
     try:
         _set_up(manage_py, module)
     except Exception as error:
-        if options.traceback:
+        if target.traceback:
             raise
         raise OperationAborted(missing_variables.explain(error) or _explain(error)) from None
     if not apps.is_installed("raftdjango"):
@@ -129,13 +141,11 @@ def load_in_container(arguments: list[str]) -> None:
         )
 
 
-def _select_site(manage_py: Path, command: Command, site: str | None) -> str:
-    from raftdjango.cli.sites import select_settings
-
+def _select_site(manage_py: Path, entry: Entry, site: str | None) -> str:
     try:
         module = select_settings(manage_py, site)
     except UsageError as error:
-        if site is None and command.works_locally:
+        if site is None and entry.works_locally:
             advice = "To act on this machine's own node instead, add --local."
             raise UsageError(f"{error}\n{advice}") from None
         raise

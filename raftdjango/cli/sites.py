@@ -25,6 +25,11 @@ PRODUCTION_CALL = re.compile(rb"^[ \t]*configure_production\(", re.MULTILINE)
 STAR_IMPORT = re.compile(rb"^from ([\w.]+) import \*", re.MULTILINE)
 
 
+def has_any_site(directory: Path) -> bool:
+    """Return whether the project has the settings of production, or of any other deployed site."""
+    return bool(read_sites(directory)) or any(_find_deployable_modules(directory))
+
+
 def select_settings(manage_py: Path, site: str | None) -> str:
     """Return the settings module for the value of `--site`."""
     if site is None:

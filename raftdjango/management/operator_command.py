@@ -10,14 +10,13 @@ import os
 import sys
 import threading
 import traceback
-from argparse import SUPPRESS
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.core.checks.registry import registry
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import BaseCommand, CommandError, CommandParser, SystemCheckError
+from django.core.management.base import BaseCommand, CommandError, SystemCheckError
 
 from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.conf import NODE_CHECKS
@@ -79,30 +78,6 @@ class OperatorCommand(BaseCommand):
             raise
         if any(thread.is_alive() for thread in app_threads):
             _exit_now(0)
-
-
-class CommandWithSubcommands(OperatorCommand):
-    """An operator command whose subcommands also accept Django's standard options."""
-
-    _base_arguments: list[tuple[tuple[str, ...], dict[str, Any]]]
-
-    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
-        """Create a parser that accepts Django's standard options before or after the subcommand."""
-        skip_checks = {"action": "store_true", "help": "Skip system checks."}
-        self._base_arguments = [(("--skip-checks",), skip_checks)]
-        return super().create_parser(prog_name, subcommand, **kwargs)
-
-    def add_base_argument(self, parser: CommandParser, *args: str, **kwargs: Any) -> None:
-        """Add one of Django's standard options, and record it for the subcommand parsers."""
-        super().add_base_argument(parser, *args, **kwargs)
-        if "--version" not in args:
-            self._base_arguments.append((args, kwargs))
-
-    def repeat_base_arguments(self, parser: CommandParser) -> None:
-        """Add Django's standard options to the parser of a subcommand."""
-        for names, options in self._base_arguments:
-            # SUPPRESS prevents the default from overwriting a value given before the subcommand.
-            parser.add_argument(*names, **{**options, "default": SUPPRESS})
 
 
 def _run_own_checks(app_configs: Any, tags: Any) -> list[CheckMessage]:

@@ -42,6 +42,10 @@ import re
 import shlex
 import shutil
 from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 SERVICE_VARIABLE = "RAFTDJANGO_SERVICE"
 """The environment variable that names the raftnode's systemd service."""
@@ -51,8 +55,8 @@ SITE_OPTION_VARIABLE = "RAFTDJANGO_SITE_OPTION"
 LOCAL_VARIABLE = "RAFTDJANGO_LOCAL"
 """Makes the console script act on this machine's node. Our Dockerfile sets it."""
 LOCAL_OPTION = "--local"
-STORING_SUBCOMMANDS = frozenset({"alerts", "autobackup"})
-"""The subcommands whose messages are stored or emailed, and therefore have other readers."""
+_STORING_COMMANDS = frozenset({"alerts", "autobackup"})
+"""The commands whose messages are stored or emailed, and therefore have other readers."""
 
 HERE = "this machine"
 """The `node` on which this process runs."""
@@ -267,6 +271,12 @@ def is_deployed_machine() -> bool:
     path = os.pathsep.join([*os.get_exec_path(), "/usr/local/bin"])
     # A site that was set up by hand has the service, but not the script.
     return match is not None and shutil.which(f"{match[1]}-manage", path=path) is not None
+
+
+def is_read_by_operator(arguments: Sequence[str]) -> bool:
+    """Return whether only the operator reads the messages of `manage.py` with these arguments."""
+    # The project's own commands could store any message, for example in a task's result.
+    return "raftctl" in arguments[:1] and _STORING_COMMANDS.isdisjoint(arguments)
 
 
 def is_for_console_script() -> bool:

@@ -16,9 +16,10 @@ pytestmark = pytest.mark.extended
 # From the top down, as in docs/internals/architecture.md.  A part may import the parts of later rows.
 LAYERS = [
     "__main__ apps",
+    "admin",
     "cli",
     "init",
-    "admin api celery channels management",
+    "api celery channels management",
     "hosting",
     "ops",
     "checks web",
@@ -101,6 +102,8 @@ layered = pytest.mark.parametrize(
     ],
     ids=["all", "node", "ops", "hosting"],
 )
+RAFTCTL = "raftdjango.management.commands.raftctl"
+"""Django decides where this front of `cli` is."""
 CYCLE_MAX = 3
 REMOTE = "raftdjango.hosting.deploy.remote"
 """The package that runs on machines without raftdjango, and so must use relative imports."""
@@ -109,6 +112,7 @@ MAY_IMPORT_THE_RAFTNODE = (
     "raftdjango.admin.",  # The package itself is imported at startup, but its modules are not.
     "raftdjango.api",
     "raftdjango.archive",
+    "raftdjango.cli.",
     "raftdjango.hosting.",
     "raftdjango.management.commands.raft",
     "raftdjango.node",
@@ -191,6 +195,7 @@ def test_imports_point_downwards(package, layers):
         if (upper := part(name, package)) != (lower := part(used, package))
         and depth[lower] <= depth[upper]
         and not name.startswith(SHARED.get(used, ()))
+        and (name, lower) != (RAFTCTL, "cli")
     ]
     assert not wrong, "\n".join(sorted(wrong))
 

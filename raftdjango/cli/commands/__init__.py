@@ -1,15 +1,27 @@
-"""One module for each command in `catalog.py`.
+"""The commands. Each has one class, one parser and one set of defaults.
 
-Help and usage errors must not load the project, so these modules import anything that needs
-settings inside their functions. Each module defines the following:
+`raftdjango NAME`, `raftdjango NAME --local` and `manage.py raftctl NAME` all use that class. To add
+a command, subclass `Command` (see `cli/command.py`) here, and list the class in `catalog.py`. The
+catalog says where the command runs, and therefore which of these methods is called:
 
-EXAMPLES           the command lines with which the help starts
-DESCRIPTION        the paragraphs that follow them
-ARGUMENTS          the command's own arguments, unless `add_arguments(parser)` adds them in groups
-INTERRUPT_MESSAGE  optionally, what the user needs to know after pressing Ctrl-C
-check(options)     optionally, raises `UsageError` before the project is loaded
-local_arguments()  optionally, returns the arguments of manage.py that act on the local node
-run()              takes `(context, options)`, or `(options)` if the command needs no project
+| `Runs`        | method                                                                      |
+|---------------|-----------------------------------------------------------------------------|
+| `ALONE`       | `run_alone(options)`, without a project                                     |
+| `DEVELOPMENT` | `run_here(options, dialog)`, with the settings of `manage.py`               |
+| `LOCAL`       | `run_here(options, dialog)`, on the node where the command is typed         |
+| `NODE`        | `run_here()` on a node. The developer's computer calls `run_on_site()`      |
+| `COMPUTER`    | `run_on_site(options, context)`, on the developer's computer, which has SSH |
 
-`low_level.py` serves several commands, so it has `describe(command)` instead of the first two.
+By default, `run_on_site()` sends the command line to a machine as it was typed. Override it if the
+computer has work of its own, such as a download, and call `context.send()` from there.
+
+A command that works on the replicated databases subclasses `Operation` (see `cli/operation.py`),
+and only implements `run()`. The admin's buttons run the same classes. `vacuum.py` is an example.
+
+A path is on the computer where it is typed, and relative to the directory where it is typed.
+Pass it through `local_path()`, and let `run_on_site()` transfer the file.
+
+A module is normally imported after the project has been loaded, so it has ordinary imports. If the
+catalog marks it as light, it is imported first, and must import Django's models only in functions.
+Long output belongs in `cli/text/`, and work that other code needs too in `ops/` or `hosting/`.
 """

@@ -1,32 +1,59 @@
 """`raftdjango help`. The dispatcher answers `help COMMAND` itself."""
 
+from __future__ import annotations
+
+import json
 import os
 import sys
-from argparse import Namespace
+from typing import TYPE_CHECKING
 
 from raftdjango.cli.catalog import format_overview
+from raftdjango.cli.command import Command
 from raftdjango.manual.topics import Manual, UnknownTopic
-from raftdjango.ops.arguments import TOPICS
+from raftdjango.ops.arguments import JSON, TOPICS
 from raftdjango.ops.errors import UsageError
 
-EXAMPLES = [
-    "raftdjango help no_majority",
-    "raftdjango help guides/backups",
-    "raftdjango help deploy",
-]
-DESCRIPTION = "Explains a command or a problem from the status, or shows a page of the manual."
-ARGUMENTS = [TOPICS]
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from raftdjango.ops.dialog import Dialog
 
 
-def run(options: Namespace) -> None:
-    """Print the topics, or list all topics and commands."""
+class Help(Command):
+    name = "help"
+    examples = (
+        "raftdjango help no_majority",
+        "raftdjango help guides/backups",
+        "raftdjango help deploy",
+    )
+    description = "Explains a command or a problem from the status, or shows a page of the manual."
+    arguments = (TOPICS, JSON)
+    needs_settings = False
+
+    @classmethod
+    def run_alone(cls, options: Namespace) -> None:
+        text = _find_text(options.topics)
+        write_output(json.dumps({"text": text}) if options.json else text)
+
+    @classmethod
+    def run_here(cls, options: Namespace, dialog: Dialog) -> None:
+        text = _find_text(options.topics)
+        dialog.say(text)
+        dialog.report({"text": text})
+
+
+def _find_text(topics: list[str]) -> str:
+    """Return the text of the topics, or a list of all topics and commands."""
     try:
-        text = Manual().show(options.topics)
+        text = Manual().show(topics)
     except UnknownTopic as error:
         raise UsageError(str(error)) from None
-    if not options.topics:
-        # The commands come last, so that they stay on the screen.
-        text = f"{text}\n\n{format_overview()}"
+    # The commands come last, so that they stay on the screen.
+    return text if topics else f"{text}\n\n{format_overview()}"
+
+
+def write_output(text: str) -> None:
+    """Print a part of the manual, whatever the terminal's encoding is."""
     encoding = sys.stdout.encoding or "utf-8"
     try:
         sys.stdout.write(f"{text}\n".encode(encoding, "replace").decode(encoding))

@@ -8,14 +8,14 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.cli.operation import Operation
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.hosting.container import linger
 from raftdjango.hosting.container.control import Control, is_idle
-from raftdjango.messages.advice import CONTAINER, FOR_ONE_MACHINE, HERE
+from raftdjango.messages.advice import CONTAINER, HERE
 from raftdjango.ops.arguments import YES, Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.overview import get_command_overview, probe_peers
-from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.settings.deploy import deploy_settings
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class ContainerServices(Operation):
 @contextmanager
 def stopping_for(name: str, options: Mapping[str, Any], dialog: Dialog) -> Iterator[None]:
     """Keep this container's services stopped during a subcommand that changes the node's files."""
-    control = _find_control() if _needs_stop(name, options) else None
+    control = _find_control()
     if control is None:
         yield
         return
@@ -80,11 +80,6 @@ def stopping_for(name: str, options: Mapping[str, Any], dialog: Dialog) -> Itera
     with dialog.working(STARTING):
         reason = control.wait_until_serving()
     dialog.say(_describe_refusal(reason) if reason else "The services are running again.")
-
-
-def _needs_stop(name: str, options: Mapping[str, Any]) -> bool:
-    # A running cluster adopts any file but its own.
-    return name in FOR_ONE_MACHINE and not (name == "adopt" and options["file"])
 
 
 def _find_control() -> Control | None:

@@ -26,9 +26,10 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.machine import Machine
 
 
-def check_machine(machine: Machine) -> None:
-    """Raise `OperationAborted` if any part of the site runs an unsupported version on a machine."""
-    for version in machine.call(installed.find_versions):
+def check_machine(machine: Machine) -> list[str]:
+    """Return the versions that a machine runs. Raise `OperationAborted` if any is unsupported."""
+    versions = machine.call(installed.find_versions)
+    for version in versions:
         if is_too_old(version):
             raise _rejection("This machine", version)
     if machine.call(installed.runs_legacy_release):
@@ -36,6 +37,7 @@ def check_machine(machine: Machine) -> None:
             "This machine hosts the site as raftdjango 0.5 did, which is no longer supported. The "
             f"site was not changed. {CONVERSION_ADVICE}"
         )
+    return versions
 
 
 def check_skipped(statuses: Statuses, skipped: Collection[str]) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.conf import replicated_aliases
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.remote import commands
-from raftdjango.messages.advice import COMPUTER, SITE_OPTION_VARIABLE, STORING_SUBCOMMANDS
+from raftdjango.messages.advice import COMPUTER, SITE_OPTION_VARIABLE, is_read_by_operator
 from raftdjango.ops.arguments import COMMON_OPTIONS
 from raftdjango.ops.errors import EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
 from raftdjango.wire import relay
@@ -54,8 +54,7 @@ class Result:
 
 def advice_variables(command: Sequence[str]) -> dict[str, str]:
     """Return the variables that make a management command advise this computer's commands."""
-    # The project's own commands could store any message, for example in a task's result.
-    if "raftctl" in command[:1] and STORING_SUBCOMMANDS.isdisjoint(command):
+    if is_read_by_operator(command):
         return {SITE_OPTION_VARIABLE: os.environ.get(SITE_OPTION_VARIABLE, "")}
     return {}
 

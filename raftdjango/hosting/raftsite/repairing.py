@@ -1,6 +1,6 @@
-"""Run a subcommand that needs the services of its machine to be stopped, such as `recover`.
+"""Run a command that needs the services of its machine to be stopped, such as `recover`.
 
-The services are only paused at first, so they return if the subcommand rejects the request, the
+The services are only paused at first, so they return if the command rejects the request, the
 operator declines, or the connection is lost. Once the operator has confirmed a change to the
 machine's files, they stay stopped after any failure, because the files may be half changed.
 
@@ -13,55 +13,50 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.raftsite.operating import LockedSite
-from raftdjango.hosting.raftsite.relay import APPROVED_EVENT, run_raftctl
+from raftdjango.hosting.raftsite.relay import APPROVED_EVENT
 from raftdjango.hosting.raftsite.site_services import SiteServices
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted, UsageError
 
 if TYPE_CHECKING:
     from argparse import Namespace
+    from collections.abc import Callable
 
+    from raftdjango.hosting.raftsite.relay import EventHandlers
     from raftdjango.hosting.raftsite.session import Session
     from raftdjango.ops.dialog import Dialog
 
 
 class Repair:
-    """One run of a subcommand on the machine that the session selects."""
+    """One run of a command on the machine that the session selects."""
 
-    def __init__(self, session: Session, arguments: list[str], options: Namespace) -> None:
-        """`options` are the parsed `arguments`, which must not include `--yes`."""
+    def __init__(self, session: Session, name: str, options: Namespace) -> None:
         self._session = session
-        self._arguments = arguments
-        self._name = arguments[0]
+        self._name = name
         self._options = options
         self._site = LockedSite(session)
-        (self._machine,) = self._site.selected
-        self._found = self._site.states[self._machine.node]
-        self._was_running = self._site.runs_raftnode(self._machine)
-        self._services = SiteServices([self._machine], session.console)
+        (self.machine,) = self._site.selected
+        self._found = self._site.states[self.machine.node]
+        self._was_running = self._site.runs_raftnode(self.machine)
+        self._services = SiteServices([self.machine], session.console)
         self._is_kept_stopped = False
-        self._start_advice = COMPUTER.instruction("start", node=self._machine.node)
+        self._start_advice = COMPUTER.instruction("start", node=self.machine.node)
 
-    def run(self, dialog: Dialog) -> None:
+    def run(self, dialog: Dialog, send: Callable[[EventHandlers], None]) -> None:
+        """Stop the services, and call `send()` to run the command on the machine."""
         if self._found["running_units"]:
             self._confirm()
-            drain = self._site.prepare_diversion(self._machine)
+            drain = self._site.prepare_diversion(self.machine)
             with dialog.working("Stopping the services"):
                 self._services.pause_everything(drain=drain)
-        events = {APPROVED_EVENT: lambda _: self._keep_stopped()}
         try:
-            result = run_raftctl(
-                self._session, self._machine, self._arguments, dialog, events=events
-            )
-            if result.report is not None:
-                dialog.report(result.report)
-            result.check()
+            send({APPROVED_EVENT: lambda _: self._keep_stopped()})
         except (OperationAborted, UsageError) as error:
             if not self._is_kept_stopped:
                 self._services.resume()
                 raise
             raise OperationAborted(
-                f"{error}\nThe services on {self._machine.node} stay stopped, because the command "
+                f"{error}\nThe services on {self.machine.node} stay stopped, because the command "
                 "may have changed some of its files. Fix the cause, and repeat the command. When "
                 f"it has succeeded, {self._start_advice}."
             ) from None
@@ -70,17 +65,17 @@ class Repair:
         self._site.finish()
 
     def _say(self, text: str) -> None:
-        self._site.say(self._machine, text)
+        self._site.say(self.machine, text)
 
     def _confirm(self) -> None:
-        node = self._machine.node
+        node = self.machine.node
         if self._name == "recover" and self._found["is_raftnode_ready"]:
             raise OperationAborted(
                 f"Nothing was changed, because {node} is part of a cluster that accepts writes, so "
                 f"there is nothing to recover. For details, {COMPUTER.instruction('status')}."
             )
         question = f"Stop the services on {node} in order to run {self._name}?"
-        if outage := self._site.describe_outage(self._machine):
+        if outage := self._site.describe_outage(self.machine):
             question = f"{outage} {question}"
         self._session.console.confirm(question)
 
@@ -91,7 +86,7 @@ class Repair:
             self._services.keep_stopped()
 
     def _continue_after_success(self) -> None:
-        machine = self._machine
+        machine = self.machine
         is_recovered = self._name == "recover" and not self._options.dry_run
         self._site.inspect()
         if is_recovered and (self._was_running or self._found["is_stopped"]):
@@ -108,9 +103,9 @@ class Repair:
     def _start_recovered(self) -> None:
         if self._options.skip_missing:
             self._say("Starting only the raftnode, so that you can check the data first.")
-            self._site.start_raftnodes([self._machine])
+            self._site.start_raftnodes([self.machine])
         else:
-            self._site.start([self._machine])
+            self._site.start([self.machine])
 
     def _may_start(self) -> bool:
         """Return whether a cluster is running that can give the machine its data back."""

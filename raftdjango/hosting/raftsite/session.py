@@ -5,11 +5,13 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
+from raftdjango import __version__
 from raftdjango.hosting.deploy import environment, old_versions, ssh
 from raftdjango.hosting.deploy.machine import Machine
 from raftdjango.hosting.deploy.remote import inspection
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.wire.releases import is_at_least
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -54,6 +56,7 @@ class Session:
         self._cleanup = cleanup
         self._trust_new_hosts = trust_new_hosts
         self._machines: dict[str, Machine] = {}
+        self._versions: dict[str, list[str]] = {}
 
     def machines(self, *, whole_site: bool = False) -> Iterator[Machine]:
         """Yield the available machines. Log in to each in turn, because `ssh` may ask questions.
@@ -108,6 +111,17 @@ class Session:
             self.console.warn(f"Using {best.node}, although that machine is not fully in service.")
         return best
 
+    def check_is_upgraded(self, machine: Machine, command: str) -> None:
+        """Raise `OperationAborted` if a machine runs an earlier release than this computer."""
+        for version in self._versions.get(machine.node, ()):
+            if version and not is_at_least(version, __version__):
+                raise OperationAborted(
+                    f"Nothing was changed, because {machine.node} runs raftdjango {version}, "
+                    f"whose {command} command takes other arguments. To upgrade the machines, "
+                    f"{COMPUTER.instruction('deploy')}. Until then, run this command with "
+                    f"raftdjango {version} on your computer."
+                )
+
     @contextmanager
     def tolerating_failure(self, node: str) -> Iterator[None]:
         """Turn a machine's error into a warning, and stop using that machine."""
@@ -131,7 +145,7 @@ class Session:
         text = machine.call(inspection.read_env_file)
         if not text:
             raise _not_installed()
-        old_versions.check_machine(machine)
+        self._versions[node] = old_versions.check_machine(machine)
         self.variables[node] = environment.parse_env_file(text, str(site.env_file))
         self.console.hide(environment.secret_values(self.variables[node]))
         return machine

@@ -1,162 +1,150 @@
-"""`manage.py raftctl`, the command-line tool for operating a cluster.
+"""`manage.py raftctl COMMAND`, which is the same as `raftdjango COMMAND --local`.
 
-This module parses the arguments and runs one of the operations in `raftdjango.ops.subcommands`.
-
-The exit status is 0 on success, 1 if the operation is rejected or fails, and 2 if the arguments are
-invalid or the raftnode is unreachable. Error messages should tell the operator what to do next.
+The console script, the developer's computer and the installed units all reach a node through this
+command. `cli/catalog.py` lists the commands.
 """
 
 from __future__ import annotations
 
 import os
 import sqlite3
-from argparse import SUPPRESS, ArgumentTypeError
 from contextlib import suppress
-from typing import Any
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import CommandError, CommandParser
 
 from raftdjango.archive import ArchiveError
+from raftdjango.cli import legacy
+from raftdjango.cli.catalog import COMMANDS, INTERNAL, explain_unknown, format_overview
+from raftdjango.cli.command import Origin
+from raftdjango.cli.local import check_no_site
+from raftdjango.cli.parser import Parser
 from raftdjango.client import retirement
-from raftdjango.conf import ENGINE, main_alias, replicated_aliases
+from raftdjango.conf import get_settings
 from raftdjango.exceptions import ReplicationError
 from raftdjango.fileio.sqlite_temp import set_sqlite_temp_directory
 from raftdjango.fileio.temporary import temporary_directory
-from raftdjango.hosting.container.operating import ContainerServices, stopping_for
-from raftdjango.hosting.container.restoring import RESTORE_LOCAL, RestoreLocal
-from raftdjango.hosting.subcommands.systemd import Systemd
-from raftdjango.management.isolation import isolation
-from raftdjango.management.operator_command import CommandWithSubcommands
+from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.management.relayed_terminal import RelayedTerminal
-from raftdjango.management.removed import Removed, describe_replaced, reject_command
+from raftdjango.management.removed import describe_replaced
 from raftdjango.management.terminal import Terminal
-from raftdjango.messages.upgrades import REMOVAL_ADVICE
-from raftdjango.ops import subcommands
-from raftdjango.ops.arguments import JSON
-from raftdjango.ops.errors import EXIT_FAILED, EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
+from raftdjango.ops.errors import (
+    EXIT_FAILED,
+    EXIT_INTERRUPTED,
+    EXIT_NOT_ATTEMPTED,
+    OperationAborted,
+    UsageError,
+)
 from raftdjango.ops.health.status import Unreachable
-from raftdjango.ops.repeated_options import reject_repeated_options
-from raftdjango.ops.subcommands.backups import FileOperation
-from raftdjango.ops.subcommands.operation import Operation
-from raftdjango.ops.subcommands.site_restore import INTERNAL_SUBCOMMANDS
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.wire import relay
 
-DEFAULT_TIMEOUT_S = 3.0
-TIMEOUT_MAX_S = 3600
-SUBCOMMANDS: dict[str, type[Operation]] = {
-    **subcommands.SUBCOMMANDS,
-    Systemd.name: Systemd,
-}
-_OPERATIONS: dict[str, type[Operation]] = {
-    **SUBCOMMANDS,
-    **INTERNAL_SUBCOMMANDS,
-    RESTORE_LOCAL: RestoreLocal,
-    ContainerServices.name: ContainerServices,
-}
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from collections.abc import Sequence
+
+    from raftdjango.cli import command as cli
+    from raftdjango.cli.catalog import Entry
 
 
-class Command(CommandWithSubcommands):
-    help = "Shows the state of the cluster, manages its members, and creates or restores backups."
+class Command(OperatorCommand):
+    help = "Runs a raftdjango command on this machine's node. To list them, run: raftctl --help"
 
-    def add_arguments(self, parser: CommandParser) -> None:
-        """Add a subparser for each operation."""
-        subparsers = parser.add_subparsers(dest="verb", required=True, metavar="subcommand")
-        for name, operation in _OPERATIONS.items():
-            # argparse lists only the subcommands that have a help text.
-            listing: dict[str, Any] = {"help": operation.help} if name in SUBCOMMANDS else {}
-            common_parser = self._create_common_parser(operation)
-            subparser = subparsers.add_parser(
-                name, parents=[common_parser], description=operation.description, **listing
-            )
-            if issubclass(operation, FileOperation):
-                reject_repeated_options(subparser)  # These options select the data to restore.
-            for argument in operation.arguments:
-                argument.add_to(subparser)
-        message = describe_replaced("raftctl deploy", "raftdjango deploy")
-        reject_command(subparsers.add_parser("deploy"), message)
-        subparsers.choices[Systemd.name].add_argument(
-            "--legacy",
-            action=Removed,
-            nargs=0,
-            const=f"--legacy has been removed. {REMOVAL_ADVICE}",
-            help=SUPPRESS,
+    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
+        """Create a parser that takes Django's standard options, and leaves all other words."""
+        parser = super().create_parser(
+            prog_name, subcommand, add_help=False, allow_abbrev=False, **kwargs
         )
-
-    def _create_common_parser(self, operation: type[Operation]) -> CommandParser:
-        """Create a parent parser with the options that the subcommands share."""
-        parser = CommandParser(add_help=False)
-        JSON.add_to(parser)
-        database = parser.add_argument(
-            "--database",
-            metavar="ALIAS",
-            help=f"Replicated database to operate on. {operation.default_databases}",
-        )
-        parser.add_argument(
-            "--timeout",
-            type=_parse_timeout,
-            default=DEFAULT_TIMEOUT_S,
-            metavar="SECONDS",
-            help=f"Number of seconds to wait for the raftnode. Defaults to {DEFAULT_TIMEOUT_S:g}.",
-        )
-        # The option is still parsed, so that the error can say why it is rejected.
-        if not operation.accepts_database:
-            database.help = SUPPRESS
-        self.repeat_base_arguments(parser)
+        parser.parse_args = partial(_keep_unknown_words, parser)  # type: ignore[method-assign]
         return parser
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Run the command, which must back up and restore even if its release is retired."""
         retirement.exempt_this_process()
-        with suppress(OSError, sqlite3.Error):  # Most subcommands need no temporary files.
+        with suppress(OSError, sqlite3.Error):  # Most commands need no temporary files.
             set_sqlite_temp_directory(temporary_directory())
         super().run_from_argv(argv)
 
-    def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the subcommand, with system checks only if it requires complete settings."""
-        if not _OPERATIONS[options["verb"]].needs_settings:
-            options["skip_checks"] = True
-        return super().execute(*args, **options)
+    def execute(self, *words: str, **django_options: Any) -> Any:
+        """Parse the command line, and run the system checks only if the command needs them."""
+        if words[:1] in {("--help",), ("-h",)}:
+            words = ("help",)
+        # The variables are removed, because child processes have other readers and directories.
+        directory = os.environ.pop(Origin.VARIABLE, None)
+        Origin.directory = Path(directory) if directory else None
+        is_relayed = bool(os.environ.pop(relay.VARIABLE, None))
+        try:
+            command, options = parse(words)
+        except UsageError as error:
+            raise CommandError(_format_error(error), returncode=EXIT_NOT_ATTEMPTED) from None
+        options.is_raftctl = not (directory or is_relayed)
+        vars(options).update({name: django_options[name] for name in ("verbosity", "pythonpath")})
+        if not command.needs_settings:
+            django_options["skip_checks"] = True
+        terminal_class = RelayedTerminal if is_relayed else Terminal
+        return super().execute(command, options, terminal_class, **django_options)
 
-    def handle(self, *, verb: str, **options: Any) -> None:
-        """Run the selected operation, and map its exceptions to exit statuses."""
-        operation = _OPERATIONS[verb]
-        # The variable is removed, because child processes have other readers.
-        terminal_class = RelayedTerminal if os.environ.pop(relay.VARIABLE, None) else Terminal
+    def handle(
+        self,
+        command: type[cli.Command],
+        options: Namespace,
+        terminal_class: type[Terminal],
+        **django_options: Any,
+    ) -> None:
+        """Run the command, and map its exceptions to exit statuses."""
+        values = vars(options)
         terminal = terminal_class(
-            self, wants_json=options["json"], assume_yes=bool(options.get("yes"))
+            self, wants_json=bool(values.get("json")), assume_yes=bool(values.get("yes"))
         )
         try:
-            if options["database"] is not None and not operation.accepts_database:
-                raise UsageError(f"{verb} covers all databases, so it does not accept --database.")
-            alias = _resolve_alias(options["database"])
-            subcommands.check_node_can_run(operation)
-            if options.get("missing_rows") or options.get("updated_by"):
-                _require_all_models()
-            with stopping_for(verb, options, terminal):
-                operation(alias, terminal, **options).run_in_terminal()
+            command.run_here(options, terminal)
         except (UsageError, Unreachable) as error:
             raise CommandError(_format_error(error), returncode=EXIT_NOT_ATTEMPTED) from None
         except (OperationAborted, ArchiveError, ReplicationError) as error:
             raise CommandError(_format_error(error), returncode=EXIT_FAILED) from None
         except KeyboardInterrupt:
-            message = f"Interrupted. {operation.interrupt_message}"
-            raise CommandError(message, returncode=EXIT_FAILED) from None
+            message = f"Interrupted. {command.interrupt_message}".strip()
+            raise CommandError(message, returncode=EXIT_INTERRUPTED) from None
         finally:
             terminal.end_progress()
 
 
-def _require_all_models() -> None:
-    """Raise `OperationAborted` if the models of any app could not be imported.
+def _keep_unknown_words(parser: CommandParser, args: Sequence[str] | None = None) -> Namespace:
+    options, words = parser.parse_known_args(args)
+    options.args = words
+    return options
 
-    Without those models, `--missing-rows` would overlook their relations.
-    """
-    if app_names := ", ".join(isolation.apps_without_models):
-        raise OperationAborted(
-            "Nothing was changed. --missing-rows requires all of the project's models, but "
-            f"{app_names} could not be imported. Fix the error shown above and run the command "
-            "again."
-        )
+
+def parse(words: Sequence[str]) -> tuple[type[cli.Command], Namespace]:
+    """Return the command that the first word names, and its options."""
+    if not words:
+        raise UsageError(format_overview())
+    name, *arguments = words
+    parser = Parser(legacy.for_raftctl(name) or _find_entry(name))
+    options = parser.parse(arguments)
+    if parser.entry.uses_ssh:
+        check_no_site(options)
+        if options.machine and options.machine != get_settings().node_id:
+            raise UsageError(
+                f"This machine is not {options.machine}, and --node cannot reach another machine "
+                f"from here. Run the command on {options.machine} instead."
+            )
+    return parser.command, options
+
+
+def _find_entry(name: str) -> Entry:
+    entry = COMMANDS.get(name) or INTERNAL.get(name)
+    if entry is None:
+        raise UsageError(explain_unknown(name))
+    if name == "deploy":
+        raise UsageError(describe_replaced("raftctl deploy", "raftdjango deploy"))
+    if name == "manage":
+        raise UsageError("Run the management command itself, without 'raftctl manage'.")
+    if not entry.works_locally and name != "help":
+        raise UsageError(f"{name} does not run on a node. Use the raftdjango command instead.")
+    return entry
 
 
 def _format_error(error: Exception) -> str:
@@ -165,30 +153,3 @@ def _format_error(error: Exception) -> str:
     The message may quote untrusted names and values, which the terminal must not interpret.
     """
     return "\n".join(map(escape_unprintable, str(error).split("\n")))
-
-
-def _parse_timeout(text: str) -> float:
-    """Parse and validate the value of `--timeout`."""
-    seconds = float(text)
-    if not 0 < seconds <= TIMEOUT_MAX_S:
-        raise ArgumentTypeError(
-            f"The timeout must be greater than 0 and at most {TIMEOUT_MAX_S} seconds, not {text}."
-        )
-    return seconds
-
-
-def _resolve_alias(database: str | None) -> str:
-    """Return the alias of the database to use. Raise `UsageError` if it is not replicated."""
-    aliases = replicated_aliases()
-    if not aliases:
-        raise UsageError(
-            f'No database is replicated. Set ENGINE to "{ENGINE}" for at least one database in '
-            "DATABASES."
-        )
-    if database is None:
-        return main_alias()
-    if database not in aliases:
-        raise UsageError(
-            f"{database!r} is not a replicated database. Choose from: {', '.join(aliases)}."
-        )
-    return database

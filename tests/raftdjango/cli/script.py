@@ -2,13 +2,12 @@
 
 import io
 import os
-from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
 from django.core.management import call_command
 
-from raftdjango.cli.catalog import COMMANDS, Needs
+from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.context import Invocation
 from raftdjango.cli.parser import Parser
 from raftdjango.messages.advice import SITE_OPTION_VARIABLE
@@ -29,12 +28,12 @@ def raftdjango(name, *words, stdout=None):
     options = parse(name, *words)
     streams = {"stdout": stdout or io.StringIO(), "stderr": io.StringIO()}
     variables = {}
-    if COMMANDS[name].needs is Needs.SITE:
+    if COMMANDS[name].uses_ssh:
         variables[SITE_OPTION_VARIABLE] = f"--site {options.site}" if options.site else ""
     status = 0
     try:
         with mock.patch.dict(os.environ, variables):
-            call_command(Invocation(COMMANDS[name], options, Path.cwd()), **streams)
+            call_command(Invocation(COMMANDS[name], options), **streams)
     except SystemExit as error:
         status = error.code
     return Result(status, *(stream.getvalue() for stream in streams.values()))

@@ -91,7 +91,7 @@ def test_manage_py_that_restarts_itself_does_not_run_the_released_command(projec
     assert "Connection refused" not in result.stderr
 
 
-def test_adopt_needs_only_the_app_and_the_engine(tmp_path):
+def test_adopt_is_local_in_a_project_without_a_site(tmp_path):
     project = SmallProject(tmp_path, None)
     project.add_settings(
         'INSTALLED_APPS = ["raftdjango"]',
@@ -99,9 +99,6 @@ def test_adopt_needs_only_the_app_and_the_engine(tmp_path):
     )
     project.sql("CREATE TABLE note (id INTEGER PRIMARY KEY)")
     result = run(project, "adopt")
-    assert result.returncode == 2
-    assert "add --local" in result.stderr
-    result = run(project, "adopt", "--local")
     assert "db.sqlite3 has been adopted" in result.stdout, result.stderr
 
 

@@ -6,9 +6,10 @@ from itertools import pairwise
 
 from django.core.management import get_commands, load_command_class
 
-from raftdjango.cli.catalog import COMMANDS, LOW_LEVEL, Needs
+from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.parser import Parser
 from raftdjango.conf import OPERATOR_COMMANDS
+from raftdjango.management.commands import raftctl
 
 WAGTAIL_COMMANDS = {"fixtree", "rebuild_references_index"}
 VALID_VALUES = {"--database": "default", "--follow": "https://n1.example.com:7001"}
@@ -34,20 +35,22 @@ def _with_valid_values(words):
     return [words[0], *(VALID_VALUES.get(option, word) for option, word in pairwise(words))]
 
 
-def _check_script(command, words, in_container):
-    options = Parser(command).parse(words)
-    if command.needs is Needs.SITE and (in_container or getattr(options, "local", False)):
-        assert command.works_locally, "The command needs SSH."
-        assert not getattr(options, "node", None) or getattr(options, "undo", None)
-        _check_manage(command.module.local_arguments(options))
-    elif command in LOW_LEVEL or command.name == "manage":
-        _check_manage(command.module.local_arguments(options))
+def _check_script(entry, words, in_container):
+    options = Parser(entry).parse(words)
+    if entry.uses_ssh and (in_container or options.local):
+        assert entry.works_locally, "The command needs SSH."
+        assert not options.machine or getattr(options, "undo", None)
+    if entry.name == "manage":
+        _check_manage(entry.load().prepare_local(options))
 
 
 def _check_manage(words):
     name, *arguments = words
-    if name not in WAGTAIL_COMMANDS:
-        _manage_parser(name).parse_args(arguments)
+    if name in WAGTAIL_COMMANDS:
+        return
+    options = _manage_parser(name).parse_args(arguments)
+    if name == "raftctl":
+        raftctl.parse(options.args)
 
 
 @cache

@@ -5,10 +5,11 @@ from __future__ import annotations
 from contextlib import contextmanager
 from unittest import mock
 
+from raftdjango.cli.catalog import COMMANDS
 from raftdjango.entries import ApplyResultKind, ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.dialog import Dialog
-from raftdjango.ops.subcommands import SUBCOMMANDS, members
+from raftdjango.ops.subcommands import members
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table, member
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command
@@ -82,7 +83,7 @@ def transfer(cluster, name):
 
 def raftctl(cluster, name, subcommand, **options):
     """Run a `raftctl` subcommand on a machine, and confirm its prompts."""
-    operation = SUBCOMMANDS[subcommand](GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
+    operation = COMMANDS[subcommand].load()(GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
     # A simulated machine has no Django connection to propose through.
     with mock.patch.object(
         members, "propose", lambda alias, body: change(cluster, name, body, alias)

@@ -39,7 +39,7 @@ class Operator:
             mock.patch("sys.stdin", SimpleNamespace(isatty=lambda: bool(answers))),
             mock.patch("builtins.input", side_effect=answers),
         ):
-            COMMANDS[name].module.run(SimpleNamespace(terminal=terminal), options)
+            COMMANDS[name].load().run_on_site(options, SimpleNamespace(terminal=terminal))
         return output.getvalue()
 
     def values(self, name):

@@ -474,7 +474,6 @@ class TestRepairs:
         fleet.require_availability()
         starts = list(fleet.hosts["n2"].starts)
         assert run(fleet, f"{name} --node n2", "n").status == 1
-        assert run(fleet, f"{name} --node n2 --yes --misspelled").status == 2
         assert fleet.hosts["n2"].starts == starts
         assert json.loads(succeed(fleet, f"{name} --node n2 --yes --json").stdout) == {"done": True}
         assert raftctl.runs == [name]

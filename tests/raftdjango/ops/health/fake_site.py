@@ -17,7 +17,7 @@ from tests.raftdjango.admin.fake_activity import QUIET
 def site_is(statuses: dict[str, Any]) -> Iterator[None]:
     """Give the project these databases, with these statuses."""
     with ExitStack() as stack:
-        for module in ("admin.views", "ops.subcommands.operation"):
+        for module in ("admin.views", "cli.operation"):
             name = f"raftdjango.{module}.replicated_aliases"
             stack.enter_context(mock.patch(name, lambda: list(statuses)))
         for name, fake in {

@@ -12,6 +12,7 @@ from unittest.mock import ANY
 import pytest
 from django.core.management import CommandError
 
+from raftdjango.cli.operation import AdminResult
 from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.errors import OperationAborted
@@ -19,7 +20,6 @@ from raftdjango.ops.health import overview
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import SiteView, build_site_view
 from raftdjango.ops.subcommands.members import Transfer
-from raftdjango.ops.subcommands.operation import AdminResult
 from raftdjango.ops.subcommands.repairs import Resync
 from tests.raftdjango.admin.cluster_page import PAGE, OperatorTestCase, text_of
 from tests.raftdjango.admin.statuses import member, status
@@ -304,7 +304,7 @@ class PageTests(OperatorTestCase):
 
     def test_replica_rejects_actions_that_need_a_member(self) -> None:
         """A load balancer may fetch the form from a member and submit it to a replica."""
-        self.enterContext(mock.patch("raftdjango.ops.subcommands.is_replica", lambda _: True))
+        self.enterContext(mock.patch("raftdjango.cli.operation.is_replica", lambda _: True))
         for subcommand in ("remove", "resync", "transfer", "verify"):
             fields = {"verb": subcommand, "node": "n2", "sure": "yes", "alias": "files"}
             with site_is(site()):

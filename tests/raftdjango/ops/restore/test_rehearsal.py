@@ -10,11 +10,11 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.archive import Timeline
+from raftdjango.cli import operation
 from raftdjango.conf import get_settings
 from raftdjango.hosting.cutover import restore_points
 from raftdjango.node.status.audit_trail import rehearsals
 from raftdjango.node.status.audit_trail.rehearsals import last_rehearsal
-from raftdjango.ops import subcommands
 from raftdjango.ops.autobackup import weekly
 from raftdjango.ops.autobackup.scheduler import REHEARSAL_OPTIONS
 from raftdjango.ops.dialog import Dialog
@@ -189,6 +189,6 @@ def test_restore_and_cutover_distrust_the_archive_after_a_failure(shop, download
 
 @pytest.mark.parametrize("options", [[], ["--retry"], ["--rehearse"]])
 def test_replica_cannot_claim_a_rehearsal(monkeypatch, options):
-    monkeypatch.setattr(subcommands, "is_replica", lambda directory: True)
+    monkeypatch.setattr(operation, "is_replica", lambda directory: True)
     with pytest.raises(CommandError, match="must be run on a member"):
         raftctl("autobackup", *options)

@@ -1,24 +1,22 @@
-"""The `vacuum` subcommand, which works on a local file and needs no raftnode."""
+"""`raftdjango vacuum`, which works on a local file and needs no raftnode."""
 
 from __future__ import annotations
 
+from raftdjango.cli.operation import ALL_DATABASES, STOPS_SERVICES, Operation
 from raftdjango.conf import replicated_aliases
 from raftdjango.messages.advice import HERE, instruction
 from raftdjango.ops.arguments import YES
 from raftdjango.ops.repair.vacuum import vacuum
-from raftdjango.ops.subcommands.formatting import format_size
-from raftdjango.ops.subcommands.operation import ALL_DATABASES, Operation
+from raftdjango.ops.text.tables import format_size
 
 
 class Vacuum(Operation):
     name = "vacuum"
-    help = "Shrink this machine's database file after rows have been deleted."
-    description = (
-        "Rebuilds the machine's database file to reclaim unused space. The machine's raftnode "
-        "must not be running meanwhile."
-    )
+    examples = ("raftdjango vacuum --node n2 --all",)
+    description = f"Rebuilds the machine's database file to reclaim unused space. {STOPS_SERVICES}"
     arguments = (ALL_DATABASES, YES)
     works_on_replica = True
+    works_with_previous_release = True
     interrupt_message = "The data in the database is unchanged."
 
     def run(self) -> None:

@@ -15,8 +15,8 @@ from raftdjango.fileio.locations import LocationError, is_alias
 from raftdjango.hosting.deploy.cluster import restore_advice
 from raftdjango.machine.polling import polling
 from raftdjango.messages.advice import command
-from raftdjango.ops.backups.runs.catalog import Catalog
-from raftdjango.ops.backups.site_origin import migration_times
+from raftdjango.ops.backups.catalog import Catalog
+from raftdjango.ops.backups.manifest import migration_times
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.timelines.local_cluster import cluster_state
@@ -77,7 +77,7 @@ def _backups_have_site() -> bool:
         return False
     name = str(location)
     catalog = Catalog.open("", name) if is_alias(location) else Catalog.open(name, None)
-    return bool(catalog.files([main_alias()]))
+    return any(main_alias() in backup.files for backup in catalog.backups())
 
 
 def _check_status(alias: str) -> None:

@@ -28,14 +28,8 @@ from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, 
 from raftdjango.fileio.installation import check_can_import
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
 from raftdjango.ops.archive_claim import is_claimed
-from raftdjango.ops.backups.runs.catalog import Catalog
-from raftdjango.ops.backups.runs.names import (
-    CLUSTER_ID_DIGITS,
-    cluster_of_run,
-    local_cluster_id,
-    series_of_run,
-    writer_of_run,
-)
+from raftdjango.ops.backups.catalog import Catalog
+from raftdjango.ops.backups.manifest import local_cluster_id, short_id
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import format_time
 from raftdjango.settings.deploy import deploy_settings
@@ -45,7 +39,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.archive import Timeline
-    from raftdjango.ops.backups.runs.catalog import BackupFile
 
 SETTINGS = ("ARCHIVE", "BACKUPS")
 OWN_LOCATION_ADVICE = (
@@ -128,7 +121,7 @@ def find_predecessors() -> set[str]:
 
 
 def _short_ids(timelines: list[Timeline]) -> set[str]:
-    return {_short_id(timeline.cluster_id) for timeline in timelines}
+    return {short_id(timeline.cluster_id) for timeline in timelines}
 
 
 def _find_occupants() -> Iterator[Occupant]:
@@ -139,15 +132,15 @@ def _find_occupants() -> Iterator[Occupant]:
         return
     own = _local_clusters().own
     timelines = open_archive(group_of(main_alias())).timelines() if has_archive else []
-    own_timelines = [item for item in timelines if _short_id(item.cluster_id) in own]
+    own_timelines = [item for item in timelines if short_id(item.cluster_id) in own]
     for timeline in timelines:
         if _is_continued_by(timeline, own_timelines):
-            own.add(_short_id(timeline.cluster_id))
+            own.add(short_id(timeline.cluster_id))
         else:
             yield Occupant(
                 setting="ARCHIVE",
                 location=timeline.location.label,
-                cluster=_short_id(timeline.cluster_id),
+                cluster=short_id(timeline.cluster_id),
                 last_write_ms=timeline.end.latest_ms,
                 has_data=has_data(timeline),
             )
@@ -169,31 +162,18 @@ def _is_continued_by(timeline: Timeline, own_timelines: list[Timeline]) -> bool:
 
 def _occupants_of_backups(location: str, own: set[str]) -> Iterator[Occupant]:
     catalog = Catalog.open("", location) if is_alias(location) else Catalog.open(location, None)
-    files = list(filter(_is_daily, catalog.files([main_alias()])))
-    own_ms = max((file.time_ms for file in files if _cluster_of(file) in own), default=0)
-    for file in files:
-        if file.time_ms > own_ms and _cluster_of(file) not in own:
+    # An operator may have put any other backup there, for example to copy it to this site.
+    backups = catalog.backups(daily_only=True)
+    own_ms = max((backup.time_ms for backup in backups if backup.cluster in own), default=0)
+    for backup in backups:
+        if backup.time_ms > own_ms and backup.cluster not in own:
             yield Occupant(
                 setting="BACKUPS",
                 location=catalog.location.label,
-                cluster=_cluster_of(file),
-                last_write_ms=file.time_ms,
+                cluster=backup.cluster,
+                last_write_ms=backup.time_ms,
                 has_data=True,
             )
-
-
-def _is_daily(file: BackupFile) -> bool:
-    # An operator may have put any other backup there, for example to copy it to this site.
-    is_run = series_of_run(file.run_in_name) is not None
-    return is_run and writer_of_run(file.run_in_name) not in {"manual", "single"}
-
-
-def _cluster_of(file: BackupFile) -> str:
-    return cluster_of_run(file.run_in_name)
-
-
-def _short_id(cluster_id: bytes) -> str:
-    return cluster_id.hex()[:CLUSTER_ID_DIGITS]
 
 
 def _local_clusters() -> _LocalClusters:
@@ -208,7 +188,7 @@ def _local_clusters() -> _LocalClusters:
         state, members = read_stored_state(path)
         if state.cluster_id:
             is_own = any(_is_own_address(member.url) for member in members)
-            (clusters.own if is_own else clusters.copied).add(_short_id(state.cluster_id))
+            (clusters.own if is_own else clusters.copied).add(short_id(state.cluster_id))
     return clusters
 
 

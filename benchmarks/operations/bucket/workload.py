@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from inspect import signature
+from io import StringIO
 
 import celery
+from django.core.management import call_command
 from django.db import connection, transaction
 
 app = celery.Celery("benchmarks")
@@ -32,13 +33,7 @@ def change(size: float) -> None:
 
 
 def back_up() -> None:
-    from raftdjango.conf import get_settings
-    from raftdjango.ops.autobackup.daily import back_up_site, local_series, open_destination
-
-    keep = get_settings().backups_keep
-    # Releases up to 0.9 take the name of the writer.
-    series = local_series("task") if signature(local_series).parameters else local_series()
-    back_up_site(open_destination("backups"), keep, asked_by="the benchmark", series=series)
+    call_command("raftctl", "autobackup", "--force", "--timeout=60", stdout=StringIO())
 
 
 def rehearse() -> None:

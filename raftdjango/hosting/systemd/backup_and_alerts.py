@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.hosting.deploy.remote.site import ownership_line
 from raftdjango.ops.text.systemd_quoting import escape_line_value, format_command_line, quote_word
 
 if TYPE_CHECKING:
@@ -55,8 +54,8 @@ TIMER_TEMPLATE = """\
 Description={description} of {name}
 
 [Timer]
-# The timer fires on every machine, and the first machine makes the backup. The random delay
-# prevents a machine whose backups fail from being the first every time.
+# The timer fires on every machine. If a backup is due, the first machine makes it. The random
+# delay prevents a machine whose backups fail from being the first every time.
 OnCalendar=*-*-* {time} UTC
 RandomizedDelaySec=120
 AccuracySec=1
@@ -67,16 +66,15 @@ WantedBy=timers.target
 
 
 class Timer(NamedTuple):
-    """The values that differ between the backup timers."""
+    """The values that depend on whether the site has daily backups."""
 
-    suffix: str
     description: str
     time: str
 
 
-DAILY_BACKUP = Timer("backup", "Daily backup", "03:00:00")
-REHEARSAL = DAILY_BACKUP._replace(description="Restore rehearsal")
-BACKUP_RETRY = Timer("backup-retry", "Retry of failed backups", "*:30:00")
+DAILY_BACKUP = Timer("Daily backup", "*:00:00")
+"""The command decides whether a backup is due (see `ops/autobackup/scheduler.py`)."""
+REHEARSAL = Timer("Restore rehearsal", "03:00:00")
 
 
 def process_directives(project: Project, env_file: str, protection: str) -> str:
@@ -97,10 +95,7 @@ def render_backup_and_alert_units(project: Project, process: str) -> dict[str, s
         f"{name}-alerts.service": ALERTS_TEMPLATE.format(name=name, command=alerts, process=process)
     }
     if project.backup_command:
-        command = project.backup_command
-        units |= _render_backup(project, process, DAILY_BACKUP, command)
-        retry = _render_backup(project, process, BACKUP_RETRY, [*command, "--retry"])
-        units |= {unit: ownership_line(name, unit) + text for unit, text in retry.items()}
+        units |= _render_backup(project, process, DAILY_BACKUP, project.backup_command)
     elif project.rehearsal_command:
         units |= _render_backup(project, process, REHEARSAL, project.rehearsal_command)
     return units
@@ -113,7 +108,7 @@ def _render_backup(
         f"RequiresMountsFor={quote_word(str(path))}\n" for path in project.backup_directories
     )
     values = {"name": project.name, "description": timer.description}
-    unit = f"{project.name}-{timer.suffix}"
+    unit = f"{project.name}-backup"
     return {
         f"{unit}.service": BACKUP_TEMPLATE.format(
             **values, mounts=mounts, command=format_command_line(command), process=process

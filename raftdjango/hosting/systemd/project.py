@@ -30,7 +30,7 @@ from raftdjango.hosting.systemd.celery_app import find_celery_app
 from raftdjango.hosting.systemd.celery_needs import MISSING_WORKER, CeleryApp, sends_tasks
 from raftdjango.hosting.systemd.commands import find_program, resolve_command
 from raftdjango.messages.advice import OWN_TOOLS
-from raftdjango.ops.autobackup.scheduler import REHEARSAL_OPTIONS
+from raftdjango.ops.autobackup.scheduler import BACKUP_OPTIONS, REHEARSAL_OPTIONS
 from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings import minimums
@@ -280,7 +280,7 @@ def _add_backups_and_alerts(
     if not settings.ADMINS:
         project.alerts_command.append("--no-email")
     if backups := raft_settings.valid.get("BACKUPS"):
-        project.backup_command = [*raftctl, "autobackup"]
+        project.backup_command = [*raftctl, "autobackup", *BACKUP_OPTIONS]
         project.backup_directories = _local_directories([backups])
         project.storage_directories = sorted(
             {*project.storage_directories, *project.backup_directories}

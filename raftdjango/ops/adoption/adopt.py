@@ -32,12 +32,12 @@ from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.ops.backups.database_mark import check_source_database, unmark
 from raftdjango.ops.backups.file_kinds import check_file_type, unpack
 from raftdjango.ops.backups.full_disk import reporting_full_disk
+from raftdjango.ops.backups.older_layouts import remove_record
 from raftdjango.ops.backups.plain_sqlite import (
     CorruptCopy,
     check_and_make_ordinary,
     rewrite_triggers,
 )
-from raftdjango.ops.backups.runs.record import remove_record
 from raftdjango.ops.errors import OperationAborted, OutOfSpace
 from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 from raftdjango.sql.quoting import quote

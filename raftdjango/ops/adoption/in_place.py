@@ -52,7 +52,7 @@ from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.sole_member import check_logs
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups.database_mark import is_marked
-from raftdjango.ops.backups.runs.record import read_record
+from raftdjango.ops.backups.older_layouts import read_record
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.inert import make_inert
 from raftdjango.ops.repair.recover import start_new_cluster

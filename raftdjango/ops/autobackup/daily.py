@@ -1,101 +1,261 @@
-"""Daily backups, for `raftctl autobackup`.
+"""Makes the daily backup on one of the machines that have been asked to.
 
-A backup is named `GROUP-RUN.sqlite3` in a directory, and `RUN/ALIAS.sqlite3` in a remote storage.
-See `backups/runs/names.py` for `RUN`, and `retention.py` for which backups are deleted.
+A backup that fails is never completed later. The next attempt is a new backup of every database, so
+the uploads in a backup are always newer than the rows that refer to them.
 """
 
 from __future__ import annotations
 
-import logging
 import os
-import sqlite3
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from datetime import UTC
-from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
-from raftdjango.conf import backed_up_aliases, database_path, group_of, replicated_aliases
-from raftdjango.fileio import unsynced
-from raftdjango.fileio.durable import replacing
+from django.db import DatabaseError
+
+from raftdjango.conf import backed_up_aliases, database_path, get_settings, replicated_aliases
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
 from raftdjango.fileio.progress import no_progress
+from raftdjango.locks import lock_database_alias
+from raftdjango.machine.wall_clock import wall_time
 from raftdjango.messages.advice import command
-from raftdjango.ops.autobackup.retention import files_of_series, prune, with_predecessors
-from raftdjango.ops.backups.backup import back_up, backup_order
-from raftdjango.ops.backups.order import in_backup_order, prerequisites
-from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
-from raftdjango.ops.backups.runs.catalog import Catalog
-from raftdjango.ops.backups.runs.grouping import Run, group_into_runs
-from raftdjango.ops.backups.runs.names import (
-    format_series,
-    local_cluster_id,
-    now_ms,
-    series_of_run,
-    zone_in_directories,
-)
-from raftdjango.ops.backups.runs.record import (
-    Record,
-    RunInfo,
-    append_record,
-    delete_with_sidecar,
-    read_new_record,
-    save_sidecar,
-)
+from raftdjango.ops import site_locations
+from raftdjango.ops.archive_claim import check_may_back_up
+from raftdjango.ops.autobackup import bucket_protection, retention, scheduler
+from raftdjango.ops.autobackup.weekly import rehearse_if_due
+from raftdjango.ops.backups import manifest
+from raftdjango.ops.backups.backup import back_up, backup_order, check_not_diverged
+from raftdjango.ops.backups.catalog import Catalog
 from raftdjango.ops.backups.staleness import catch_up_for_backup
-from raftdjango.ops.backups.storage import (
-    check_private_path,
-    find_private_storage,
-    upload,
-)
+from raftdjango.ops.backups.storage import check_private_path, find_private_storage
+from raftdjango.ops.cron.jobs import Job, JobNotRun, is_locked, lock_name
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_backup
+from raftdjango.ops.health.container import check_volume_is_current
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.restore.pending import begin_restore
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable
 
-    from raftdjango.fileio.locations import StorageLocation
-    from raftdjango.ops.autobackup.retry import Retry
+    from raftdjango.ops.backups.manifest import Backup, BackupLocation
+    from raftdjango.ops.dialog import Dialog
 
-logger = logging.getLogger("raftdjango")
-
+# Machines that run release 0.9 recognize a daily backup by these two names, and then make none.
+BACKUP_JOB = "raftdjango-backup"
+ASKED_BY = "the daily backup"
+BACKUP_JOB_INTERVAL_S = 20 * 60
+"""Starts that are less than half of this interval apart count as one run."""
 TIMEOUT_S = 30.0
 
 
-class _CannotReplace(OperationAborted):
-    """Raised when a retry cannot delete a file of its run, for example in a locked bucket."""
+class DailyBackup:
+    """One machine's attempt. An unfit machine fails here, before it can claim the job."""
+
+    def __init__(self, dialog: Dialog, *, timeout_s: float) -> None:
+        self._started_at = wall_time()
+        self._dialog = dialog
+        where = get_settings().backups
+        if not where:
+            raise OperationAborted(
+                "No backup was made, because RAFTDJANGO['BACKUPS'] is not set. Set it to a "
+                "directory or to an alias in STORAGES."
+            )
+        self._where = where
+        check_may_back_up()
+        check_volume_is_current()
+        self._location = open_destination(where)
+        _check_writable(self._location)
+        for alias in replicated_aliases():
+            check_not_diverged(alias, timeout_s=timeout_s)
+        self._cluster_id = _require_cluster_id()
+        self.files: list[str] = []
+        """The files of the backup that this machine has made."""
+
+    def make(self) -> None:
+        """Make a backup now. This needs no majority."""
+        self._warn_about_other_clusters()
+        keep = get_settings().backups_keep
+        backup = back_up_site(self._location, self._cluster_id, keep, self._dialog.warn)
+        self.files = [_path_of(self._location, file.name) for file in backup.files.values()]
+        for file in self.files:
+            self._dialog.say(f"{file}: Saved and verified a backup.")
+        bucket_protection.report_once(self._where, self.files[0], self._dialog)
+
+    def make_once(self) -> None:
+        """Make a backup, unless another machine has just started one."""
+        self._run_job(self.make)
+
+    def make_if_due(self) -> None:
+        """Make a backup if the site has no complete backup since 03:00 UTC."""
+
+        def make_if_still_due() -> None:
+            if self._is_due():  # Another machine may have finished while this one was waiting.
+                self.make()
+
+        if _is_running():
+            self._dialog.say("No backup was made, because the daily backup is still running.")
+        elif self._is_due():
+            self._run_job(make_if_still_due)
+
+    def _is_due(self) -> bool:
+        try:
+            is_due = scheduler.is_due(Catalog(self._location), manifest.short_id(self._cluster_id))
+        except LocationError as error:
+            raise OperationAborted(f"The backups could not be listed. {error}") from None
+        if not is_due:
+            self._dialog.say("No backup is due before 03:00 UTC.")
+        return is_due
+
+    def _run_job(self, make: Callable[[], None]) -> None:
+        failures: list[OperationAborted] = []
+
+        def work() -> int:
+            try:
+                make()
+            except OperationAborted as error:
+                failures.append(error)
+            return len(failures)
+
+        alias = _job_database()
+        try:
+            job = Job(BACKUP_JOB, BACKUP_JOB_INTERVAL_S, self._dialog.warn)
+            status = job.run_once(self._started_at, work)
+        except JobNotRun as error:
+            raise OperationAborted(str(error)) from error
+        except DatabaseError as error:
+            raise OperationAborted(
+                f"The backup run could not be recorded: {error}. If a table is missing, run: "
+                f"{command('manage', 'migrate', 'raftdjango', '--database', alias)}"
+            ) from error
+        if status is None:
+            self._dialog.say(
+                "No backup was made, because one was started in the last ten minutes. To make "
+                "another backup, add --force."
+            )
+        elif get_settings().archive:
+            rehearse_if_due(self._dialog)  # The archive matters all the more if backups fail.
+        if failures:
+            raise failures[0]
+
+    def _warn_about_other_clusters(self) -> None:
+        try:
+            backups = Catalog(self._location).backups(daily_only=True)
+            own = {manifest.short_id(self._cluster_id), *site_locations.find_predecessors()}
+        except (OperationAborted, LocationError, OSError):
+            return  # The backup itself reports an unusable location.
+        if others := [backup.name for backup in backups if backup.cluster not in own]:
+            self._dialog.warn(
+                f"The BACKUPS location contains daily backups of another cluster, such as "
+                f"{others[-1]}. This site will never delete them. If they are earlier backups of "
+                "this site, move or delete them once you no longer need them. If another site "
+                "writes them, give that site its own location."
+            )
 
 
-@dataclass
-class _Attempt:
-    """One attempt to write a run, or to complete it."""
+def back_up_site(
+    location: BackupLocation, cluster_id: bytes, keep: int, warn: Callable[[str], None]
+) -> Backup:
+    """Make a daily backup, and delete the backups that have expired, unless `keep` is 0.
 
-    run: RunInfo
-    aliases: list[str]
-    """The databases for which the run has no usable file."""
-    newest_ms: int = 0
-    """The time of the run's newest file."""
+    If a database fails, save the others and raise `OperationAborted` at the end.
+    """
+    # Abandoned files go first, because the new backup may need their space.
+    with suppress(OperationAborted, LocationError):  # The next backup tries again.
+        retention.delete_abandoned(location, retention.expiring_clusters(cluster_id))
+    failures = []
+    try:
+        backup = _save(location, manifest.new_name("daily", cluster_id), warn)
+    except manifest.BackupIncomplete as error:
+        backup = error.backup
+        failures.append(str(error))
+    try:
+        if keep:
+            clusters = retention.expiring_clusters(cluster_id)
+            retention.delete_expired(Catalog(location), clusters, keep, backup)
+    except (OperationAborted, LocationError) as error:
+        failures.append(f"The expired daily backups could not be deleted: {error}")
+    if failures:
+        raise OperationAborted("\n".join(failures))
+    return backup
 
-    def includes(self, alias: str, written: Collection[str]) -> bool:
-        """Return whether a database needs a backup, now that `written` have got theirs."""
-        return alias in self.aliases or any(other in written for other in prerequisites(alias))
 
-    def next_time_ms(self) -> int:
-        """Return the time for a new file.
+def _save(location: BackupLocation, name: str, warn: Callable[[str], None]) -> Backup:
+    indexes = {}
 
-        The times show whether the uploads are older than the rows, so they must increase even if
-        this machine's clock is behind that of the machine that began the run.
-        """
-        self.newest_ms = max(now_ms(), self.newest_ms + 1)
-        return self.newest_ms
+    def write(alias: str, path: Path) -> int:
+        if warning := catch_up_for_backup(alias, timeout_s=TIMEOUT_S):
+            warn(warning)
+        time_ms = manifest.now_ms()
+        indexes[alias] = back_up(database_path(alias), path, no_progress)
+        _check_restorable(alias, path)
+        return time_ms
+
+    def record(backup: Backup) -> None:
+        for alias, file in backup.files.items():
+            target = f"{file.name} in {location.label}"
+            record_backup(alias, indexes[alias], target, asked_by=ASKED_BY)
+
+    try:
+        backup = manifest.save_backup(location, name, backup_order(), write, name=name)
+    except manifest.BackupIncomplete as error:
+        record(error.backup)
+        raise
+    except OperationAborted:
+        with suppress(LocationError):
+            if manifest.read_manifest(location, "", name) is None:
+                manifest.delete_directory(location, name, backed_up_aliases())
+        raise
+    record(backup)
+    return backup
 
 
-def open_destination(where: str | Path) -> Path | StorageLocation:
+def _check_restorable(alias: str, path: Path) -> None:
+    try:
+        with begin_restore(alias, timeout_s=TIMEOUT_S) as restore:
+            restore.prepare(path, no_progress)
+    except Unreachable as error:
+        raise OperationAborted(str(error)) from error
+
+
+def _path_of(location: BackupLocation, name: str) -> str:
+    return str(location.root / name) if isinstance(location, DirectoryLocation) else name
+
+
+def _require_cluster_id() -> bytes:
+    cluster_id = manifest.local_cluster_id()
+    if cluster_id is None:
+        raise OperationAborted(
+            "No backup was made, because the main database cannot be read or does not belong to a "
+            "cluster yet. To see whether this machine's raftnode is ready, run: "
+            f"{command('status')}"
+        )
+    return cluster_id
+
+
+def _job_database() -> str:
+    try:
+        return lock_database_alias()
+    except ValueError:
+        raise OperationAborted(
+            "autobackup records its runs in a replicated database. If 'default' is not "
+            "replicated, add 'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS."
+        ) from None
+
+
+def _is_running() -> bool:
+    _job_database()
+    with suppress(DatabaseError):  # The job reports this error.
+        return is_locked(lock_name(BACKUP_JOB))
+    return False
+
+
+# -- The location ---------------------------------------------------------------------------------
+
+
+def open_destination(where: str | Path) -> BackupLocation:
     """Return the directory or remote storage that a value of the `BACKUPS` setting refers to.
 
     Raise `OperationAborted` if it is publicly accessible. No files are accessed.
@@ -104,19 +264,18 @@ def open_destination(where: str | Path) -> Path | StorageLocation:
         if not Path(where).is_absolute():
             raise OperationAborted(f"{where} is neither an alias in STORAGES nor an absolute path.")
         check_private_path(Path(where))
-        return Path(where)
+        return DirectoryLocation(Path(where))
     storage = find_private_storage(str(where))
     location = open_location(where)
-    return location.root if isinstance(location, DirectoryLocation) else storage
+    return location if isinstance(location, DirectoryLocation) else storage
 
 
-def check_writable(destination: Path | StorageLocation) -> None:
-    """Raise `OperationAborted` if the destination is a directory that cannot be written to."""
-    if isinstance(destination, Path) and not (
-        os.path.isdir(destination) and os.access(destination, os.W_OK)  # noqa: PTH112
+def _check_writable(location: BackupLocation) -> None:
+    if isinstance(location, DirectoryLocation) and not (
+        os.path.isdir(location.root) and os.access(location.root, os.W_OK)  # noqa: PTH112
     ):
         raise OperationAborted(
-            f"{destination} is not a directory that the current user can write to. Create or "
+            f"{location.root} is not a directory that the current user can write to. Create or "
             "mount the directory, and give the site's user write access to it."
         )
 
@@ -136,166 +295,3 @@ def check_accepts_file(setting: str, where: str | Path) -> None:
             f"The location of RAFTDJANGO[{setting!r}] does not accept a file. {error} Check that "
             "the location exists, and that the site has permission to write and read there."
         ) from None
-
-
-def local_series() -> str:
-    """Return the series of this site's backups, which contains its main database's cluster id."""
-    cluster_id = local_cluster_id()
-    if cluster_id is None:
-        raise OperationAborted(
-            "No backup was made, because the main database cannot be read or does not belong to a "
-            "cluster yet. To see whether this machine's raftnode is ready, run: "
-            f"{command('status')}"
-        )
-    return format_series("cluster", cluster_id)
-
-
-def backups_of_other_series(destination: Path | StorageLocation, series: str) -> list[str]:
-    """Return the names of the daily backups that do not belong to `series`."""
-    try:
-        files = _catalog(destination).files(replicated_aliases())
-    except OperationAborted:
-        return []  # The backup itself reports an unusable location.
-    own = {None, *with_predecessors(series)}
-    return sorted(file.name for file in files if series_of_run(file.run_in_name) not in own)
-
-
-def back_up_site(
-    destination: Path | StorageLocation,
-    keep: int,
-    *,
-    asked_by: str,
-    series: str,
-    retry: Retry | None = None,
-) -> list[str]:
-    """Back up each database, delete the backups that have expired, and return the new names.
-
-    `series` is included in the names. Only backups with the same value are counted and deleted.
-
-    `keep` is the value of `BACKUPS_KEEP`, or 0 to delete nothing. With `retry`, complete the most
-    recent run if possible.
-
-    If a database fails, continue with the others and raise `OperationAborted` at the end.
-    """
-    attempt = _plan_attempt(destination, series, retry)
-    try:
-        names, records, failures = _back_up_each(destination, attempt, asked_by)
-    except _CannotReplace as error:
-        logger.warning("%s A new run is being made instead.", error)
-        attempt = _plan_attempt(destination, series, None)
-        names, records, failures = _back_up_each(destination, attempt, asked_by)
-    try:
-        if keep and records:
-            prune(_catalog(destination), series, keep, records)
-    except (OperationAborted, LocationError) as error:
-        failures.append(f"The expired daily backups could not be deleted: {error}")
-    if failures:
-        raise OperationAborted("\n".join(failures))
-    return names
-
-
-def _back_up_each(
-    destination: Path | StorageLocation, attempt: _Attempt, asked_by: str
-) -> tuple[list[str], dict[str, Record], list[str]]:
-    """Return the names of the new files, their records by alias, and a message for each failure."""
-    names = []
-    records: dict[str, Record] = {}
-    failures = []
-    for alias in backup_order():
-        if not attempt.includes(alias, records):
-            continue
-        try:
-            name, records[alias] = _back_up_database(alias, destination, attempt, asked_by)
-            names.append(name)
-        except _CannotReplace:
-            raise
-        except (OperationAborted, Unreachable, LocationError, OSError, sqlite3.Error) as error:
-            failures.append(f"The daily backup of database {alias} did not complete: {error}")
-    return names, records, failures
-
-
-def _catalog(destination: Path | StorageLocation) -> Catalog:
-    return Catalog(DirectoryLocation(destination) if isinstance(destination, Path) else destination)
-
-
-def _plan_attempt(
-    destination: Path | StorageLocation, series: str, retry: Retry | None
-) -> _Attempt:
-    """Choose the run to write to, and the databases to back up."""
-    aliases = in_backup_order(backed_up_aliases())
-    zone = zone_in_directories() if isinstance(destination, Path) else UTC
-    new_run = RunInfo.start(series, aliases, zone)
-    if retry is None:
-        return _Attempt(new_run, aliases)
-    if not any(map(retry.includes, aliases)):
-        return _Attempt(new_run, [])  # Another machine has finished the run in the meantime.
-    runs = group_into_runs(files_of_series(_catalog(destination), series))
-    recent = [run for run in runs if retry.since * 1000 <= run.time_ms <= new_run.time_ms]
-    if recent and (completion := _plan_completion(recent[-1], aliases)):
-        return completion
-    return _Attempt(new_run, aliases)
-
-
-def _plan_completion(run: Run, aliases: list[str]) -> _Attempt | None:
-    """Return an attempt that completes a run, or None if that is unnecessary or impossible."""
-    unverified = [alias for alias, file in run.files.items() if not file.record]
-    unfinished = run.missing(aliases) + unverified
-    if not run.info or not unfinished:
-        return None
-    # An earlier release, with a different order, may have begun the run.
-    info = replace(run.info, databases=in_backup_order(run.info.databases))
-    return _Attempt(info, unfinished, max(file.time_ms for file in run.files.values()))
-
-
-def _write_restorable_backup(alias: str, target: Path, attempt: _Attempt) -> int:
-    """Write a backup, check that `restore` would accept it, and return its log index."""
-    if warning := catch_up_for_backup(alias, timeout_s=TIMEOUT_S):
-        logger.warning("%s", warning)
-    finish = partial(append_record, run=attempt.run, time_ms=attempt.next_time_ms())
-    # Until the backup has passed the check, neither retention nor `restore` must find it.
-    with replacing(target, target.with_suffix(".unverified")) as unverified_path:
-        index = back_up(database_path(alias), unverified_path, no_progress, finish=finish)
-        with begin_restore(alias, timeout_s=TIMEOUT_S) as restore:
-            restore.prepare(unverified_path, no_progress)
-    return index
-
-
-def _back_up_database(
-    alias: str, destination: Path | StorageLocation, attempt: _Attempt, asked_by: str
-) -> tuple[str, Record]:
-    if isinstance(destination, Path):
-        return _back_up_to_directory(alias, destination, attempt, asked_by)
-    return _back_up_to_storage(alias, destination, attempt, asked_by)
-
-
-def _back_up_to_directory(
-    alias: str, directory: Path, attempt: _Attempt, asked_by: str
-) -> tuple[str, Record]:
-    run = attempt.run
-    group = group_of(alias)
-    target = directory / f"{group}-{run.name}.sqlite3"
-    unsynced.remove_abandoned(directory, f"{group}-*-{series_of_run(run.name)}.unverified*")
-    index = _write_restorable_backup(alias, target, attempt)
-    record = read_new_record(target)
-    record_backup(alias, index, str(target), asked_by=asked_by)
-    return str(target), record
-
-
-def _back_up_to_storage(
-    alias: str, storage: StorageLocation, attempt: _Attempt, asked_by: str
-) -> tuple[str, Record]:
-    name = database_backup_path(Path(attempt.run.name), alias).as_posix()
-    with scratch_directory() as directory:
-        path = directory / "backup.sqlite3"
-        index = _write_restorable_backup(alias, path, attempt)
-        record = read_new_record(path)
-        # A retry may find a file that was never verified, or that is older than the rows now.
-        if storage.exists(name):
-            try:
-                delete_with_sidecar(storage, name)
-            except LocationError as error:
-                raise _CannotReplace(f"The backup {name} could not be replaced. {error}") from error
-        name = upload(storage, name, path, no_progress, no_progress)
-    save_sidecar(storage, name, record)
-    record_backup(alias, index, f"{name} in {storage.label}", asked_by=asked_by)
-    return name, record

@@ -1,19 +1,19 @@
-"""Deletes expired daily backups.
+"""Deletes expired daily backups, and the remains of unfinished ones.
 
-Each database keeps its newest `BACKUPS_KEEP` files, and one file from each of the last
-`BACKUPS_KEEP` days on which it was backed up. With one backup a day, these are the same files.
-Additional backups therefore never displace an earlier day, and at most double the number of files.
-Days without a backup do not count, so neither an outage nor a clock that jumps ahead deletes any.
+A site keeps its newest `BACKUPS_KEEP` complete backups, and one backup from each of the last
+`BACKUPS_KEEP` days on which it made any. With one backup a day, these are the same backups.
+Additional backups therefore never displace an earlier day. Days without a backup do not count, so
+neither an outage nor a clock that jumps ahead deletes any. The days are counted for each database,
+so that the backups that omit a failing database do not displace those that contain it.
 
-These files stay too:
+These backups stay too:
 
-* The backups of other series, so that a staging site that shares the location cannot delete
-  production's backups. A recovered site has a new cluster id, and so a new series. A site in
-  containers gets new ids without an operator, so it also deletes its predecessors' backups.
+* The backups of other clusters, so that a staging site that shares the location cannot delete
+  production's backups. A recovered site has a new cluster id. A site in containers gets new ids
+  without an operator, so it also deletes its predecessors' backups.
 * The backups of a predecessor that was lost before it had uploaded a base backup. The archive
   cannot restore that cluster's writes, so these may be the only copy.
-* The newest complete run. If one database fails for weeks, the others' newer files must not
-  displace the only backup from which the whole site can be restored.
+* The newest backup of each database, even if the database has been removed from the settings.
 * Backups that predate the creation of the current database. If all machines are lost and the site
   is started again without a restore, these may be the only copy of its data.
 """
@@ -25,132 +25,144 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import backed_up_aliases
 from raftdjango.ops import site_locations
-from raftdjango.ops.backups.runs.grouping import group_into_runs
-from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, format_series, series_of_run
-from raftdjango.ops.backups.runs.record import Record, RunInfo, delete_with_sidecar, save_sidecar
-from raftdjango.ops.backups.site_origin import was_created_after
+from raftdjango.ops.backups import manifest, older_layouts
+from raftdjango.ops.backups.catalog import newest_files_in
+from raftdjango.ops.backups.manifest import short_id, was_created_after
 from raftdjango.ops.timelines.missing_bases import find_incomplete_clusters
 from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from raftdjango.ops.backups.runs.catalog import BackupFile, Catalog
-    from raftdjango.ops.backups.runs.grouping import Run
+    from raftdjango.ops.backups.catalog import Catalog
+    from raftdjango.ops.backups.manifest import Backup, BackupFile, BackupLocation
 
 DAY_MS = 24 * 3600 * 1000
+ABANDONED_AFTER_MS = DAY_MS
+"""Twice the time after which the scheduler stops a backup. A forced backup holds no lock, so only
+its age shows that an unfinished backup is no longer in progress."""
 
 
-def with_predecessors(series: str) -> set[str]:
-    """Return this series, and those of the clusters that this site has replaced."""
-    writer = series.partition("-")[0]
-    return {series, *(f"{writer}-{cluster}" for cluster in site_locations.find_predecessors())}
-
-
-def _expiring_series(series: str) -> set[str]:
-    """Return the series whose backups the writer of this series may delete."""
-    predecessors = with_predecessors(series) - {series}
+def expiring_clusters(cluster_id: bytes) -> set[str]:
+    """Return the clusters whose backups this cluster may delete."""
+    predecessors = site_locations.find_predecessors()
     incomplete = find_incomplete_clusters() if predecessors else set()
-    suffixes = tuple(cluster_id.hex()[:CLUSTER_ID_DIGITS] for cluster_id in incomplete)
-    return {series, *(item for item in predecessors if not item.endswith(suffixes))}
+    return {short_id(cluster_id)} | (predecessors - set(map(short_id, incomplete)))
 
 
-def files_of_series(catalog: Catalog, *series: str) -> list[BackupFile]:
-    """Return these series' daily backups, oldest first. Omit any that were moved or renamed."""
-    files = catalog.files(backed_up_aliases())
-    own_files = [file for file in files if _is_in_series(file, series, catalog)]
-    return sorted(own_files, key=lambda file: (file.time_ms, file.name))
+def find_unfinished(location: BackupLocation, clusters: Collection[str]) -> list[str]:
+    """Return the directories of these clusters' daily backups that have no manifest."""
+    return [
+        name
+        for name in location.list("")[0]
+        if manifest.writer_of(name) == manifest.DAILY
+        and manifest.cluster_of(name) in clusters
+        and manifest.read_manifest(location, "", name) is None
+    ]
 
 
-def _is_in_series(file: BackupFile, series: Collection[str], catalog: Catalog) -> bool:
-    return series_of_run(file.run_in_name) in series and file.has_dated_name != catalog.is_remote
+def delete_abandoned(location: BackupLocation, clusters: Collection[str]) -> None:
+    """Delete the remains of backups whose process was killed."""
+    for name in find_unfinished(location, clusters):
+        if manifest.time_of(name) < manifest.now_ms() - ABANDONED_AFTER_MS:
+            manifest.delete_directory(location, name, backed_up_aliases())
 
 
-def prune(catalog: Catalog, series: str, keep: int, new_records: Mapping[str, Record]) -> None:
-    """Delete the expired backups of each database that has just got a new backup."""
-    files = files_of_series(catalog, *_expiring_series(series))
-    runs = group_into_runs(files)
-    complete_runs = list(filter(_is_complete, runs))
-    protected = _files_of_newest_complete_run(runs, complete_runs)
-    for alias, record in new_records.items():
-        backups = [file for file in files if file.alias == alias]
+def delete_expired(catalog: Catalog, clusters: Collection[str], keep: int, new: Backup) -> None:
+    """Delete the backups that have expired now that `new` has been made."""
+    # The listing may not have the new backup yet. It is the newest even if the clock is behind.
+    backups = [
+        backup
+        for backup in catalog.backups(daily_only=True)
+        if _may_expire(backup, clusters) and backup.name != new.name
+    ]
+    backups.append(new)
+    retained = _find_retained(backups, keep)
+    current = {**newest_files_in(backups), **new.files}
+    for backup in reversed(backups):
+        if backup in retained:
+            continue
+        if _may_be_from_earlier_site(catalog, backup, current):
+            break
+        if backup.has_manifest:
+            manifest.delete_directory(catalog.location, backup.directory, backup.files)
+        else:
+            older_layouts.delete_files(catalog.location, backup)
+
+
+def _may_expire(backup: Backup, clusters: Collection[str]) -> bool:
+    return backup.is_in_place and backup.cluster in clusters
+
+
+def _find_retained(backups: list[Backup], keep: int) -> set[Backup]:
+    complete = list(filter(_is_complete, backups))
+    # A file of an earlier release may be an upload that was never verified.
+    verified = [item for item in complete if all(file.is_described for file in item.files.values())]
+    # Release 0.7 counted outdated uploads as complete, and may have deleted every better backup.
+    full = [item for item in backups if item.files.keys() >= set(_required_aliases(item))]
+    retained = {*complete[-keep:], *verified[-1:], *full[-1:]}
+    for alias in newest_files_in(backups):
+        with_alias = [backup for backup in backups if alias in backup.files]
+        retained.add(with_alias[-1])
         # With the value 1, the operator has asked for the space of a single backup.
-        if keep > 1:
-            protected.update(_file_of_each_day(alias, runs, complete_runs)[-keep:])
-        for expired in reversed(backups[:-keep]):
-            # The new backup sorts first if this machine's clock is far behind.
-            if expired in protected or expired.run_in_name == record.run.name:
-                continue
-            if _may_be_from_earlier_site(catalog, expired, record):
-                break
-            delete_with_sidecar(catalog.location, expired.name)
+        if keep > 1 and alias in backed_up_aliases():
+            retained.update(_first_of_each_day(with_alias)[-keep:])
+    return retained
 
 
-def _file_of_each_day(alias: str, runs: list[Run], complete: list[Run]) -> list[BackupFile]:
-    """Return a database's file from the first run of each UTC day, preferring a complete run.
+def _first_of_each_day(backups: list[Backup]) -> list[Backup]:
+    """Return the first backup of each UTC day, preferring a complete backup.
 
-    The first run is normally the scheduled one. It predates that day's mistakes, whereas forced
+    The first backup is normally the scheduled one. It predates that day's mistakes, whereas forced
     backups are often a reaction to them.
     """
-    files_by_day: dict[int, BackupFile] = {}
-    for run in [*complete, *runs]:
-        if alias in run.files:
-            files_by_day.setdefault(run.time_ms // DAY_MS, run.files[alias])
-    return [files_by_day[day] for day in sorted(files_by_day)]
+    by_day: dict[int, Backup] = {}
+    for backup in [*filter(_is_complete, backups), *backups]:
+        by_day.setdefault(backup.time_ms // DAY_MS, backup)
+    return [by_day[day] for day in sorted(by_day)]
 
 
-def _files_of_newest_complete_run(runs: list[Run], complete: list[Run]) -> set[BackupFile]:
-    # A file without a record may be an upload that was never verified, or may have been truncated.
-    verified = [run for run in complete if all(file.record for file in run.files.values())]
-    # Release 0.7 counted outdated uploads as complete, and may have deleted every better run.
-    full = [run for run in runs if run.files.keys() >= set(_required_aliases(run))]
-    newest = complete[-1:] + verified[-1:] + full[-1:]
-    return {file for run in newest for file in run.files.values()}
+def _is_complete(backup: Backup) -> bool:
+    return not backup.missing(_required_aliases(backup))
 
 
-def _is_complete(run: Run) -> bool:
-    return not run.missing(_required_aliases(run))
+def _required_aliases(backup: Backup) -> list[str]:
+    """Return those of today's databases that existed when a backup was made."""
+    existed = backed_up_aliases() if backup.databases is None else backup.databases
+    return [alias for alias in backed_up_aliases() if alias in existed]
 
 
-def _required_aliases(run: Run) -> list[str]:
-    """Return those of today's databases that existed when a run was made."""
-    return [alias for alias in backed_up_aliases() if not run.info or alias in run.info.databases]
-
-
-def find_permanent(runs: list[Run], cluster_id: bytes, catalog: Catalog) -> list[Run]:
-    """Return those of the runs in its `BACKUPS` location that a cluster will keep forever."""
-    series = _expiring_series(format_series("cluster", cluster_id))
-    own = [run for run in runs if series_of_run(run.name) in series]
-    expiring = [run for run in own if _expires(run, own[-1], series, catalog)]
-    return [run for run in runs if run not in expiring]
-
-
-def _expires(run: Run, newest: Run, series: Collection[str], catalog: Catalog) -> bool:
-    return all(
-        _is_in_series(file, series, catalog)
-        and not _has_started_empty(newest.files.get(file.alias), file)
-        for file in run.files.values()
-    )
-
-
-def _has_started_empty(later: BackupFile | None, earlier: BackupFile) -> bool:
-    if not (later and later.record and earlier.record):
-        return False
-    return was_created_after(later.record.migrations, earlier.record.migrations)
-
-
-def _may_be_from_earlier_site(catalog: Catalog, file: BackupFile, current: Record) -> bool:
-    """Return whether the current database may have started without the data in a backup."""
+def _may_be_from_earlier_site(
+    catalog: Catalog, backup: Backup, current: Mapping[str, BackupFile]
+) -> bool:
+    """Return whether a current database may have started without the data in a backup."""
     try:
-        times = catalog.migration_times(file)
+        return any(
+            was_created_after(
+                catalog.migration_times(current[alias]), catalog.migration_times(file)
+            )
+            for alias, file in backup.files.items()
+        )
     except (sqlite3.Error, UnicodeDecodeError) as error:
         # A corrupt backup cannot be restored, but a file that cannot be opened may be intact.
         return not may_be_corruption(error)
-    if not was_created_after(current.migrations, times):
-        return False
-    if catalog.is_remote and not file.record:
-        # Without a sidecar, this file would be downloaded again every day.
-        run = RunInfo(file.run_in_name, file.time_ms, backed_up_aliases())
-        record = Record(run=run, time_ms=file.time_ms, node="", migrations=times)
-        save_sidecar(catalog.location, file.name, record)
-    return True
+
+
+def find_permanent(backups: list[Backup], cluster_id: bytes) -> list[Backup]:
+    """Return those of the backups in its `BACKUPS` location that a cluster will keep forever."""
+    clusters = expiring_clusters(cluster_id)
+    own = [backup for backup in backups if _may_expire(backup, clusters)]
+    newest = newest_files_in(own)
+
+    def is_irreplaceable(file: BackupFile) -> bool:
+        later = newest[file.alias]
+        if file is later:
+            return file.alias not in backed_up_aliases()
+        are_described = file.is_described and later.is_described
+        return are_described and was_created_after(later.migrations, file.migrations)
+
+    return [
+        backup
+        for backup in backups
+        if backup not in own or any(map(is_irreplaceable, backup.files.values()))
+    ]

@@ -1,63 +1,115 @@
-"""`autobackup --schedule`, which replaces systemd's two backup timers in a container.
+"""Decides when the daily backup is due, and asks that question every hour.
 
-Each backup runs in a child process, so that neither a crash nor a hung storage ends the schedule.
+A backup is due if the location has no complete backup since 03:00 UTC. That one rule makes the
+nightly backup, repeats a failed backup, and makes up for a night on which the machines were down.
+On a server, a systemd timer asks the question. Elsewhere, `run_forever()` does.
 """
 
 from __future__ import annotations
 
-import math
 import random
 import subprocess
 import time
 from typing import TYPE_CHECKING, NoReturn
 
+from raftdjango.conf import backed_up_aliases, main_alias
 from raftdjango.machine.wall_clock import wall_time
+from raftdjango.messages.advice import command
+from raftdjango.ops.autobackup.retention import find_unfinished
+from raftdjango.ops.backups.manifest import time_of
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.audit_trail import read_audit_trail
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from raftdjango.ops.backups.catalog import Catalog
+
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S
 DAILY_OFFSET_S = 3 * HOUR_S
-RETRY_OFFSET_S = HOUR_S // 2
 RANDOM_DELAY_MAX_S = 120
 """The delay prevents a machine whose backups fail from being the first every time."""
+BACKUP_OPTIONS = ("--retry",)
+"""The options of the hourly run. With this spelling, a timer also works after a rollback to 0.9."""
 REHEARSAL_OPTIONS = ("--rehearse", "--if-due")
 """The options of the daily run on a site that has an archive, but no daily backups."""
 TIMEOUT_S = 12 * HOUR_S
 """A backup that hangs must be stopped, because its lock blocks the other machines' backups."""
 
 
+def is_due(catalog: Catalog, cluster: str) -> bool:
+    """Return whether a cluster needs a backup now.
+
+    Raise `OperationAborted` if it needs one, but has to wait because earlier attempts have failed.
+    """
+    now = wall_time()
+    day_start = now - (now - DAILY_OFFSET_S) % DAY_S
+
+    def is_today(time_ms: int) -> bool:
+        # A backup from a machine whose clock was far ahead must not suppress the coming days'.
+        return day_start <= time_ms / 1000 < day_start + DAY_S
+
+    backups = [item for item in catalog.backups(daily_only=True) if item.cluster == cluster]
+    todays = [backup for backup in backups if is_today(backup.time_ms)]
+    if any(not backup.missing(backed_up_aliases()) for backup in todays):
+        return False
+    attempts_ms = [backup.time_ms for backup in backups]
+    attempts_ms += map(time_of, find_unfinished(catalog.location, [cluster]))
+    if not attempts_ms and _was_created_after(day_start):
+        return False
+    _check_backoff(list(filter(is_today, attempts_ms)), now)
+    return True
+
+
+def _was_created_after(moment: float) -> bool:
+    """Return whether the cluster is new. Its first backup then waits for the next night."""
+    return min((event.time for event in read_audit_trail(main_alias())), default=0) > moment
+
+
+def _check_backoff(attempts_ms: list[int], now: float) -> None:
+    """Double the delay after each attempt that has left files.
+
+    One database that keeps failing would otherwise cause a copy of all the others every hour.
+    """
+    if len(attempts_ms) < 2:
+        return
+    delay_s = 2 ** (len(attempts_ms) - 1) * HOUR_S
+    if now < max(attempts_ms) / 1000 + delay_s - HOUR_S / 2:
+        raise OperationAborted(
+            f"The daily backup has failed {len(attempts_ms)} times since 03:00 UTC, so the next "
+            "attempt is postponed. To make a backup now and see any errors, run: "
+            f"{command('autobackup', '--force')}"
+        )
+
+
 def run_forever(
-    command: Sequence[str],
+    autobackup: Sequence[str],
     log: Callable[[str], None],
     on_start: Callable[[subprocess.Popen[bytes]], None] = lambda _: None,
     *,
     has_backups: bool = True,
 ) -> NoReturn:
-    """Run the backup command daily, and run it with `--retry` hourly.
+    """Run the command line `autobackup` as the systemd timer would.
 
-    If the site has only an archive, the daily run merely rehearses a restore when that is due.
+    It runs in a child process, so that neither a crash nor a hung storage ends the schedule.
     """
     if has_backups:
-        log("Backups run daily at 03:00 UTC. A failed or missed backup is retried hourly.")
+        log("Backups run daily at 03:00 UTC. A failed or missed backup is made again.")
     else:
         log("A restore from the archive is rehearsed weekly at 03:00 UTC.")
-        command = [*command, *REHEARSAL_OPTIONS]
+    options = BACKUP_OPTIONS if has_backups else REHEARSAL_OPTIONS
+    interval_s = HOUR_S if has_backups else DAY_S
     while True:
-        now = wall_time()
-        until_daily_s = (DAILY_OFFSET_S - now) % DAY_S
-        until_retry_s = (RETRY_OFFSET_S - now) % HOUR_S if has_backups else math.inf
         delay_s = random.uniform(1, RANDOM_DELAY_MAX_S)  # noqa: S311
-        time.sleep(min(until_daily_s, until_retry_s) + delay_s)
-        options = [] if until_daily_s < until_retry_s else ["--retry"]
-        # The command reports its own errors, and the next retry makes up for them.
-        with subprocess.Popen([*command, *options]) as process:  # noqa: S603
+        time.sleep((DAILY_OFFSET_S - wall_time()) % interval_s + delay_s)
+        # The command reports its own errors, and the next run makes up for them.
+        with subprocess.Popen([*autobackup, *options]) as process:  # noqa: S603
             on_start(process)
             try:
                 process.wait(TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 hours = TIMEOUT_S // HOUR_S
-                log(f"The backup was stopped after {hours} hours, and will be retried.")
+                log(f"The backup was stopped after {hours} hours, and will be made again.")
             finally:
                 process.kill()

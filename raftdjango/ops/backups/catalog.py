@@ -37,7 +37,6 @@ from raftdjango.ops.backups.manifest import (
 )
 from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.site_databases import excludable_aliases
 from raftdjango.ops.text.times import format_time, local_time
 
 if TYPE_CHECKING:
@@ -428,6 +427,9 @@ def _describe_clusters(clusters: Iterable[list[Backup]]) -> str:
 
 
 def _offer_exclusion(aliases: list[str], arguments: list[str]) -> Iterator[Alternative]:
+    # This imports the models, and a catalog is also read before Django has been set up.
+    from raftdjango.ops.site_databases import excludable_aliases
+
     if set(aliases) <= set(excludable_aliases()):
         exclusions = [word for alias in aliases for word in ("--exclude", alias)]
         yield Alternative("To restore only the other databases, run:", [*arguments, *exclusions])

@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.ops.backups.paths import database_backup_path
-from raftdjango.ops.backups.runs.catalog import Catalog
-from raftdjango.ops.backups.runs.grouping import is_same_run
-from raftdjango.ops.backups.runs.names import writer_of_run
-from raftdjango.ops.backups.runs.record import SIDECAR_SUFFIX
-from raftdjango.ops.backups.runs.selection import LATEST, RunSelector
+from raftdjango.conf import get_settings
+from raftdjango.fileio.locations import LocationError
+from raftdjango.messages.advice import HERE, OWN_TOOLS, command, reader
+from raftdjango.ops.backups.catalog import LATEST, Catalog, RunSelector, default_location
+from raftdjango.ops.backups.manifest import SUFFIX
+from raftdjango.ops.backups.older_layouts import read_record
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
-    from raftdjango.ops.backups.runs.catalog import BackupFile
-    from raftdjango.ops.backups.runs.record import Record
+    from raftdjango.ops.backups.catalog import ChoiceRequired
+    from raftdjango.ops.backups.manifest import BackupFile
+    from raftdjango.ops.backups.older_layouts import Record
     from raftdjango.ops.restore.request import Source
+
+
+def with_default_location(source: Source) -> Source:
+    """Return the source, with the `BACKUPS` location if it selects a backup but no directory."""
+    if source.file is not None or not (source.run or source.newest_files):
+        return source
+    file, storage = default_location(None, source.storage)
+    return replace(source, file=file, storage=storage)
 
 
 class ChosenFiles:
@@ -29,7 +40,7 @@ class ChosenFiles:
         assert source.file is not None
         self._directory = Path(source.file)
         self._may_mix_runs = source.newest_files
-        self._opened: dict[str, Record] = {}
+        self._records: dict[str, Record] = {}
         self.files = _choose(source, aliases)
         if source.run and not self.files:
             raise OperationAborted(
@@ -39,30 +50,26 @@ class ChosenFiles:
 
     def name(self, alias: str) -> str:
         """Return the path of a database's file, or its expected path if there are no backups."""
-        if file := self.files.get(alias):
-            return str(self._directory / file.name)
-        return str(database_backup_path(self._directory, alias))
-
-    def check(self, alias: str, record: Record) -> None:
-        """Compare the record in an opened file with the basis on which the file was chosen."""
-        name = self.name(alias)
         file = self.files.get(alias)
-        if file and file.record and not is_same_run(file.record, record):
-            raise OperationAborted(
-                f"{name} has been replaced with another backup. Delete {name}{SIDECAR_SUFFIX} if "
-                "that file exists, and run the command again."
-            )
-        # Files that were copied to a bucket have no sidecars, so their runs were not known before.
-        for other_name, other in self._opened.items():
-            if not (self._may_mix_runs or _can_be_combined(record, other)):
+        return str(self._directory / (file.name if file else alias + SUFFIX))
+
+    def check(self, alias: str, path: Path) -> None:
+        """Raise `OperationAborted` unless the local copy of a file belongs to the chosen backup."""
+        if file := self.files.get(alias):
+            file.check(path)
+        # An older backup that was copied to a bucket shows its run only once it is downloaded.
+        if self._may_mix_runs or not (record := read_record(path)):
+            return
+        for other_name, other in self._records.items():
+            if record.contradicts(other):
                 raise OperationAborted(
-                    f"{name} and {other_name} are from different backup runs. To restore them "
-                    "anyway, specify their directory and --newest-files."
+                    f"{self.name(alias)} and {other_name} are from different backup runs. To "
+                    "restore them anyway, specify their directory and --newest-files."
                 )
-        self._opened[name] = record
+        self._records[self.name(alias)] = record
 
 
-def _choose(source: Source, aliases: Sequence[str]) -> dict[str, BackupFile]:
+def _choose(source: Source, aliases: Sequence[str]) -> Mapping[str, BackupFile]:
     assert source.file is not None
     if source.storage is None and not os.path.isdir(source.file):  # noqa: PTH112
         return {}
@@ -71,20 +78,52 @@ def _choose(source: Source, aliases: Sequence[str]) -> dict[str, BackupFile]:
         selector = RunSelector(catalog, aliases)
     except OperationAborted:
         # Restoring one directory of a bucket must not need the permission to list files.
-        if source.run or not catalog.is_named_run(aliases):
+        if source.run or not Path(source.file).name or not _has_files(catalog, aliases):
             raise
+        with suppress(LocationError):
+            for backup in catalog.in_directory("", aliases, names=()):
+                if not backup.missing(aliases):
+                    return backup.files
         return {}
-    return _select(selector, source) if selector.runs else {}
+    return selector.select(source.run, may_mix_runs=source.newest_files) if selector.runs else {}
 
 
-def _select(selector: RunSelector, source: Source) -> dict[str, BackupFile]:
-    if source.run is None or source.run == LATEST:
-        return selector.newest_files() if source.newest_files else selector.newest_run()
-    if source.newest_files:
-        return selector.newest_files_of(source.run)
-    return selector.named_run(source.run)
+def _has_files(catalog: Catalog, aliases: Sequence[str]) -> bool:
+    with suppress(LocationError):
+        return catalog.is_remote and all(catalog.has_file(alias + SUFFIX) for alias in aliases)
+    return False
 
 
-def _can_be_combined(first: Record, second: Record) -> bool:
-    are_loose = all(writer_of_run(record.run.name) == "single" for record in (first, second))
-    return are_loose or is_same_run(first, second)
+def format_choice(error: ChoiceRequired, subcommand: str, source: Source, *kept: str) -> str:
+    """Return the error's message, followed by a command for each alternative.
+
+    `kept` are the operator's other arguments. Omit `--yes`, because the data is different.
+    """
+    exclusions = [word for alias in source.excluded_aliases for word in ("--exclude", alias)]
+    source = with_default_location(source)
+    lines = [str(error)]
+    for introduction, arguments in error.alternatives:
+        lines += [introduction, format_command(subcommand, source, *kept, *exclusions, *arguments)]
+    lines += ["To list all backups, run:", format_command("backups", source)]
+    return "\n".join(lines)
+
+
+def format_command(subcommand: str, source: Source, *arguments: str) -> str:
+    """Return an indented command line that reads the same directory of backups as `source`."""
+    settings = get_settings()
+    where = str(settings.backups)
+    is_default = (source.file, source.storage) in {(where, None), (".", where)}
+    acts_on_site = subcommand in {"backup", "backups"} or (
+        subcommand == "restore" and not {"--all", "--missing-rows"}.isdisjoint(arguments)
+    )
+    if is_default and (subcommand == "backup" or (acts_on_site and reader() is not OWN_TOOLS)):
+        # The other machines may not share a directory.
+        node = settings.node_id if source.storage is None and len(settings.nodes) > 1 else None
+        words = [word for word in arguments if word != "--all"]
+        if subcommand != "backups" and "--run" not in words:
+            words += ["--run", LATEST]
+        return "    " + command(subcommand, *words, node=node)
+    words = [] if source.storage is not None and source.file == "." else [str(source.file)]
+    if source.storage is not None:
+        words += ["--storage", source.storage]
+    return "    " + command("raftctl", subcommand, *words, *arguments, node=HERE)

@@ -23,14 +23,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.applier import open_for_editing
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.conf import backed_up_aliases, get_settings, group_of, main_alias
+from raftdjango.conf import get_settings, group_of, main_alias
 from raftdjango.fileio.locations import is_alias
+from raftdjango.ops.backups.catalog import Catalog
 from raftdjango.ops.backups.full_disk import reporting_full_disk
+from raftdjango.ops.backups.manifest import CLUSTER_ID_DIGITS, local_cluster_id
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import Replay, replay_to
-from raftdjango.ops.backups.runs.catalog import Catalog
-from raftdjango.ops.backups.runs.grouping import group_into_runs
-from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, cluster_of_run, local_cluster_id
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.reading import HistoryReader
 from raftdjango.ops.history.window import find_window
@@ -188,13 +187,13 @@ def _list_backups(
     site: str, alias: str, storage: str | None, directory: str
 ) -> dict[int, Neighbor]:
     """Return a site's runs by the time of their backup of a database."""
-    runs = group_into_runs(Catalog.open(directory, storage).files(backed_up_aliases()))
+    runs = Catalog.open(directory, storage).backups()
     return {
         run.files[alias].time_ms: {
             name: (storage, str(Path(directory, file.name))) for name, file in run.files.items()
         }
         for run in runs
-        if site and cluster_of_run(run.name) == site and alias in run.files
+        if site and run.cluster == site and alias in run.files
     }
 
 

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of
+from raftdjango.ops.backups.catalog import describe_file
+from raftdjango.ops.backups.manifest import CLUSTER_ID_DIGITS
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import back_up_as_of, describe_skipped_files
-from raftdjango.ops.backups.runs.names import CLUSTER_ID_DIGITS, cluster_of_run
-from raftdjango.ops.backups.runs.record import RunInfo, append_record, read_record
+from raftdjango.ops.backups.runs.record import RunInfo, append_record
 from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.errors import OperationAborted, OutOfSpace
-from raftdjango.ops.restore.backup_files import ChosenFiles
+from raftdjango.ops.restore.backup_files import ChosenFiles, with_default_location
 from raftdjango.ops.site_databases import excludable_aliases
 from raftdjango.ops.timelines import restore_points
 from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
@@ -100,6 +101,7 @@ class SourceReader:
 
         Pass `all_aliases` if the command covers all databases. `source.file` is then a directory.
         """
+        source = with_default_location(source)
         self._source = source
         self._covers_all_databases = bool(all_aliases)
         self._started_ms = restore_points.now_ms()
@@ -144,19 +146,18 @@ class SourceReader:
         self, alias: str, name: str, path: Path, listener: SourceListener
     ) -> Origin | None:
         """Report the age of a file, and check that it is still the file that was chosen."""
+        chosen = None
+        if self._chosen:
+            self._chosen.check(alias, path)
+            chosen = self._chosen.files.get(alias)
+        file = chosen if chosen and chosen.sha256 else describe_file(path) or chosen
+        if file is None:
+            return None
+        listener.backup_selected(alias, name, file.time_ms, is_time_known=file.is_time_known)
+        if not file.is_time_known:
+            return None
         directory = self._source.file if self._chosen else str(Path(name).parent)
-        if record := read_record(path):
-            if self._chosen:
-                self._chosen.check(alias, record)
-            listener.backup_selected(alias, name, record.time_ms, is_time_known=True)
-            cluster = cluster_of_run(record.run.name)
-            return Origin(self._source, record.time_ms, cluster, directory=directory)
-        if self._chosen and (file := self._chosen.files.get(alias)):
-            listener.backup_selected(alias, name, file.time_ms, is_time_known=file.is_time_known)
-            if file.is_time_known:
-                cluster = cluster_of_run(file.run_in_name)
-                return Origin(self._source, file.time_ms, cluster, directory=directory)
-        return None
+        return Origin(self._source, file.time_ms, file.cluster, directory=directory)
 
     def replay(
         self, alias: str, path: Path, listener: SourceListener, run: RunInfo | None = None

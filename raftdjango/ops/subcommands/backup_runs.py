@@ -14,14 +14,8 @@ from raftdjango.messages.advice import (
 )
 from raftdjango.ops.arguments import Argument
 from raftdjango.ops.autobackup.retention import find_permanent
-from raftdjango.ops.backups.runs.catalog import Catalog
-from raftdjango.ops.backups.runs.grouping import group_into_runs
-from raftdjango.ops.backups.runs.names import (
-    CLUSTER_ID_DIGITS,
-    cluster_of_run,
-    local_cluster_id,
-)
-from raftdjango.ops.backups.runs.selection import LATEST, format_backup_time
+from raftdjango.ops.backups.catalog import LATEST, Catalog, format_backup_time
+from raftdjango.ops.backups.manifest import CLUSTER_ID_DIGITS, local_cluster_id
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.subcommands.archive_range import show_archive_range, show_other_timelines
 from raftdjango.ops.subcommands.backup_text import format_backup_age
@@ -33,8 +27,8 @@ if TYPE_CHECKING:
     from argparse import Namespace
     from collections.abc import Callable
 
-    from raftdjango.ops.backups.runs.grouping import Run
-    from raftdjango.ops.backups.runs.selection import ChoiceRequired
+    from raftdjango.ops.backups.catalog import ChoiceRequired
+    from raftdjango.ops.backups.manifest import Backup as Run
 
 _REPEATED_FLAGS = ("hold_tasks", "skip_conflicts", "trust_migrations", "dry_run")
 """The flags that a suggested command keeps. It never has `--yes`, because its data is different."""
@@ -161,7 +155,7 @@ class ListBackups(Operation):
         options = self.options
         default_to_backups_setting(options)
         catalog = Catalog.open(options.file, options.storage)
-        runs = group_into_runs(catalog.files(backed_up_aliases()))
+        runs = catalog.backups()
         permanent = self._find_permanent(runs, catalog)
         self.result["runs"] = [_run_json(run, is_permanent=run in permanent) for run in runs]
         if not runs:
@@ -182,10 +176,10 @@ class ListBackups(Operation):
         cluster_id = local_cluster_id()
         if cluster_id is None:
             return []
-        return find_permanent(runs, cluster_id, catalog)
+        return find_permanent(runs, cluster_id)
 
     def _offer_other_clusters(self, runs: list[Run]) -> None:
-        newest_by_cluster = {cluster_of_run(run.name): run for run in _complete(runs)}
+        newest_by_cluster = {run.cluster: run for run in _complete(runs)}
         for cluster, run in newest_by_cluster.items():
             if _is_other_cluster(cluster):
                 self.dialog.say(
@@ -224,7 +218,7 @@ class ListBackups(Operation):
             )
             return []
         complete = _complete(self._list_runs())
-        if own := [run for run in complete if not _is_other_cluster(cluster_of_run(run.name))]:
+        if own := [run for run in complete if not _is_other_cluster(run.cluster)]:
             whose = "the" if own == complete else "this cluster's"
             self.dialog.say(f"To restore {whose} newest complete backup, run:")
             self._offer(own[-1])
@@ -246,7 +240,7 @@ def _is_other_cluster(cluster: str) -> bool:
 def _table_row(run: Run, *, is_permanent: bool) -> list[str]:
     missing = run.missing(backed_up_aliases())
     contents = f"missing {', '.join(missing)}" if missing else "complete"
-    subdirectory = next(iter(run.files.values())).subdirectory
+    subdirectory = run.directory
     if subdirectory and not run.name.startswith(subdirectory):
         contents += f" (in {subdirectory})"
     if is_permanent:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.archive.reader import describe_timelines
 from raftdjango.messages.advice import HERE, follow_up_command, is_for_console_script
 from raftdjango.messages.wording import format_duration
-from raftdjango.ops.backups.runs.names import now_ms
-from raftdjango.ops.backups.runs.selection import format_backup_time
+from raftdjango.ops.backups.catalog import format_backup_time
+from raftdjango.ops.backups.manifest import now_ms
 from raftdjango.ops.subcommands.formatting import format_number, format_table
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import format_time, local_time

@@ -2,6 +2,7 @@
 
 import shutil
 from contextlib import closing
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,7 @@ from raftdjango.archive import open_archive
 from raftdjango.conf import DEFAULT_URL
 from raftdjango.fileio.locations import LocationError
 from raftdjango.ops import site_locations
-from raftdjango.ops.backups.runs.names import format_run_name, format_series
+from raftdjango.ops.backups.manifest import TIME_FORMAT, short_id
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.site_locations import check_locations_are_own, find_occupants
 from tests.support.archive.writing import START_MS, ArchivedDatabase
@@ -51,7 +52,8 @@ class Site:
             shutil.move(path, self.directory / local_name)
 
     def back_up(self, cluster_id, hour, writer="cluster"):
-        run = format_run_name(START_MS + hour * HOUR_MS, format_series(writer, cluster_id))
+        time = datetime.fromtimestamp((START_MS + hour * HOUR_MS) / 1000, UTC)
+        run = f"{time:{TIME_FORMAT}}-{writer}-{short_id(cluster_id)}"
         (self.settings.backups / f"default-{run}.sqlite3").touch()
 
 

@@ -44,7 +44,7 @@ MODULES = (
     "raftdjango.node.member",
     "raftdjango.node.replica.node",
     "raftdjango.ops.autobackup.retention",
-    "raftdjango.ops.backups.runs.catalog",
+    "raftdjango.ops.backups.catalog",
     "raftdjango.ops.history.summary",
     "raftdjango.ops.history.window",
     "raftdjango.ops.missing_rows.migrating",

@@ -201,6 +201,8 @@ def test_daily_backup_runs_once_and_restores_all_databases(
     with ThreadPoolExecutor() as pool:
         outputs = list(pool.map(lambda name: cluster.raftctl(name, "autobackup"), cluster.names))
     assert sorted(output.count("Saved and verified") for output in outputs) == [0, 0, 2]
-    assert sorted(path.name.split("-")[0] for path in tmp_path.iterdir()) == ["default", "ledger"]
+    (backup,) = tmp_path.iterdir()
+    names = {path.name for path in backup.iterdir()}
+    assert names == {"default.sqlite3", "ledger.sqlite3", "manifest.json"}
     restored = cluster.raftctl("n1", "restore", str(tmp_path), "--all", "--yes")
-    assert all(path.name in restored for path in tmp_path.iterdir())
+    assert all(str(path) in restored for path in backup.glob("*.sqlite3"))

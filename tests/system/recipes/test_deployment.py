@@ -256,7 +256,7 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
     assert start_unit(second, "backup").finish()
     first_backup = page.commands("raftdjango autobackup")[-1]
     assert "No backup was made" in shell(page, first, first_backup)
-    (backup,) = second.path("/backup").glob("default-*.sqlite3")
+    (backup,) = second.path("/backup").glob("*-daily-*/default.sqlite3")
     assert rows(backup, "SELECT name FROM shop_order") == [("kept",)]
     assert not page.untaken, "the page has a block that no test runs"
 

@@ -17,7 +17,7 @@ from raftdjango.celery import Scheduler
 from raftdjango.celery.models import Message, QueuedTask
 from raftdjango.conf import get_settings
 from raftdjango.ops.autobackup import daily
-from raftdjango.ops.autobackup.retry import ASKED_BY
+from raftdjango.ops.backups.manifest import local_cluster_id
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.pending import PendingRestore
 from tests.support.shop import app
@@ -25,7 +25,6 @@ from tests.support.waiting import wait_until
 from tests.system.restores.models import Document
 
 TASK = "tests.support.shop.tasks.tick"
-_failed_at = []
 
 
 def upload(count, names=()):
@@ -100,24 +99,14 @@ def cached(value=None):
 def back_up(failing_alias=None):
     """Make a daily backup, in which one database may fail."""
 
-    def write(alias, *arguments, original=daily._write_restorable_backup):
+    def catch_up(alias, *, timeout_s, original=daily.catch_up_for_backup):
         if alias == failing_alias:
             raise OperationAborted("The disk is full.")
-        return original(alias, *arguments)
+        return original(alias, timeout_s=timeout_s)
 
-    _failed_at[:] = [timezone.now().timestamp()]
-    with mock.patch.object(daily, "_write_restorable_backup", write), suppress(OperationAborted):
-        return _back_up()
-
-
-def retry_backup():
-    return _back_up(mock.Mock(since=_failed_at[0] - 0.001, includes=lambda alias: True))
-
-
-def _back_up(retry=None):
-    destination = daily.open_destination(get_settings().backups)
-    series = daily.local_series()
-    return daily.back_up_site(destination, 0, asked_by=ASKED_BY, series=series, retry=retry)
+    location = daily.open_destination(get_settings().backups)
+    with mock.patch.object(daily, "catch_up_for_backup", catch_up), suppress(OperationAborted):
+        daily.back_up_site(location, local_cluster_id(), 0, warn=lambda text: None)
 
 
 def restore_while_working(arguments):

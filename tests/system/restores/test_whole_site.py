@@ -68,7 +68,7 @@ class History:
         self.site.call("back_up", failing_alias)
         if failing_alias:
             self.random.choice([self.upload, self.delete])()
-            self.site.call("retry_backup")
+            self.site.call("back_up")
 
     def live(self):
         steps = [self.upload, self.delete, self.add_tasks, self.work, self.back_up]

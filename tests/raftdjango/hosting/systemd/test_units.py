@@ -353,7 +353,7 @@ def test_quoting_rejects_values_that_systemd_cannot_read(quote: Any, arguments: 
 def test_backup_and_alert_units(write: Write, out: Path, settings: Any) -> None:
     settings.ADMINS = ["ops@example.com"]
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"BACKUPS": "/usr/local/my backups"}
-    assert "mysite-backup-retry.timer /etc/systemd/system" in write()
+    assert "mysite-backup.timer /etc/systemd/system" in write()
     assert "ReadWritePaths: -/usr/local/my backups" in as_systemd_reads(out)
     timer = out / "mysite-backup.timer"
     verified = subprocess.run(["systemd-analyze", "verify", timer], capture_output=True, text=True)
@@ -362,7 +362,8 @@ def test_backup_and_alert_units(write: Write, out: Path, settings: Any) -> None:
     backup = (out / "mysite-backup.service").read_text()
     assert 'ReadWritePaths="-/usr/local/my backups"' in backup
     assert "[Install]" not in backup
-    assert directives(out, "backup-retry")["ExecStart"].endswith("autobackup --retry")
+    assert directives(out, "backup")["ExecStart"].endswith("autobackup --retry")
+    assert [path.name for path in out.glob("*.timer")] == ["mysite-backup.timer"]
     alerts = (out / "mysite-alerts.service").read_text()
     assert "raftctl alerts" in alerts
     assert "raftnode.service" not in alerts

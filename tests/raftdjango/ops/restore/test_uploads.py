@@ -3,6 +3,7 @@
 import hashlib
 import sqlite3
 from contextlib import closing
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from unittest import mock
 
@@ -10,7 +11,7 @@ import pytest
 from django.db import models
 from django.test.utils import isolate_apps
 
-from raftdjango.ops.backups.runs.names import format_run_name, zone_in_directories
+from raftdjango.ops.backups.manifest import TIME_FORMAT
 from raftdjango.ops.restore import nearby_uploads, uploads
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import Origin
@@ -61,8 +62,7 @@ def site(tmp_path, monkeypatch):
     monkeypatch.setattr(nearby_uploads, "local_cluster_id", lambda: bytes.fromhex(SITE))
 
     def backup(days, cluster=SITE, **contents):
-        time_ms = (NOW_S + days * DAY_S) * 1000
-        run = format_run_name(time_ms, f"cluster-{cluster}", zone_in_directories())
+        run = f"{datetime.fromtimestamp(NOW_S + days * DAY_S, UTC):{TIME_FORMAT}}-cluster-{cluster}"
         return database(tmp_path / f"default-{run}.sqlite3", **contents)
 
     def check(cluster=SITE, **contents):

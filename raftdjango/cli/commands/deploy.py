@@ -31,7 +31,8 @@ DESCRIPTION = (
     "Installs this Git checkout on the site's machines, migrates, and switches to the new code "
     "one machine at a time. If a migration would break the running code, requests wait while it "
     "runs, and get a maintenance page if it takes long. Use the same command for the first "
-    "installation, for an update, after adding or replacing a machine, and after an interruption."
+    "installation, for an update, and after an interruption. To add, replace or remove a machine "
+    "without changing the code, add --machines-only."
 )
 ARGUMENTS = [*deploy_arguments("--dry-run", "--env", "--env-file", "--unset-env"), YES, JSON]
 INTERRUPT_MESSAGE = DEPLOY_INTERRUPTED
@@ -40,6 +41,9 @@ INTERRUPT_MESSAGE = DEPLOY_INTERRUPTED
 def add_arguments(parser: ArgumentParser) -> None:
     """Add the options that the help lists after the everyday options."""
     add_migration_arguments(parser)
+    group = parser.add_argument_group("adding, replacing and removing machines")
+    for argument in deploy_arguments("--machines-only", "--machines-and-code"):
+        argument.add_to(group)
     add_repair_arguments(parser, "--same-site", "--raftnodes-only", "--restart-raftnodes")
     parser.add_argument(
         "--new-certificates",
@@ -56,6 +60,8 @@ def check(options: Namespace) -> None:
     options.request = make_request(
         options,
         env_file=options.env_file and str(local_path(options.env_file)),
+        machines_only=options.machines_only,
+        machines_and_code=options.machines_and_code,
         same_site=options.same_site,
         raftnodes_only=options.raftnodes_only,
         restart_raftnodes=options.restart_raftnodes,

@@ -17,7 +17,7 @@ ssh.py            runs commands on a machine through the system's `ssh`
 machine.py        calls the functions of `remote/` on a machine
 preflight.py      the checks that precede any change
 old_versions.py   names the machines and releases whose raftdjango is too old
-mixed_changes.py  asks before one deploy changes both the machines and the code
+machine_changes.py  changes the machines while the site keeps its code
 capacity.py       warns if a machine's memory or disk is too small
 alerting.py       warns if the alerts would not reach anybody
 proxy_ports.py    checks that the proxy's ports are free, and open between the machines

@@ -110,7 +110,6 @@ class Cutover:
     changes: Mapping[str, DataChanges]
     hold_s: int
     finish_s: int
-    shows_restore_points: bool = True
     _errors: list[str] = field(default_factory=list)
     _fit_by_node: dict[str, Fit | None] = field(default_factory=dict)
 
@@ -130,8 +129,6 @@ class Cutover:
             result = self._hold_and_migrate()
             with self._collecting_errors():
                 on_each(self._connected_machines(), lambda machine: self._resume(machine, result))
-        if result and self.shows_restore_points and Fit.NEW in self._fit_by_node.values():
-            self._show_restore_points(result)
 
         with self._collecting_errors():
             on_each(self._connected_machines(), lambda machine: machine.call(cutover.finish))
@@ -141,12 +138,6 @@ class Cutover:
             raise OperationAborted("\n".join([*self._errors, *self._describe_state()]))
         for machine in self.machines:
             self.changes[machine.node].imports = {}
-
-    def _show_restore_points(self, result: CutoverResult) -> None:
-        # A variable such as QUEUE=default must not garble the command.
-        self.console.show_verbatim(f" {alias}:" for alias in result["restore_points"])
-        for sentence in cutover.describe_restore_points(self.migrating_machine.site, result):
-            self.console.say(sentence)
 
     def _hold_and_migrate(self) -> CutoverResult | None:
         """Return the result, or None if each machine must ask the databases for it."""

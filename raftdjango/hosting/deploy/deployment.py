@@ -1,11 +1,4 @@
-"""The steps of a deploy, in order.
-
-1. Check the settings, and pack the code.
-2. Connect to the machines, and check their systems, their ports and the DNS records.
-3. Build and check the release on every machine. The running site is not affected up to here.
-4. Start missing raftnodes, migrate, and switch the machines (see `rollout.py`).
-5. Obtain the missing certificates for the domains (see `remote/acme.py`).
-"""
+"""The steps of a deploy or a rollback. `_Deployment.run()` lists them in order."""
 
 from __future__ import annotations
 
@@ -30,8 +23,8 @@ from raftdjango.hosting.deploy import (
     environment,
     joining,
     live_data,
+    machine_changes,
     missing_files,
-    mixed_changes,
     preflight,
     proxy_ports,
     restarts,
@@ -67,7 +60,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.environment import Environment
     from raftdjango.hosting.deploy.live_data import DataChanges
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.deploy.remote.records import Build, Release
+    from raftdjango.hosting.deploy.remote.records import Build, Installation, Release
     from raftdjango.hosting.deploy.remote.survey import MachineState
     from raftdjango.ops.dialog import Dialog
 
@@ -111,6 +104,18 @@ def deploy(
 class _Deployment:
     """One deploy or rollback."""
 
+    # Each of these is the result of a step, for the steps that follow it.
+    _code_digest: str
+    _machines: list[Machine]
+    _states: dict[str, MachineState]
+    _mail_probe: alerting.MailProbe
+    _user_id: int
+    _shared: Environment
+    _release_by_node: dict[str, Release]
+    _changes: dict[str, DataChanges]
+    _mixed_versions: MixedVersions
+    _rollout: Rollout
+
     def __init__(self, request: DeployRequest, console: Console, cleanup: ExitStack) -> None:
         self._request = request
         self._console = console
@@ -128,93 +133,44 @@ class _Deployment:
         self._deployed: DeployedVariables | None = None
         self._unbuilt: list[missing_files.Missing] = []
         """The missing files that the build commands may still produce."""
+        self._packages = ""
+        """The versions to install, if the requirements need not be resolved."""
         self._checkout = source.find_checkout()
         check_data_paths(self._config.name, self._checkout.root)
         self._archive = Path(cleanup.enter_context(tempfile.TemporaryDirectory()), "code.tar.gz")
 
     def run(self) -> dict[str, object]:
-        code_digest = None if self._request.release else self._pack()
-        self._console.say(f"Checking {', '.join(self._nodes)}.")
-        with self._console.working("Checking the machines"):
-            machines = self._connect()
-            states = self._survey(machines)
-            config = self._config
-            # A rollback may be urgent.
-            mail_probe = alerting.MailProbe([] if self._request.release else machines)
-            new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
-            on_each(new_machines, live_data.check_site_name)
-            self._check_network(machines, states)
-            capacity.warn_if_too_small(config, machines, self._console)
-        user_id = preflight.choose_user_id(config.name, states.values())
-        shared = self._merge_environment(machines, states)
-        if code_digest:
-            release_id = self._release_id(code_digest, shared, states)
-            mixed_changes.confirm(
-                self._checkout, release_id, config, self._request, self._console, machines, states
-            )
-            release_by_node = {
-                node: self._release(release_id, node, shared) for node in self._nodes
-            }
-        else:
-            release_by_node = self._retained_releases(machines, shared)
-        release = next(iter(release_by_node.values()))
-        self._check_skipped_machines(machines, states, release_by_node)
-
+        self._pack_checkout()
+        self._check_machines()
+        self._choose_release()
         if self._request.dry_run:
-            mail_probe.warn_if_unreachable(self._console)
-            preview = dry_run.DryRun(config, self._request, self._console, release, states)
-            with self._console.working("Planning the migrations"):
-                return preview.describe(machines, shared.generated, self._missing_certificates)
-        self._console.say(f"Deploying {release['description']} as release {release['id']}.")
-        with self._console.working("Setting up the machines"):
-            on_each(
-                machines, lambda item: staging.provision(item, states[item.node], user_id, config)
-            )
-        with (
-            self._console.working("Preparing the release"),
-            missing_files.named_on_failure(self._unbuilt, self._console.warn),
-        ):
-            changes = self._stage(machines, states, release_by_node)
-        self._report_missing(missing_files.after_build(self._unbuilt, machines, release_by_node))
-        mail_probe.warn_if_unreachable(self._console)
-        preflight.decide_restarts(machines, release_by_node, self._request)
-        # Usually, only the built release shows whether the raftnodes must restart.
-        self._check_skipped_machines(machines, states, release_by_node)
-        mixed_versions = MixedVersions(machines, release["id"], self._console)
-        with self._console.working("Preparing the release"):
-            mixed_versions.prepare(self._request.skipped_nodes)
-        rollout = Rollout(
-            config=config,
-            console=self._console,
-            machines=machines,
-            states=states,
-            changes=changes,
-            release_id=release["id"],
-            release_by_node=release_by_node,
-            request=self._request,
-        )
-        self._roll_out(rollout, shared)
-        mixed_versions.finish()
-        return {"release": release["id"], "nodes": self._nodes}
+            return self._preview()
+        self._provision_machines()
+        self._build_release()
+        self._plan_restarts()
+        # The running site is not affected up to here.
+        self._start_raftnodes()
+        if not self._request.raftnodes_only:
+            self._migrate()
+            self._switch_machines()
+        self._mixed_versions.finish()
+        return {"release": self._release["id"], "nodes": self._nodes}
 
-    def _record_variables(self, rollout: Rollout) -> None:
-        by_node = {node: item["environment"] for node, item in rollout.release_by_node.items()}
-        names: set[str] = set()
-        for node, installed in self._installed.items():
-            if installed:
-                names.update(environment.differing_names(installed, by_node[node]))
-        self._deployed = DeployedVariables(
-            by_node=by_node,
-            changed_names=sorted(names.difference(environment.PUBLIC_VARIABLES)),
-            is_first_start=preflight.is_first_start(rollout.machines),
-        )
+    @property
+    def _release(self) -> Release:
+        """The release of any node, for what is the same on all nodes."""
+        return next(iter(self._release_by_node.values()))
 
     def report_variables(self, handler: VariablesHandler) -> None:
         if self._deployed:
             handler(self._config, self._console, self._deployed)
 
-    def _pack(self) -> str:
-        """Write the archive of the checkout, and return a digest of its contents."""
+    # -- Packing the checkout ----------------------------------------------------------------------
+
+    def _pack_checkout(self) -> None:
+        """Write the archive of the checkout, unless the code comes from the machines."""
+        if self._request.release or self._request.machines_only:
+            return
         config = self._config
         paths = source.list_files(self._checkout, include=config.include)
         self._dependencies = dependencies.read(self._checkout, config, paths, self._console.warn)
@@ -224,9 +180,8 @@ class _Deployment:
             self._unbuilt = missing
         else:
             self._report_missing(missing)
-        digest = source.write_archive(self._checkout, paths, self._archive)
+        self._code_digest = source.write_archive(self._checkout, paths, self._archive)
         self._confirm_uncommitted_files()
-        return digest
 
     def _confirm_uncommitted_files(self) -> None:
         names = self._checkout.uncommitted_files()
@@ -242,105 +197,21 @@ class _Deployment:
         is_strict = not self._request.raftnodes_only
         missing_files.report(missing, self._console.warn, is_strict=is_strict)
 
-    def _survey(self, machines: Sequence[Machine]) -> dict[str, MachineState]:
-        """Lock the machines, end any interrupted cutover, and return the state of each machine."""
-        config = self._config
-        states = preflight.lock_and_survey(config, machines)
-        if cutover.end_interrupted(machines, self._console, is_required=False):
-            states = preflight.survey_machines(config, machines)
-        return states
+    # -- Checking the machines ---------------------------------------------------------------------
 
-    def _retained_releases(
-        self, machines: Sequence[Machine], shared: Environment
-    ) -> dict[str, Release]:
-        assert self._request.release
-        builds = retained.find_builds(machines, self._request.release, self._config)
-        build = builds[machines[0].node]
-        release = build["release"]
-        for recorded in (release["environment"], *build.get("earlier_environments", [])):
-            self._console.hide(environment.secret_values(recorded))
-        variables = self._variables_for(builds, shared)
-        if not self._request.dry_run:
-            self._console.confirm(f"Return to release {release['id']} ({release['description']})?")
-        return {
-            node: rollback_variables.with_variables(builds[node]["release"], variables, node)
-            for node in builds
-        }
-
-    def _variables_for(self, builds: Mapping[str, Build], shared: Environment) -> Mapping[str, str]:
-        request = self._request
-        build = next(iter(builds.values()))
-        for record, name in product(builds.values(), request.reverted_variables):
-            rollback_variables.check_can_revert(record, name, self._installed.values())
-        return rollback_variables.keep_current(build, shared.variables, request, self._console)
-
-    def _check_network(
-        self, machines: Sequence[Machine], states: Mapping[str, MachineState]
-    ) -> None:
-        config = self._config
-        proxy_ports.check_keeps_balancer(config, states)
-        proxy_ports.check_keeps_https(config, states)
-        preflight.check_network(config, machines, states)
-        proxy_ports.check(config, machines, self._console)
-        if config.domains and not self._request.raftnodes_only:
-            self._missing_certificates = domains.check(config, machines, self._console, self._nodes)
-
-    def _check_skipped_machines(
-        self,
-        machines: Sequence[Machine],
-        states: Mapping[str, MachineState],
-        release_by_node: Mapping[str, Release],
-    ) -> None:
-        request = self._request
-        if not request.skipped_nodes:
-            return
-        # Only a machine that has a release can report the status before the build.
-        installed = [machine for machine in machines if states[machine.node]["release"]]
-        preflight.check_skipped_versions(installed, release_by_node, request.skipped_nodes)
-        # New machines join before any restart, and may provide the majority.
-        if request.allow_downtime or request.raftnodes_only or len(installed) < len(self._nodes):
-            return
-        if problem := preflight.skip_problem(machines, release_by_node, request.skipped_nodes):
-            if not request.dry_run:
-                raise OperationAborted(problem)
-            self._console.warn(problem)
-
-    def _stage(
-        self,
-        machines: Sequence[Machine],
-        states: Mapping[str, MachineState],
-        release_by_node: Mapping[str, Release],
-    ) -> dict[str, DataChanges]:
-        """Build the release, and return what it changes about the data on each machine."""
-        installations = staging.install(machines, release_by_node, self._archive)
-
-        def compare(machine: Machine) -> DataChanges:
-            layout = installations[machine.node]["layout"]
-            return live_data.compare(machine, layout, self._request.left_behind)
-
-        changes = on_each(machines, compare)
-        check_has_safe_order(changes.values(), self._request.skipped_nodes)
-        added = {alias for change in changes.values() for alias in change.added}
-        check_are_migrated(added, self._config)
-        locations = BackupLocations(machines, installations, changes, self._console)
-        is_rollback = bool(self._request.release)  # A rollback may be urgent.
-        if not is_rollback:
-            locations.check_directories_in_use()
-        staging.stage(
-            machines, release_by_node, installations, states, locations.unavailable, self._console
-        )
-        release_id = release_by_node[machines[0].node]["id"]
-        if is_rollback:
-            retained.check_staged(machines, release_id, self._config)
-        else:
-            check = OccupancyCheck(self._config, self._request, self._console, states)
-            check.run(machines, changes, release_id)
-            locations.check_are_shared(self._config.shared_directories)
-        # A restore only has to read the backups.
-        if not self._request.raftnodes_only and not is_rollback:
-            locations.check_remaining(release_by_node)
-            staging.choose_caddy(machines, release_by_node, self._config, self._console)
-        return changes
+    def _check_machines(self) -> None:
+        """Lock the machines, and check their systems, their ports and the DNS records."""
+        self._console.say(f"Checking {', '.join(self._nodes)}.")
+        with self._console.working("Checking the machines"):
+            machines = self._machines = self._connect()
+            states = self._states = self._survey()
+            # A rollback may be urgent.
+            self._mail_probe = alerting.MailProbe([] if self._request.release else machines)
+            new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
+            on_each(new_machines, live_data.check_site_name)
+            self._check_network()
+            capacity.warn_if_too_small(self._config, machines, self._console)
+        self._user_id = preflight.choose_user_id(self._config.name, states.values())
 
     def _connect(self) -> list[Machine]:
         """Return the machines, each with Python. A dry run omits those that have none."""
@@ -358,12 +229,38 @@ class _Deployment:
         on_each(without_python, lambda machine: machine.install_python())
         return machines
 
-    def _merge_environment(
-        self, machines: Sequence[Machine], states: Mapping[str, MachineState]
-    ) -> Environment:
+    def _survey(self) -> dict[str, MachineState]:
+        """Lock the machines, end any interrupted cutover, and return the state of each machine."""
+        states = preflight.lock_and_survey(self._config, self._machines)
+        if cutover.end_interrupted(self._machines, self._console, is_required=False):
+            states = preflight.survey_machines(self._config, self._machines)
+        return states
+
+    def _check_network(self) -> None:
+        config = self._config
+        machines = self._machines
+        proxy_ports.check_keeps_balancer(config, self._states)
+        proxy_ports.check_keeps_https(config, self._states)
+        preflight.check_network(config, machines, self._states)
+        proxy_ports.check(config, machines, self._console)
+        if config.domains and not self._request.raftnodes_only:
+            self._missing_certificates = domains.check(config, machines, self._console, self._nodes)
+
+    # -- Choosing the release ----------------------------------------------------------------------
+
+    def _choose_release(self) -> None:
+        """Decide on the variables, and on the checkout, a retained release or the running code."""
+        self._shared = self._merge_environment()
+        if self._request.release:
+            self._release_by_node = self._retained_releases(self._request.release)
+        else:
+            self._release_by_node = self._new_releases()
+        self._check_skipped_machines()
+
+    def _merge_environment(self) -> Environment:
         installed = {
-            machine.node: preflight.read_environment(machine, states[machine.node])
-            for machine in machines
+            machine.node: preflight.read_environment(machine, self._states[machine.node])
+            for machine in self._machines
         }
         for variables in installed.values():
             environment.check_keeps_secrets(variables, self._copied, self._request.copied_variables)
@@ -380,28 +277,66 @@ class _Deployment:
             self._console.hide(environment.secret_values(variables))
         return shared
 
-    def _release_id(
-        self, code_digest: str, shared: Environment, states: Mapping[str, MachineState]
-    ) -> str:
+    def _retained_releases(self, name: str) -> dict[str, Release]:
+        builds = retained.find_builds(self._machines, name, self._config)
+        build = builds[self._machines[0].node]
+        release = build["release"]
+        for recorded in (release["environment"], *build.get("earlier_environments", [])):
+            self._console.hide(environment.secret_values(recorded))
+        variables = self._variables_for(builds)
+        if not (self._request.dry_run or self._request.is_checkout_confirmed):
+            self._console.confirm(f"Return to release {release['id']} ({release['description']})?")
+        return {
+            node: rollback_variables.with_variables(builds[node]["release"], variables, node)
+            for node in builds
+        }
+
+    def _variables_for(self, builds: Mapping[str, Build]) -> Mapping[str, str]:
+        request = self._request
+        build = next(iter(builds.values()))
+        for record, name in product(builds.values(), request.reverted_variables):
+            rollback_variables.check_can_revert(record, name, self._installed.values())
+        current = self._shared.variables
+        return rollback_variables.keep_current(build, current, request, self._console)
+
+    def _new_releases(self) -> dict[str, Release]:
+        changes = machine_changes.MachineChanges(
+            config=self._config,
+            console=self._console,
+            machines=self._machines,
+            states=self._states,
+            checkout_root=self._checkout.root,
+            archive=self._archive,
+        )
+        if not self._request.machines_only:
+            release_id = self._checkout_release_id()
+            self._request = changes.ask(self._request, release_id)
+        if not self._request.machines_only:
+            return {node: self._checkout_release(release_id, node) for node in self._nodes}
+        self._unbuilt = []
+        release_by_node, self._packages = changes.keep_code(self._nodes, self._shared.variables)
+        return release_by_node
+
+    def _checkout_release_id(self) -> str:
         """Return a digest of everything that a release is built from.
 
         The variables include a random secret, so the digest does not help to guess a password.
         """
-        python_versions = sorted({state["python"] for state in states.values()})
+        python_versions = sorted({state["python"] for state in self._states.values()})
         if len(python_versions) > 1:
             self._console.warn(
                 f"The machines run different versions of Python ({', '.join(python_versions)}). "
                 "Upgrade all of them to the same release of the operating system."
             )
         inputs = [
-            code_digest,
+            self._code_digest,
             python_versions,
-            {**self._release("", "", shared), "description": ""},
+            {**self._checkout_release("", ""), "description": ""},
         ]
         return hashlib.sha256(json.dumps(inputs).encode()).hexdigest()[:12]
 
-    def _release(self, release_id: str, node: str, shared: Environment) -> Release:
-        variables = shared.for_node(node)
+    def _checkout_release(self, release_id: str, node: str) -> Release:
+        variables = self._shared.for_node(node)
         checkout = self._checkout
         return {
             "id": release_id,
@@ -416,20 +351,138 @@ class _Deployment:
             "build": list(self._config.build),
         }
 
-    def _roll_out(self, rollout: Rollout, shared: Environment) -> None:
-        name = self._config.name
+    def _check_skipped_machines(self) -> None:
+        request = self._request
+        skipped = request.skipped_nodes
+        if not skipped:
+            return
+        # Only a machine that has a release can report the status before the build.
+        installed = [item for item in self._machines if self._states[item.node]["release"]]
+        preflight.check_skipped_versions(installed, self._release_by_node, skipped)
+        # New machines join before any restart, and may provide the majority.
+        if request.allow_downtime or request.raftnodes_only or len(installed) < len(self._nodes):
+            return
+        if problem := preflight.skip_problem(self._machines, self._release_by_node, skipped):
+            if not request.dry_run:
+                raise OperationAborted(problem)
+            self._console.warn(problem)
+
+    def _preview(self) -> dict[str, object]:
+        self._mail_probe.warn_if_unreachable(self._console)
+        preview = dry_run.DryRun(
+            self._config, self._request, self._console, self._release, self._states
+        )
+        with self._console.working("Planning the migrations"):
+            return preview.describe(
+                self._machines, self._shared.generated, self._missing_certificates
+            )
+
+    # -- Building the release ----------------------------------------------------------------------
+
+    def _provision_machines(self) -> None:
+        """Install the Debian packages, and create the site's user."""
+        release = self._release
+        self._console.say(f"Deploying {release['description']} as release {release['id']}.")
+
+        def provision(machine: Machine) -> None:
+            staging.provision(machine, self._states[machine.node], self._user_id, self._config)
+
+        with self._console.working("Setting up the machines"):
+            on_each(self._machines, provision)
+
+    def _build_release(self) -> None:
+        """Build and check the release on every machine, beside the running one."""
+        with (
+            self._console.working("Preparing the release"),
+            missing_files.named_on_failure(self._unbuilt, self._console.warn),
+        ):
+            installations = staging.install(
+                self._machines, self._release_by_node, self._archive, self._packages
+            )
+            if self._request.machines_only:
+                machine_changes.check_installed(installations.values(), self._config)
+            self._changes = self._compare_data(installations)
+            self._stage(installations)
+        missing = missing_files.after_build(self._unbuilt, self._machines, self._release_by_node)
+        self._report_missing(missing)
+        self._mail_probe.warn_if_unreachable(self._console)
+
+    def _compare_data(self, installations: Mapping[str, Installation]) -> dict[str, DataChanges]:
+        """Return what the release changes about the data on each machine, if that is safe."""
+
+        def compare(machine: Machine) -> DataChanges:
+            layout = installations[machine.node]["layout"]
+            return live_data.compare(machine, layout, self._request.left_behind)
+
+        changes = on_each(self._machines, compare)
+        check_has_safe_order(changes.values(), self._request.skipped_nodes)
+        added = {alias for change in changes.values() for alias in change.added}
+        check_are_migrated(added, self._config)
+        return changes
+
+    def _stage(self, installations: Mapping[str, Installation]) -> None:
+        config = self._config
+        machines = self._machines
+        release_by_node = self._release_by_node
+        release_id = self._release["id"]
+        locations = BackupLocations(machines, installations, self._changes, self._console)
+        is_rollback = bool(self._request.release)  # A rollback may be urgent.
+        if not is_rollback:
+            locations.check_directories_in_use()
+        unavailable = locations.unavailable
+        staging.stage(
+            machines, release_by_node, installations, self._states, unavailable, self._console
+        )
+        if is_rollback:
+            retained.check_staged(machines, release_id, config)
+            return
+        if self._request.machines_only:
+            on_each(machines, lambda item: machine_changes.check_staged(item, release_id, config))
+        check = OccupancyCheck(config, self._request, self._console, self._states)
+        check.run(machines, self._changes, release_id)
+        locations.check_are_shared(config.shared_directories)
+        # A restore only has to read the backups.
+        if not self._request.raftnodes_only:
+            locations.check_remaining(release_by_node)
+            staging.choose_caddy(machines, release_by_node, config, self._console)
+
+    def _plan_restarts(self) -> None:
+        """Decide which raftnodes must restart, which usually only the built release shows."""
+        preflight.decide_restarts(self._machines, self._release_by_node, self._request)
+        self._check_skipped_machines()
+
+    # -- Putting the release into service ----------------------------------------------------------
+
+    def _start_raftnodes(self) -> None:
+        """Start the raftnodes that are not running, and admit the new machines."""
+        self._mixed_versions = MixedVersions(self._machines, self._release["id"], self._console)
+        with self._console.working("Preparing the release"):
+            self._mixed_versions.prepare(self._request.skipped_nodes)
+        self._rollout = Rollout(
+            config=self._config,
+            console=self._console,
+            machines=self._machines,
+            states=self._states,
+            changes=self._changes,
+            release_id=self._release["id"],
+            release_by_node=self._release_by_node,
+            request=self._request,
+        )
         with self._console.working("Starting the raftnodes"):
-            joining.start_raftnodes(rollout)
-        if shared.generated:
+            joining.start_raftnodes(self._rollout)
+        if generated := self._shared.generated:
             self._console.say(
-                f"Generated {', '.join(shared.generated)}. These secrets exist only in "
-                f"{SitePaths(name).env_file} on the machines, so save a copy with "
+                f"Generated {', '.join(generated)}. These secrets exist only in "
+                f"{SitePaths(self._config.name).env_file} on the machines, so save a copy with "
                 f"'{COMPUTER.command('secrets')}'."
             )
         if self._request.raftnodes_only:
             self._console.say("The raftnodes are ready. The next step is to restore the data.")
-            return
-        self._record_variables(rollout)
+
+    def _migrate(self) -> None:
+        """Migrate once, in a cutover if the running code would fail on the new schema."""
+        rollout = self._rollout
+        self._record_variables()
         with self._console.working("Planning the migrations"):
             rollout.plan_migrations()
         with self._console.working("Preparing the switch"):
@@ -439,6 +492,22 @@ class _Deployment:
             rollout.import_uploads()
         with self._console.working("Migrating"):
             rollout.migrate()
+
+    def _record_variables(self) -> None:
+        by_node = {node: item["environment"] for node, item in self._release_by_node.items()}
+        names: set[str] = set()
+        for node, installed in self._installed.items():
+            if installed:
+                names.update(environment.differing_names(installed, by_node[node]))
+        self._deployed = DeployedVariables(
+            by_node=by_node,
+            changed_names=sorted(names.difference(environment.PUBLIC_VARIABLES)),
+            is_first_start=preflight.is_first_start(self._machines),
+        )
+
+    def _switch_machines(self) -> None:
+        """Switch one machine at a time, obtain missing certificates, and check the site."""
+        rollout = self._rollout
         with self._console.working("Trying the release"):
             rollout.try_release()
         with self._console.working("Switching the machines"), skipping.pausing_skipped(rollout):
@@ -452,7 +521,7 @@ class _Deployment:
         )
         if len(self._config.nodes) == 1:
             # The status that precedes this message has recommended more machines.
-            alerting.recommend_heartbeat(shared.variables, self._console)
+            alerting.recommend_heartbeat(self._shared.variables, self._console)
 
     def _describe_address(self) -> str:
         config = self._config

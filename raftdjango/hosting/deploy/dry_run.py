@@ -48,7 +48,8 @@ class DryRun:
             for node in self.config.nodes
             if node not in self.request.skipped_nodes
         }
-        migrations = {} if self.request.raftnodes_only else self._describe_migrations(machines)
+        keeps_schema = self.request.raftnodes_only or self.request.machines_only
+        migrations = {} if keeps_schema else self._describe_migrations(machines)
         self.console.say(
             "A deploy also checks that no data would be left behind, runs 'check --deploy', and "
             "finds out whether the raftnodes must restart. Nothing was changed."
@@ -70,12 +71,18 @@ class DryRun:
             )
         is_cutover = strategy.needs_cutover(plan, self.request, self.states)
         strategy.show(plan, self.console, is_cutover=is_cutover)
-        if is_cutover:
-            try:
-                strategy.check_may_reverse(plan, self.request)
+        try:
+            point = strategy.find_restore_point(plan, self.request, machines)
+            if point and self.request.restore_data:
+                self.console.say(
+                    "Would restore the data instead of reversing these migrations, and discard "
+                    f"{strategy.describe_loss(point)}."
+                )
+            elif is_cutover:
+                strategy.check_may_reverse(plan, point, self.request)
                 strategy.check_can_cut_over(plan, self.config, self.request, machines, self.states)
-            except OperationAborted as error:
-                self.console.warn(f"The deploy would stop. {error}")
+        except OperationAborted as error:
+            self.console.warn(f"The deploy would stop. {error}")
         if strategy.unconfirmed_drops(plan, self.request):
             self.console.say("Would ask before dropping data. In a script, add --drop-data.")
         return {"migrations": plan.steps, "cutover": is_cutover}

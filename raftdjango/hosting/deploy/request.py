@@ -31,13 +31,18 @@ class DeployRequest:
     keep_migrations: bool = False
     restart_raftnodes: bool = False
     keep_raftnodes: bool = False
+    machines_only: bool = False
+    """Whether to deploy the code that the site runs instead of the checkout."""
+    machines_and_code: bool = False
     release: str | None = None
     """The retained release to deploy instead of the checkout."""
+    restore_data: bool = False
+    """Whether a rollback returns to the data from before the migrations, and loses later writes."""
     drop_data: bool = False
     reverted_variables: Sequence[str] = ()
     """The variables that get the values with which the retained release was built."""
     is_checkout_confirmed: bool = False
-    """Whether an earlier deploy of the same command has asked about uncommitted changes."""
+    """Whether an earlier deploy of the same command has asked about the code to deploy."""
 
     def __post_init__(self) -> None:
         if self.reverse_migrations and (self.keep_migrations or self.rolling):
@@ -49,10 +54,20 @@ class DeployRequest:
                 "--restart-raftnodes cannot be combined with --raftnodes-only or --keep-raftnodes."
             )
         self._check_release()
+        if self.machines_only and (self.machines_and_code or self.reverse_migrations):
+            raise UsageError(
+                "--machines-only cannot be combined with --machines-and-code or "
+                "--reverse-migrations."
+            )
 
     def _check_release(self) -> None:
         if self.release == "":
             raise UsageError("Specify the id of a release, or the word 'previous'.")
+        if self.restore_data and (self.reverse_migrations or self.keep_migrations or self.rolling):
+            raise UsageError(
+                "--restore-data cannot be combined with --reverse-migrations, --keep-migrations or "
+                "--rolling."
+            )
         named = {*self.copied_variables, *self.removed_variables}
         if named.intersection(self.reverted_variables):
             raise UsageError("--revert-env cannot name the same variable as --env or --unset-env.")

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.machine import Machine
-    from raftdjango.hosting.deploy.remote.records import Build
+    from raftdjango.hosting.deploy.remote.records import Build, Installation
 
 PREVIOUS = "previous"
 _CHECKOUT_ADVICE = "Revert your changes in Git instead, and deploy the result."
@@ -73,18 +73,27 @@ def _previous_release(machines: Sequence[Machine]) -> str:
 
 def _check_same_setup(build: Build, config: Config, machine: Machine) -> None:
     """Reject a release for which the deploy's checks, made with today's settings, do not hold."""
-    proxy_text = build["files"].get(str(machine.site.proxy_file))
-    layout = build["layout"]
-    if (
-        set(layout["nodes"]) != {url.rstrip("/") for url in config.nodes.values()}
-        or proxy_config.ports(proxy_text) != (config.ports if config.has_proxy else {})
-        or set(proxy_config.domains(proxy_text)) != set(config.domains)
-        or not layout["databases"].keys() >= set(config.migrate)
-    ):
+    if not (has_machines(build, config) and has_services(build, config, machine)):
         raise OperationAborted(
             f"Release {build['release']['id']} has other machines, ports, domains or databases "
             f"than your settings. {_CHECKOUT_ADVICE}"
         )
+
+
+def has_machines(installation: Installation, config: Config) -> bool:
+    """Return whether a release has the same addresses in `NODES` as today's settings."""
+    urls = {url.rstrip("/") for url in config.nodes.values()}
+    return set(installation["layout"]["nodes"]) == urls
+
+
+def has_services(build: Build, config: Config, machine: Machine) -> bool:
+    """Return whether a release has the ports, domains and databases of today's settings."""
+    proxy_text = build["files"].get(str(machine.site.proxy_file))
+    return (
+        proxy_config.ports(proxy_text) == (config.ports if config.has_proxy else {})
+        and set(proxy_config.domains(proxy_text)) == set(config.domains)
+        and build["layout"]["databases"].keys() >= set(config.migrate)
+    )
 
 
 def _list_advice() -> str:

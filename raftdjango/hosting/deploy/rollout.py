@@ -132,12 +132,15 @@ class Rollout(RolloutContext):
         self._migrating_machine = machine
         self._make_plan(machine)
         was_keeping = self.request.keep_migrations
-        self.request = strategy.ask_about_reversal(self._plan, self.request, self.console)
+        point = strategy.find_restore_point(self._plan, self.request, self.machines)
+        self.request = strategy.ask_about_reversal(self._plan, point, self.request, self.console)
+        if point and self.request.restore_data:
+            raise strategy.RestoreChosen(self.release_id, point)
         if self.request.keep_migrations and not was_keeping:
             self._make_plan(machine)
         plan = self._plan
         if self._is_cutover:
-            strategy.check_may_reverse(plan, self.request)
+            strategy.check_may_reverse(plan, point, self.request)
             strategy.check_can_cut_over(plan, self.config, self.request, self.machines, self.states)
         strategy.confirm_drops(plan, self.request, self.console, is_cutover=self._is_cutover)
         if self._is_cutover:

@@ -46,9 +46,15 @@ def provision(machine: Machine, state: MachineState, user_id: int, config: Confi
 
 
 def install(
-    machines: Sequence[Machine], release_by_node: Mapping[str, Release], archive: Path
+    machines: Sequence[Machine],
+    release_by_node: Mapping[str, Release],
+    archive: Path,
+    packages: str = "",
 ) -> dict[str, Installation]:
-    """Install the release's code and requirements on the machines that don't have them."""
+    """Install the release's code and requirements on the machines that don't have them.
+
+    `packages` has the versions to install, if those are known already.
+    """
     done = _find_installations(machines, release_by_node)
     pending = [machine for machine in machines if machine.node not in done]
     if not pending:
@@ -74,7 +80,7 @@ def install(
     # because nodes with different versions of Django could execute different SQL.
     if done:
         packages = next(iter(done.values()))["packages"]
-    else:
+    elif not packages:
         packages = on_each([first], resolve)[first.node]
     done.update(on_each(pending, install_on))
     versions = parse_versions(done[first.node]["packages"])

@@ -8,21 +8,35 @@ from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.remote import cutover
+from raftdjango.manual import help_command
 from raftdjango.messages.advice import COMPUTER
+from raftdjango.migration_analysis.reports import abbreviate
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.text.times import format_time
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.migration_plan import MigrationPlan
+    from raftdjango.hosting.deploy.remote.cutover import RestorePoint
     from raftdjango.hosting.deploy.remote.survey import MachineState
     from raftdjango.hosting.deploy.request import DeployRequest
+    from raftdjango.migration_analysis.reports import Step
 
 _KEEP_ADVICE = "If you are sure that the code works with them, add --keep-migrations."
 _ROLLING_ADVICE = "If you are sure that the running code works with them, add --rolling."
+
+
+class RestoreChosen(Exception):
+    """Ends a rollback before it has changed the site, so that the data can be restored first."""
+
+    def __init__(self, release_id: str, point: RestorePoint) -> None:
+        super().__init__()
+        self.release_id = release_id
+        self.point = point
 
 
 def needs_cutover(
@@ -54,22 +68,70 @@ def show(plan: MigrationPlan, console: Console, *, is_cutover: bool) -> None:
     console.say("\n".join([*plan.describe(), how]))
 
 
+def find_restore_point(
+    plan: MigrationPlan, request: DeployRequest, machines: Sequence[Machine]
+) -> RestorePoint | None:
+    """Return the last cutover's restore point, if a rollback can return to it."""
+    in_the_way = _records_of(step for step in plan.steps if step["is_backward"])
+    point = None
+    if request.release and in_the_way:
+        points = on_each(machines, lambda machine: machine.call(cutover.get_restore_point))
+        point = max(filter(None, points.values()), key=itemgetter("time_ms"), default=None)
+    if point and in_the_way <= _records_of(point["steps"]):
+        return point
+    if request.restore_data:
+        reason = (
+            "The last cutover has no restore point from before all of these migrations."
+            if in_the_way
+            else "No migration is in the way of this rollback, so there is no data to restore."
+        )
+        raise OperationAborted(
+            f"{reason} The site was not changed. Omit --restore-data. To return to the data of "
+            f"another time, see '{help_command('guides/restore')}'."
+        )
+    return None
+
+
+def _records_of(steps: Iterable[Step]) -> set[tuple[str, ...]]:
+    return {(step["alias"], *record) for step in steps for record in step["records"]}
+
+
 def ask_about_reversal(
-    plan: MigrationPlan, request: DeployRequest, console: Console
+    plan: MigrationPlan, point: RestorePoint | None, request: DeployRequest, console: Console
 ) -> DeployRequest:
     """Return the request with the operator's choice, if there is a choice and someone to ask."""
-    is_open = _has_backward_steps(plan) and not (request.reverse_migrations or request.rolling)
-    if not (is_open and console.can_ask) or plan.reversal_problem:
+    is_decided = request.reverse_migrations or request.rolling or request.restore_data
+    choices = _list_choices(plan, point)
+    if is_decided or not (_has_backward_steps(plan) and console.can_ask and len(choices) > 1):
         return request
     flag = console.choose(
         "The databases have migrations that this code does not have. What should happen to them?",
-        {
-            "--reverse-migrations": "Reverse them, and drop any data that is listed above.",
-            "--keep-migrations": "Keep them, although the code may fail.",
-        },
+        choices,
     )
-    keep = flag == "--keep-migrations"
-    return replace(request, keep_migrations=keep, reverse_migrations=not keep)
+    return replace(
+        request,
+        reverse_migrations=flag == "--reverse-migrations",
+        keep_migrations=flag == "--keep-migrations",
+        restore_data=flag == "--restore-data",
+    )
+
+
+def _list_choices(plan: MigrationPlan, point: RestorePoint | None) -> dict[str, str]:
+    choices = {}
+    if not plan.reversal_problem:
+        choices["--reverse-migrations"] = "Reverse them, and drop any data that is listed above."
+    choices["--keep-migrations"] = "Keep them, although the code may fail."
+    if point:
+        choices["--restore-data"] = (
+            f"Restore the data from before them, and discard {describe_loss(point)}."
+        )
+    return choices
+
+
+def describe_loss(point: RestorePoint) -> str:
+    """Return the writes that a return to the restore point would discard."""
+    aliases = abbreviate(item.partition(":")[0] for item in point["undo"])
+    return f"all writes since {format_time(point['time_ms'])} (databases: {aliases})"
 
 
 def unconfirmed_drops(plan: MigrationPlan, request: DeployRequest) -> list[str]:
@@ -91,7 +153,9 @@ def confirm_drops(
         console.require(f"Drop the data in {', '.join(drops)}? {note}", flag="--drop-data")
 
 
-def check_may_reverse(plan: MigrationPlan, request: DeployRequest) -> None:
+def check_may_reverse(
+    plan: MigrationPlan, point: RestorePoint | None, request: DeployRequest
+) -> None:
     """Raise `OperationAborted` if migrations would be reversed unasked, or cannot be reversed."""
     if not _has_backward_steps(plan):
         return
@@ -99,15 +163,25 @@ def check_may_reverse(plan: MigrationPlan, request: DeployRequest) -> None:
         "The databases have migrations that this code does not have and may not work with. The "
         "site was not changed."
     )
+    alternatives = _KEEP_ADVICE
+    if point:
+        alternatives += (
+            f" To restore the data from before them, and discard {describe_loss(point)}, add "
+            "--restore-data."
+        )
     if problem := plan.reversal_problem:
+        if not request.release:
+            alternatives += (
+                f" '{COMPUTER.command('rollback')}' can restore the data from before the last "
+                "cutover, which discards all later writes."
+            )
         raise OperationAborted(
-            f"{situation} {problem} Deploy code that has these migrations, or first restore the "
-            f"data from before them. {_KEEP_ADVICE}"
+            f"{situation} {problem} Deploy code that has these migrations. {alternatives}"
         )
     if not request.reverse_migrations:
         raise OperationAborted(
             f"{situation} To reverse them, which drops any data that is listed above, add "
-            f"--reverse-migrations. {_KEEP_ADVICE}"
+            f"--reverse-migrations. {alternatives}"
         )
 
 

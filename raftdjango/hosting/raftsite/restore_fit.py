@@ -70,8 +70,6 @@ def _cut_over(
         changes={machine.node: DataChanges() for machine in machines},
         hold_s=config.hold_s,
         finish_s=config.finish_s,
-        # A second undo command could be mistaken for the restore's.
-        shows_restore_points=False,
     ).run()
 
 

@@ -116,6 +116,18 @@ DEPLOY_ARGUMENTS = (
         help="Leave out a machine, for example because it is down. Can be used multiple times.",
     ),
     Argument(
+        "--machines-only",
+        action="store_true",
+        help="Keep the code that the site runs, and take only the list of machines from the "
+        "checkout.",
+    ),
+    Argument(
+        "--machines-and-code",
+        action="store_true",
+        help="Change the machines and install the checkout on all of them, without asking. --yes "
+        "does not allow that.",
+    ),
+    Argument(
         "--raftnodes-only",
         action="store_true",
         help="Stop after starting the raftnodes, so that you can adopt or restore a database "

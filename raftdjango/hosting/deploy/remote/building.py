@@ -7,6 +7,7 @@ units. The project's own build commands run in processes of their own, exactly a
 from __future__ import annotations
 
 import base64
+import os
 import pwd
 import shlex
 import shutil
@@ -74,10 +75,12 @@ def upload(site: Site, offset: int, data: str) -> None:
     durable.make_directory(site.records, 0o700)
     with _archive_path(site).open("ab" if offset else "wb") as file:
         file.write(base64.b64decode(data))
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def unpack(site: Site, release: Release) -> None:
-    """Unpack the uploaded code."""
+    """Unpack the uploaded code, and keep its archive."""
     directory = site.releases / release["id"]
     releases.delete(site, release["id"])
     durable.make_directory(directory)
@@ -89,7 +92,7 @@ def unpack(site: Site, release: Release) -> None:
             cwd=directory,
             stdin=archive,
         )
-    durable.remove(_archive_path(site))
+    _archive_path(site).rename(releases.archive_path(site, release["id"]))
 
 
 def current_packages(site: Site) -> str:

@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
+import base64
+import json
 import os
 import selectors
 import subprocess
+import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypedDict
 
-from .system import process_options, send, try_run
+from . import services
+from .system import StepFailed, process_options, run, send, try_run
 
 if TYPE_CHECKING:
     from .site import Site
 
 READ_BYTES = 65536
+DETACHED_SCRIPT = """
+import base64, json, shlex, subprocess, sys
+command = json.loads(base64.b64decode(sys.argv[1]))
+print("Running:", shlex.join(command[1:]), flush=True)
+status = subprocess.call(command)
+print("The command", command[1], "exited with status", status, end=".\\n")
+sys.exit(status != 0)
+"""
+"""Logs the start and the result. The arguments are encoded, because systemd expands variables."""
 
 
 class Result(TypedDict):
@@ -26,6 +39,23 @@ def manage(site: Site, arguments: list[str], variables: dict[str, str] | None = 
     """Run a management command without any input."""
     result = try_run([site.manage_script, *arguments], user=site.name, environment=variables)
     return {"status": result.returncode, "stdout": result.stdout, "stderr": result.stderr}
+
+
+def start_detached(site: Site, arguments: list[str]) -> None:
+    """Start a management command as a service, which does not depend on this connection."""
+    unit = site.manage_unit
+    if services.is_active(unit):
+        raise StepFailed(
+            "Nothing was run, because an earlier detached command is still running on this "
+            f"machine. Follow it with '{site.command('logs --service manage --follow')}', or "
+            f"choose another machine with --node. To abort it, run 'sudo systemctl stop {unit}' "
+            "on this machine."
+        )
+    command = base64.b64encode(json.dumps([str(site.manage_script), *arguments]).encode())
+    options = [f"--unit={unit}", f"--uid={site.name}", "--service-type=exec", "--collect"]
+    options += [f"--description=Management command for {site.name}"]
+    options += ["--setenv=LANG=C.UTF-8", "--setenv=PYTHONUNBUFFERED=1"]
+    run(["systemd-run", *options, sys.executable, "-I", "-c", DETACHED_SCRIPT, command.decode()])
 
 
 class _Command:

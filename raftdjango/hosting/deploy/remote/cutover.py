@@ -10,7 +10,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from contextlib import contextmanager
+import time
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, TypedDict
 
 from . import (
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from .site import Site
 
 PARTIAL_STEP_RECORD = "partial-migration"
+RESTORE_POINT_RECORD = "restore-point.json"
 UNDO_POINT = re.compile(r"(?<=^--as-of=)\d+|\d{8}T\d{12}(?=\.sqlite3$)")
 """Finds the log index, or the timestamp of an undo backup, in the source of a restore point."""
 NON_ATOMIC_ADVICE = (
@@ -60,6 +62,17 @@ class Record(TypedDict):
     is_stopped: bool
     """Whether the deploy may have learned that the old code has stopped here."""
     result: CutoverResult | None
+
+
+class RestorePoint(TypedDict):
+    """The data from before the last complete cutover that applied migrations."""
+
+    time_ms: int
+    steps: list[Step]
+    undo: list[str]
+    """The arguments of `restore --undo`."""
+    node: str | None
+    """The machine that has the backups, or None if the archive has the data."""
 
 
 def can_hold(site: Site) -> bool:
@@ -144,6 +157,7 @@ def resume(site: Site, result: CutoverResult | None) -> Fit | None:
     if result["fit"] != Fit.PREVIOUS and result.get("partial_step") != get_partial_step(site):
         partial_step = json.dumps(result.get("partial_step"))
         durable.write_text(site.records / PARTIAL_STEP_RECORD, partial_step, mode=0o600)
+    _save_restore_point(site, record, result)
     record["result"] = result
     _save(site, record)
     try:
@@ -159,6 +173,25 @@ def resume(site: Site, result: CutoverResult | None) -> Fit | None:
         raise StepFailed(problem) from None
     visitors.admit(site)
     return result["fit"]
+
+
+def _save_restore_point(site: Site, record: Record, result: CutoverResult) -> None:
+    job = record["job"]
+    # After an earlier attempt, the restore points may contain a part of a migration.
+    is_first_attempt = record["earlier_problem"] is None and record["result"] is None
+    has_applied = result["fit"] == Fit.NEW and result["restore_points"] and not job["reversal"]
+    if is_first_attempt and has_applied:
+        undo, node = _undo_arguments(result)
+        time_ms = time.time_ns() // 10**9 * 1000
+        point = RestorePoint(time_ms=time_ms, steps=job["steps"], undo=undo, node=node)
+        with suppress(OSError):  # A full disk must not keep the site from starting.
+            durable.write_text(site.records / RESTORE_POINT_RECORD, json.dumps(point), mode=0o600)
+
+
+def get_restore_point(site: Site) -> RestorePoint | None:
+    """Return the restore point that a rollback can offer."""
+    text = read_text(site.records / RESTORE_POINT_RECORD)
+    return json.loads(text) if text else None
 
 
 def _find_result(site: Site, record: Record) -> CutoverResult:
@@ -215,24 +248,27 @@ def _describe_failure(site: Site, record: Record, result: CutoverResult, error: 
 
 def describe_restore_points(site: Site, result: CutoverResult) -> list[str]:
     """Return the sentences that say how to restore the databases that a cutover has migrated."""
-    points = result["restore_points"]
-    if not points:
+    undo, node = _undo_arguments(result)
+    if not undo:
         return []
-    node = next(filter(None, (point["node"] for point in points.values())), None)
-    # Unlike a restore point, `--undo` names an exact state, and keeps the other databases.
-    words = ["--undo"]
-    for alias, point in points.items():
-        match = UNDO_POINT.search(point["source"])
-        assert match
-        words.append(f"{alias}:{match[0]}")
-    if node:
-        words += ["--node", node]
+    words = ["restore", "--undo", *undo, *(["--node", node] if node else [])]
     return [
-        f"To restore the data to its state before this cutover, run: "
-        f"{site.command(f'restore {shlex.join(words)}')}",
+        "To restore the data to its state before this cutover, and discard all later writes, run: "
+        f"{site.command(shlex.join(words))}",
         "Afterward, the site stays in maintenance until you migrate again, deploy a fix, or run "
         f"'{site.command('rollback')}'.",
     ]
+
+
+def _undo_arguments(result: CutoverResult) -> tuple[list[str], str | None]:
+    # Unlike a time, `--undo` names an exact state, and keeps the other databases.
+    points = result["restore_points"]
+    undo = []
+    for alias, point in points.items():
+        match = UNDO_POINT.search(point["source"])
+        assert match
+        undo.append(f"{alias}:{match[0]}")
+    return undo, next(filter(None, (point["node"] for point in points.values())), None)
 
 
 def finish(site: Site) -> None:

@@ -96,7 +96,7 @@ def _units(site: Site) -> list[str]:
     # The pattern NAME-* would also match the units of a site called NAME-staging.
     installed = [Path(path).name for path in services.installed_files(site)]
     units = [name for name in installed if name.endswith((".service", ".socket", ".timer"))]
-    return sorted({*units, site.cutover_unit})
+    return sorted({*units, site.cutover_unit, site.manage_unit})
 
 
 def current_release(site: Site) -> str | None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from .site import Site
 
 CONFIG_DIRECTORY = Path("/etc/needrestart/conf.d")
-SERVICES = "job-.+|backup|backup-retry|cutover|celery|process-.+"
+SERVICES = "job-.+|backup|backup-retry|cutover|manage|celery|process-.+"
 
 
 def exempt_background_work(site: Site) -> None:

@@ -15,7 +15,7 @@ import re
 import shutil
 from typing import TYPE_CHECKING, Any
 
-from . import durable, services, toolchain
+from . import durable, services, toolchain, transfers
 from .project_process import Project
 from .system import StepFailed, parse_json, progress, read_text, run, try_run
 
@@ -74,6 +74,17 @@ def builds(site: Site) -> dict[str, Build]:
 
 def _record_path(site: Site, release_id: str) -> Path:
     return site.records / f"{release_id}.json"
+
+
+def archive_path(site: Site, release_id: str) -> Path:
+    """Return where a release's code is kept as it was uploaded, for new machines."""
+    return site.records / f"{release_id}.tar.gz"
+
+
+def read_archive(site: Site, release_id: str, offset: int) -> str:
+    """Return a chunk of that archive in Base64, or "" at its end or if there is no archive."""
+    path = archive_path(site, release_id)
+    return transfers.read(site, str(path), offset) if path.exists() else ""
 
 
 def project_of(site: Site, release: Release, *arguments: str) -> Project:
@@ -180,6 +191,7 @@ def prune(site: Site) -> None:
 def delete(site: Site, release_id: str) -> None:
     """Delete a release. The record goes first, so that the remains never count as complete."""
     durable.remove(_record_path(site, release_id))
+    durable.remove(archive_path(site, release_id))
     directory = site.releases / release_id
     if directory.exists():
         shutil.rmtree(directory)

@@ -93,6 +93,11 @@ class Site(SitePaths):
         return f"{self.name}-cutover.service"
 
     @property
+    def manage_unit(self) -> str:
+        """The transient unit of `raftdjango manage --detach`."""
+        return f"{self.name}-manage.service"
+
+    @property
     def socket_unit(self) -> str:
         return f"{self.name}-web.socket"
 

@@ -121,9 +121,10 @@ def _send_stop_signal(unit: str) -> None:
 
 def _job_services(site: Site) -> list[str]:
     units = services.installed_units(site)
-    return [
+    jobs = [
         unit for unit in units if unit.startswith(site.job_prefix) and unit.endswith(".service")
     ]
+    return [*jobs, site.manage_unit] if services.is_active(site.manage_unit) else jobs
 
 
 def _main_processes(units: list[str]) -> dict[str, int]:
@@ -151,7 +152,9 @@ def _stop_after_exit(site: Site, processes: dict[str, int], deadline: float) -> 
 def stop_exited(processes: dict[str, int]) -> dict[str, int]:
     """Stop the units whose process has exited, and return the other processes."""
     running = {unit: pid for unit, pid in processes.items() if services.process_exists(pid)}
-    services.stop(unit for unit in processes if unit not in running)
+    exited = [unit for unit in processes if unit not in running]
+    # A transient unit has no file, and no longer exists once its process has exited.
+    services.stop(filter(services.installed_unit, exited))
     return running
 
 

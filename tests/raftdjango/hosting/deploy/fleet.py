@@ -4,9 +4,12 @@ Each host keeps its files in a temporary directory. systemd, the raftnodes and t
 small models. Time is simulated and the machines take turns, so every run is deterministic.
 """
 
+import ast
 import base64
+import io
 import json
 import shutil
+import tarfile
 from concurrent.futures import Future
 from contextlib import nullcontext
 from copy import deepcopy
@@ -99,6 +102,7 @@ REAL_CALLS = {
     cutover.can_hold,
     cutover.finish,
     cutover.get_partial_step,
+    cutover.get_restore_point,
     cutover.hold,
     cutover.is_unfinished,
     cutover.recover,
@@ -138,8 +142,10 @@ REAL_CALLS = {
     reconfiguring.replace_variables,
     building.current_packages,
     releases.by_importance,
+    releases.current_build,
     releases.find_build,
     releases.history,
+    releases.read_archive,
     releases.version_of,
     resuming.begin,
     resuming.end,
@@ -325,14 +331,19 @@ class Host:
         self._upload = base64.b64decode(data)
 
     def unpack(self, release):
-        pass
+        self.site.records.mkdir(parents=True, exist_ok=True)
+        releases.archive_path(self.site, release["id"]).write_bytes(self._upload)
 
     def resolve(self, release, preferred):
         return ""
 
     def install(self, release, packages):
         (self.site.releases / release["id"]).mkdir(parents=True, exist_ok=True)
-        project = json.loads(self._upload) | {"release": release["id"]}
+        with tarfile.open(fileobj=io.BytesIO(self._upload)) as archive:
+            project = json.load(archive.extractfile("project.json")) | {"release": release["id"]}
+            settings = ast.parse(archive.extractfile("settings.py").read())
+        nodes = ast.literal_eval(settings.body[0].value)
+        project["layout"].setdefault("nodes", list(nodes.values()))
         self.fleet.projects[release["id"]] = project
         packages = f"raftdjango=={release['version']}\n"
         return {"packages": packages, "layout": project["layout"], "tools": []}
@@ -710,6 +721,9 @@ class Fleet:
         for node, host in self.hosts.items():
             host.site = RootedSite(**asdict(self.config.site(node)), root=host.site.root)
 
+    def settings_text(self):
+        return f"NODES = {self.config.nodes}\n"
+
     def use_domains(self, *domains, **settings):
         """Set `DOMAINS`, and create a DNS record for each machine."""
         self.configure(domains=list(domains), **settings)
@@ -720,7 +734,6 @@ class Fleet:
         self, version, *, schema=0, crashes="", page=200, units=(RAFTNODE, WEB, CELERY), **request
     ):
         layout = {
-            "nodes": list(self.config.nodes.values()),
             "groups": {alias: alias for alias in self.config.migrate},
             "databases": {alias: f"/data/{alias}" for alias in self.config.migrate},
             "storages": {"default": MEDIA},
@@ -742,6 +755,7 @@ class Fleet:
             "proxy_unit": self.proxy_unit,
             "databases": list(self.config.migrate),
         }
+        request.setdefault("machines_and_code", not request.get("machines_only"))
         return deployment.deploy(deployment.DeployRequest(**request), self.dialog)
 
     def assert_runs(self, version, units=(RAFTNODE, WEB, CELERY)):
@@ -867,7 +881,12 @@ class Fleet:
         raise OperationAborted("The SSH login failed.")
 
     def _write_archive(self, checkout, paths, archive):
-        archive.write_text(json.dumps(self.project))
+        files = {"project.json": json.dumps(self.project), "settings.py": self.settings_text()}
+        with tarfile.open(archive, "w") as packed:
+            for name, text in files.items():
+                entry = tarfile.TarInfo(name)
+                entry.size = len(text)
+                packed.addfile(entry, io.BytesIO(text.encode()))
         return json.dumps([self.project, self.config.nodes, self.config.domains, self.config.ports])
 
     def _sync_directory(self, directory):

@@ -260,8 +260,7 @@ def test_machines_outside_the_deploy_need_a_confirmation(new_fleet):
     fleet = new_fleet(5)
     fleet.deploy(1)
     del fleet.config.nodes["n5"]
-    # The first question is about changing both the machines and the code.
-    fleet.dialog.confirm = mock.Mock(side_effect=[None, OperationAborted("Nothing was changed.")])
+    fleet.dialog.confirm = mock.Mock(side_effect=OperationAborted("Nothing was changed."))
     with pytest.raises(OperationAborted, match="Nothing was changed"):
         fleet.deploy(2, schema=1)
     assert "cannot stop the previous code on n5" in fleet.dialog.messages[-1]

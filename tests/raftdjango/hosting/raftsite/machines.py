@@ -97,6 +97,7 @@ class Host:
             self.write(f"units/shop-{service}.service", "\n[Install]")
         self.write("units/shop-backup.service", "[Service]")
         self.write("states/shop-backup.service", "inactive")
+        self.write("states/shop-manage.service", "inactive")
         self.install(OLD)
 
     def write(self, name, text):

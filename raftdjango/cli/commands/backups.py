@@ -1,36 +1,175 @@
-"""`raftdjango backups`."""
+"""`raftdjango backups`, which lists everything that the site can be restored from."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from raftdjango.hosting.subcommands.arguments import NODE
-from raftdjango.ops.arguments import COMMON_OPTIONS, JSON
+from raftdjango.cli.command import local_path
+from raftdjango.cli.operation import NOTHING_CHANGED, Operation
+from raftdjango.cli.text.archive_range import show_archive_range, show_other_timelines
+from raftdjango.conf import backed_up_aliases, get_settings
+from raftdjango.messages.advice import command
+from raftdjango.messages.wording import format_duration
+from raftdjango.ops.arguments import Argument
+from raftdjango.ops.autobackup.retention import find_permanent
+from raftdjango.ops.backups.catalog import Catalog, default_location, format_backup_time
+from raftdjango.ops.backups.manifest import local_cluster_id, now_ms, short_id
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.restore.backup_files import format_command
+from raftdjango.ops.restore.request import Source
+from raftdjango.ops.text.tables import format_table
+from raftdjango.ops.text.times import local_time
 
 if TYPE_CHECKING:
     from argparse import Namespace
+    from collections.abc import Callable
 
     from raftdjango.cli.context import Context
-
-EXAMPLES = ["raftdjango backups"]
-DESCRIPTION = (
-    "Lists the site's daily backups and the period that its archive covers, with the commands that "
-    "restore them."
-)
-ARGUMENTS = [JSON, NODE]
+    from raftdjango.ops.backups.manifest import Backup
 
 
-def local_arguments(options: Namespace) -> list[str]:
-    return [
-        "raftctl",
-        "backups",
-        "--overview",
-        *COMMON_OPTIONS,
-        *(["--json"] if options.json else []),
-    ]
+class Backups(Operation):
+    name = "backups"
+    examples = ("raftdjango backups",)
+    description = (
+        "Lists the site's daily backups and the period that its archive covers, with the commands "
+        "that restore them. The command downloads no backups, and needs no running cluster."
+    )
+    arguments = (
+        Argument(
+            "directory",
+            nargs="?",
+            metavar="DIRECTORY",
+            help="List only the backups in this directory, instead of the BACKUPS location.",
+        ),
+        Argument(
+            "--storage",
+            metavar="ALIAS",
+            help="List only the backups in this storage in STORAGES, or in DIRECTORY within it.",
+        ),
+        Argument(
+            "--overview",
+            action="store_true",
+            help="Show the archive even with DIRECTORY or --storage.",
+        ),
+    )
+    accepts_database = False
+    works_on_replica = True
+    works_with_previous_release = True
+    interrupt_message = NOTHING_CHANGED
+
+    @classmethod
+    def run_on_site(cls, options: Namespace, context: Context) -> None:
+        if options.directory is not None and options.storage is None:
+            raise UsageError(
+                "The site's machines cannot list a directory on this computer. To list a "
+                "directory on a machine, run: "
+                f"{command('manage', 'raftctl', 'backups', options.directory)}"
+            )
+        # A machine that has not been upgraded yet shows the archive only on request.
+        words = [*options.words, "--overview"] if options.storage is None else options.words
+        context.finish(context.send(context.session.choose(context.session.machines()), words))
+
+    def run(self) -> None:
+        """Show each part even if another cannot be read, because it then matters all the more."""
+        parts: dict[str, Callable[[], object]] = {"runs": self._show_backups}
+        if self.options.overview or self._is_site_location:
+            parts["archive"] = lambda: show_archive_range(self.dialog)
+            parts["other_timelines"] = lambda: show_other_timelines(self.dialog)
+        failures = []
+        for key, show in parts.items():
+            self.result[key] = None
+            try:
+                self.result[key] = show()
+            except OperationAborted as error:
+                failures.append(str(error))
+        self.dialog.report(self.result)
+        if failures:
+            raise OperationAborted("\n".join(failures))
+
+    @property
+    def _is_site_location(self) -> bool:
+        return self.options.directory is None and self.options.storage is None
+
+    def _show_backups(self) -> list[dict[str, Any]]:
+        if self._is_site_location and not get_settings().backups:
+            self.dialog.say(
+                "The site makes no daily backups, because RAFTDJANGO['BACKUPS'] is not set. To "
+                f"download a backup now, run: {command('backup', 'DIRECTORY')}"
+            )
+            return []
+        directory = self.options.directory
+        if directory is not None and self.options.storage is None:
+            directory = str(local_path(directory))
+        directory, storage = default_location(directory, self.options.storage)
+        catalog = Catalog.open(directory, storage)
+        backups = catalog.backups()
+        if not backups:
+            self.dialog.say(f"No backups were found in {catalog.location.label}.")
+            return []
+        cluster_id = local_cluster_id()
+        # An empty machine cannot tell which backups its site would delete.
+        permanent = find_permanent(backups, cluster_id) if cluster_id else []
+        self._show_table(backups, permanent)
+        self._offer_restores(backups, cluster_id, Source(file=directory, storage=storage))
+        return [_to_json(backup, is_permanent=backup in permanent) for backup in backups]
+
+    def _show_table(self, backups: list[Backup], permanent: list[Backup]) -> None:
+        rows = [_table_row(backup, is_permanent=backup in permanent) for backup in backups]
+        self.dialog.say(format_table(["time", "age", "run", "contents"], rows))
+        if permanent:
+            self.dialog.say(
+                "This cluster will never delete the backups that are marked 'never expires'. "
+                "Delete their files once you no longer need them, unless another site owns them."
+            )
+
+    def _offer_restores(
+        self, backups: list[Backup], cluster_id: bytes | None, source: Source
+    ) -> None:
+        """Show the command for each cluster's newest complete backup."""
+        newest = {
+            _other_cluster(backup, cluster_id): backup
+            for backup in backups
+            if not backup.missing(backed_up_aliases())
+        }
+        for cluster, backup in sorted(newest.items(), reverse=True):
+            if cluster:
+                self.dialog.say(
+                    f"The backups that end with {cluster} are from another cluster, such as this "
+                    "site before a recovery. To restore the newest complete one, run:"
+                )
+            else:
+                whose = "the" if len(newest) == 1 else "this cluster's"
+                self.dialog.say(f"To restore {whose} newest complete backup, run:")
+            self.dialog.say(format_command("restore", source, "--all", "--run", backup.name))
 
 
-def run(context: Context, options: Namespace) -> None:
-    from raftdjango.hosting.raftsite.listings import show_backups
+def _other_cluster(backup: Backup, cluster_id: bytes | None) -> str:
+    """Return the cluster of a backup that is known to be foreign, or else an empty string."""
+    if cluster_id is None or not backup.cluster.strip("0"):
+        return ""
+    return "" if backup.cluster == short_id(cluster_id) else backup.cluster
 
-    show_backups(context.session, context.terminal, ["--json"] if options.json else [])
+
+def _table_row(backup: Backup, *, is_permanent: bool) -> list[str]:
+    missing = backup.missing(backed_up_aliases())
+    contents = f"missing {', '.join(missing)}" if missing else "complete"
+    if not backup.name.startswith(backup.directory):
+        contents += f" (in {backup.directory})"
+    if is_permanent:
+        contents += "; never expires"
+    age = format_duration((now_ms() - backup.time_ms) / 1000)
+    if not backup.is_time_known:
+        age = f"at least {age}"
+    return [format_backup_time(backup.time_ms), age, backup.name, contents]
+
+
+def _to_json(backup: Backup, *, is_permanent: bool) -> dict[str, Any]:
+    return {
+        "name": backup.name,
+        "time": local_time(backup.time_ms).isoformat(),
+        "is_time_known": backup.is_time_known,
+        "missing": backup.missing(backed_up_aliases()),
+        "never_expires": is_permanent,
+        "files": {alias: file.name for alias, file in backup.files.items()},
+    }

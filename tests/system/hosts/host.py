@@ -117,6 +117,14 @@ class Host:
     def journal_commits(self) -> int:
         return disks.journal_commits(self._disk)
 
+    def back_up(self) -> None:
+        """Make a daily backup in the backup service's sandbox, whether or not one is due."""
+        unit = "/etc/systemd/system/mysite-backup.service"
+        self.run(
+            f"sed 's/ --retry$//' {unit} > /run/systemd/system/backup-now.service; "
+            "systemctl daemon-reload; systemctl start backup-now"
+        )
+
     def run(self, script: str, *, check: bool = True) -> str:
         """Run a shell script as root, without SSH, and return its output."""
         result = subprocess.run(

@@ -255,6 +255,7 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
     await_archived("kept", second, partial(shell, page, second))
     assert start_unit(second, "backup").finish()
     first_backup = page.commands("raftdjango autobackup")[-1]
+    shell(page, second, first_backup)
     assert "No backup was made" in shell(page, first, first_backup)
     (backup,) = second.path("/backup").glob("*-daily-*/default.sqlite3")
     assert rows(backup, "SELECT name FROM shop_order") == [("kept",)]

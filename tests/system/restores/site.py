@@ -79,7 +79,7 @@ class Site(Machines):
             wait_until(has_index, f"the archive of {alias}")
 
     def complete_runs(self):
-        runs = json.loads(self.raftctl("n1", "backups", "--json"))["runs"]
+        runs = json.loads(self.raftctl("n1", "backups", str(self.backups), "--json"))["runs"]
         return [run["name"] for run in runs if not run["missing"]]
 
 

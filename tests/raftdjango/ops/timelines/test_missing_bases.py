@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.archive import ArchiveError, markers, retention
+from raftdjango.cli.text.archive_range import show_other_timelines
 from raftdjango.entries import Barrier
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.subcommands.archive_range import show_other_timelines
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.timelines import local_cluster
 from raftdjango.ops.timelines.missing_bases import find_incomplete_clusters

@@ -21,7 +21,7 @@ get_user_model().objects.create_user("boss", password="right", is_staff=True)
 def test_one_server_backs_up_to_the_bucket_and_reports_its_risk(site: GrowingShop) -> None:
     site.clients.wait_for_writes(3)
 
-    site.hosts[0].run("systemctl start mysite-backup")
+    site.hosts[0].back_up()
 
     keys = [file.key for file in site.bucket.storage().bucket.objects.all()]
     assert {"archive", "backups"} <= {key.split("/")[0] for key in keys}

@@ -85,7 +85,9 @@ def test_replacement_by_an_empty_machine_and_a_backup_afterwards(site: Site) -> 
     site.assert_no_write_is_lost()
     earlier_backups = set(NAS.glob("backups/**/*.sqlite3"))
     with ThreadPoolExecutor() as pool:
-        list(pool.map(lambda host: host.run("systemctl start mysite-backup"), site.hosts))
+        list(pool.map(lambda host: host.back_up(), site.hosts))
+    # The timer's own service then finds that no backup is due.
+    site.hosts[0].run("systemctl start mysite-backup")
 
     (backup,) = set(NAS.glob("backups/**/*.sqlite3")) - earlier_backups
     with closing(sqlite3.connect(f"file:{backup}?immutable=1", uri=True)) as database:

@@ -110,13 +110,13 @@ def test_restored_task_is_held_and_canceled_in_the_celery_shell(site: ManualSite
 def test_daily_backups_are_restored(site: ManualSite) -> None:
     host = site.hosts[0]
     assert "earliest" in site.type(None, printed("guides/backups#The archive", "raftdjango"))
-    host.run("systemctl start mysite-backup")
+    host.back_up()
     site.add_order(survives=False)
     site.type(None, printed(WHOLE_SITE, "--run latest"))
     site.assert_has_data(host)
 
     site.add_order(survives=False)
-    run = max(NAS.glob("backups/default-*")).stem.removeprefix("default-")
+    run = max(NAS.glob("backups/*-daily-*")).name
     site.type(None, printed(WHOLE_SITE, "--run latest").replace("latest", run))
 
 

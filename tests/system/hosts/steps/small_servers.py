@@ -94,7 +94,7 @@ def test_daily_backup_saves_the_rows_and_the_uploads(site: ShopSite) -> None:
     before = set(NAS.glob("backups/*"))
 
     with nothing_restarts(site):
-        site.leader().run("systemctl start mysite-backup")
+        site.leader().back_up()
 
-    created = set(NAS.glob("backups/*")) - before
-    assert {path.name.partition("-")[0] for path in created} >= {"default", "files"}
+    (created,) = set(NAS.glob("backups/*")) - before
+    assert {path.stem for path in created.iterdir()} >= {"default", "files", "manifest"}

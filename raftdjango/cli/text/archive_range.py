@@ -1,4 +1,4 @@
-"""Describes the periods that the archive can restore, for the `backups` commands."""
+"""Describes the periods that the archive can restore, for the `backups` command."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftdjango.archive.reader import has_data, main_group
 from raftdjango.conf import backed_up_aliases, get_settings, group_of
 from raftdjango.messages.advice import command
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands.formatting import format_table
+from raftdjango.ops.text.tables import format_table
 from raftdjango.ops.text.times import format_time, local_time
 from raftdjango.ops.timelines.local_cluster import own_timeline
 from raftdjango.ops.timelines.resolver import Scope, TimelineResolver

@@ -245,7 +245,7 @@ FEATURES = (
         protects_data=True,
     ),
     Feature(
-        "open the database in read-only mode in `dbshell`",
+        "keep `dbshell` from writing to the file directly",
         uses=_prefixed(
             "db.backends.base.client:BaseDatabaseClient.", "runshell", "settings_to_cmd_args_env"
         ),

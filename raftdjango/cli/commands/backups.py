@@ -68,7 +68,8 @@ class Backups(Operation):
             )
         # A machine that has not been upgraded yet shows the archive only on request.
         words = [*options.words, "--overview"] if options.storage is None else options.words
-        context.finish(context.send(context.session.choose(context.session.machines()), words))
+        machine = context.session.choose(context.session.machines())
+        context.finish(context.send(machine, words))
 
     def run(self) -> None:
         """Show each part even if another cannot be read, because it then matters all the more."""

@@ -220,7 +220,10 @@ class JobRun(InternalModel, ReplicatedModel):
 
     job = models.CharField(_("job"), max_length=100, db_index=True)
     started_ms = models.BigIntegerField(_("started at"))
-    """The Unix time at which the command started, as measured on the machine that ran it."""
+    """The Unix time at which the command started, as measured on the machine that ran it.
+
+    It is negated for an extra run, so that no release takes that run for a scheduled run.
+    """
     machine = models.TextField(_("machine"))
     exit_status = models.IntegerField(_("exit status"), null=True)
     """The exit status, or None if the job is still running or its status could not be recorded."""
@@ -233,6 +236,16 @@ class JobRun(InternalModel, ReplicatedModel):
 
     def __str__(self) -> str:
         return f"{self.job} on {self.machine}"
+
+    @property
+    def started_at(self) -> float:
+        """The Unix time of the start, or the due time if the job's schedule is known."""
+        return abs(self.started_ms) / 1000
+
+    @property
+    def is_extra(self) -> bool:
+        """Whether an operator has started this run, outside the job's schedule."""
+        return self.started_ms < 0
 
 
 class ChannelMessage(InternalModel):

@@ -10,10 +10,11 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 from uuid import NAMESPACE_URL, uuid5
 
 from celery import schedules
+from django.db import Error
 from django.utils.functional import cached_property
 from django_celery_beat.clockedschedule import clocked
 from django_celery_beat.models import PeriodicTask
@@ -165,3 +166,24 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
                     row.save()
                 return row, field
         raise ValueError(f"{schedule!r} is not a schedule that can be stored in the database.")
+
+
+class _ReadOnlyEntry(DueEntry):
+    """An entry that does not disable an invalid task, which would overwrite a concurrent edit."""
+
+    def _disable(self, model: Any) -> NoReturn:
+        raise ValueError(f"The periodic task {model.name} is invalid.")
+
+
+def list_next_runs(app: Any = None) -> Iterator[tuple[datetime, str]]:
+    """Yield the earliest unsent due time and the name of each enabled task, without writing."""
+    tasks = PeriodicTask.objects.filter(enabled=True)
+    for task in tasks.select_related("interval", "crontab", "solar", "clocked"):
+        try:
+            due = _ReadOnlyEntry(task, app=app).next_due
+        except Error:
+            raise
+        except Exception:  # noqa: S112 - The active scheduler reports an invalid task.
+            continue
+        if due is not None:
+            yield due, task.name

@@ -19,14 +19,13 @@ from __future__ import annotations
 
 import math
 import time
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING
 
-from django.db import Error, connections
-from django_celery_beat.models import PeriodicTask
+from django.db import connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery import scheduler_lock
-from raftdjango.celery.due_times import DueEntry
+from raftdjango.celery.due_times import list_next_runs
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -108,25 +107,6 @@ class Standby:
 
     def _has_work(self, now: datetime) -> bool:
         if time.monotonic() - self._loaded_at >= RELOAD_INTERVAL_S:
-            self._next_due = self._read_next_due()
+            self._next_due = min((due for due, _ in list_next_runs(self._app)), default=None)
             self._loaded_at = time.monotonic()
         return (self._next_due is not None and self._next_due <= now) or self._has_unsent_tasks()
-
-    def _read_next_due(self) -> datetime | None:
-        tasks = PeriodicTask.objects.filter(enabled=True)
-        due_times = []
-        for task in tasks.select_related("interval", "crontab", "solar", "clocked"):
-            try:
-                due_times.append(_ReadOnlyEntry(task, app=self._app).next_due)
-            except Error:
-                raise
-            except Exception:  # noqa: S112 - The active scheduler reports an invalid task.
-                continue
-        return min(filter(None, due_times), default=None)
-
-
-class _ReadOnlyEntry(DueEntry):
-    """An entry that does not disable an invalid task, which would overwrite a concurrent edit."""
-
-    def _disable(self, model: Any) -> NoReturn:
-        raise ValueError(f"The periodic task {model.name} is invalid.")

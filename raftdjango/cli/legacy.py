@@ -25,7 +25,6 @@ OPERATIONS = {
     "set-aside": f"{OLD}.setting_aside.SetAside",
     "systemd": "hosting.subcommands.systemd.Systemd",
     "container-services": "hosting.container.operating.ContainerServices",
-    "alerts": f"{OLD}.alerts.Alerts",
     "autobackup": f"{OLD}.services.AutoBackup",
     "backups": f"{OLD}.backup_runs.ListBackups",
     "backup": f"{OLD}.backups.Backup",

@@ -82,7 +82,10 @@ HOSTING_LAYERS = [
     "deploy",
 ]
 SHARED = {
-    "raftdjango.celery.due_times": ("raftdjango.ops.restore.periodic_tasks",),
+    "raftdjango.celery.due_times": (
+        "raftdjango.ops.health.late_runs",
+        "raftdjango.ops.restore.periodic_tasks",
+    ),
     "raftdjango.hosting.deploy.remote.layout": ("raftdjango.settings.data_paths",),
     "raftdjango.hosting.deploy.remote.paths": ("raftdjango.",),
     "raftdjango.hosting.deploy.remote.site": ("raftdjango.ops.health.",),

@@ -28,7 +28,12 @@ from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.proxy.options import Proxy, read_proxy
 from raftdjango.hosting.systemd.celery_app import find_celery_app
 from raftdjango.hosting.systemd.celery_needs import MISSING_WORKER, CeleryApp, sends_tasks
-from raftdjango.hosting.systemd.commands import find_program, resolve_command
+from raftdjango.hosting.systemd.commands import (
+    find_entry_point,
+    find_program,
+    job_command,
+    resolve_command,
+)
 from raftdjango.messages.advice import OWN_TOOLS
 from raftdjango.ops.autobackup.scheduler import BACKUP_OPTIONS, REHEARSAL_OPTIONS
 from raftdjango.ops.cron.schedule import Schedule
@@ -116,7 +121,7 @@ def inspect_project(
         )
     # Read the settings leniently, because this machine may not have a node id or a secret yet.
     raft_settings = LenientSettings()
-    directory, manage_arguments = _find_entry_point()
+    directory, manage_arguments = find_entry_point()
     defaults = validated_deploy_settings()
     web, port, drain_s = _web_options(web, port, drain_s, defaults)
     project = Project(
@@ -167,14 +172,6 @@ def is_worker_missing(project: Project) -> bool:
 
 def _absolute_path(setting: str | Path | None) -> str:
     return str(Path(setting).absolute()) if setting else ""
-
-
-def _find_entry_point() -> tuple[Path, list[str]]:
-    """Return the project directory, and the Python arguments that run a management command."""
-    script = Path(sys.argv[0]).absolute()
-    if script.suffix == ".py" and script.name != "__main__.py":
-        return script.parent, [script.name]
-    return Path.cwd(), ["-m", "django"]
 
 
 def _validate_name(name: str, option: str) -> str:
@@ -470,10 +467,7 @@ def _add_jobs_and_processes(project: Project, deploy: DeploySettings, manage: li
     for name, text in deploy.processes.items():
         project.processes[name] = resolve_command(text, f"DEPLOY['PROCESSES'][{name!r}]", manage)
     for name, job in deploy.jobs.items():
-        command = resolve_command(job["command"], f"DEPLOY['JOBS'][{name!r}]", manage)
-        schedule = " ".join(job["schedule"].split())
-        raftonce = [*manage, "raftonce", f"--name={name}", f"--schedule={schedule}", "-v2"]
-        project.jobs[name] = (Schedule.parse(schedule), [*raftonce, "--", *command])
+        project.jobs[name] = (Schedule.parse(job["schedule"]), job_command(name, manage))
 
 
 def _add_celery(project: Project, app: str, deploy: DeploySettings) -> None:

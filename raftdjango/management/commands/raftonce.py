@@ -7,7 +7,8 @@ import shutil
 import sys
 import time
 from argparse import ArgumentTypeError
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
@@ -32,6 +33,28 @@ if TYPE_CHECKING:
 UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 EXIT_CANNOT_EXECUTE = 126
 EXIT_NOT_FOUND = 127
+
+
+class Timing(NamedTuple):
+    """When this run has started, and either the job's schedule or its interval."""
+
+    started_at: float
+    schedule: Schedule | None
+    every_s: int
+    is_extra: bool
+
+    @property
+    def due_at(self) -> float:
+        if self.schedule:
+            return self.schedule.last_due(self.started_at, timezone.get_default_timezone())
+        return self.started_at
+
+    def is_next_run_due(self) -> bool:
+        if self.schedule:
+            zone = timezone.get_default_timezone()
+            return self.schedule.last_due(wall_time(), zone) > self.started_at
+        # Only the crontab knows how soon a scheduled run follows an extra run.
+        return self.is_extra or wall_time() >= self.started_at + self.every_s
 
 
 class Command(BaseCommand):
@@ -62,10 +85,15 @@ class Command(BaseCommand):
             help="The shortest interval between two scheduled runs, such as 5m, 1h or 1d.",
         )
         parser.add_argument(
+            "--now",
+            action="store_true",
+            help="Start an extra run, which does not take the place of a scheduled run.",
+        )
+        parser.add_argument(
             "command", nargs="+", help="The program to run and its arguments, preceded by --."
         )
 
-    def handle(self, *, name: str, every: int, command: list[str], **options: Any) -> None:
+    def handle(self, *, name: str, command: list[str], now: bool, **options: Any) -> None:
         started_at = time.time()  # noqa: TID251 - cron uses this machine's wall clock
         # Look for the program before claiming the run, so that another machine can run the job if
         # the program is missing here.
@@ -77,30 +105,32 @@ class Command(BaseCommand):
             )
         _check_database()
         if _has_missed_deploy():
-            self.stdout.write(
+            text = (
                 f"The job {name!r} is left to the other machines, because this machine has missed "
                 "a deploy."
             )
+            if now:
+                raise CommandError(
+                    f"{text} Start it on another machine.", returncode=NOT_RUN_EXIT_STATUS
+                )
+            self.stdout.write(text)
             return
-        zone = timezone.get_default_timezone()
-        if schedule := options["schedule"]:
-            started_at = schedule.last_due(started_at, zone)
-            every = UNIT_SECONDS["m"]
-
-        def is_next_run_due() -> bool:
-            if schedule:
-                return bool(schedule.last_due(wall_time(), zone) > started_at)
-            return wall_time() >= started_at + every
-
-        job = Job(name, every, warn=self.stderr.write)
+        timing = Timing(started_at, options["schedule"], options["every"], is_extra=now)
         try:
-            status = job.run_once(started_at, lambda: self._run(command, job, is_next_run_due))
+            status = self._run_job(name, command, timing)
         except JobNotRun as error:
             raise CommandError(str(error), returncode=NOT_RUN_EXIT_STATUS) from None
         if status is None and options["verbosity"] > 1:
             self.stdout.write(f"The job {name!r} has already been started for this scheduled time.")
         if status:
             sys.exit(status)
+
+    def _run_job(self, name: str, command: list[str], timing: Timing) -> int | None:
+        job = Job(name, timing.every_s or UNIT_SECONDS["m"], warn=self.stderr.write)
+        work = partial(self._run, command, job, timing.is_next_run_due)
+        if timing.is_extra:
+            return job.run_extra(timing.started_at, work)
+        return job.run_once(timing.due_at, work)
 
     def _run(self, command: list[str], job: Job, is_next_run_due: Callable[[], bool]) -> int:
         assert job.held_lock is not None

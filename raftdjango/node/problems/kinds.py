@@ -460,12 +460,8 @@ class ProblemKind(Enum):
     STOPPED_UNIT = Row(Severity.NOTE, text=_DETAIL_ONLY)
     DEAD_LETTERS = Row(Severity.NOTE, text=_DETAIL_ONLY, next_step=_DEAD_LETTER_ADVICE)
     FAILED_JOB = Row(Severity.NOTE, text=_DETAIL_ONLY)
-    INTERRUPTED_JOB = Row(
-        Severity.NOTE,
-        text=_DETAIL_ONLY,
-        next_step="Check how much of its work the job has done. It runs again at its next "
-        "scheduled time. If the work cannot wait, run the job's command by hand.",
-    )
+    INTERRUPTED_JOB = Row(Severity.NOTE, text=_DETAIL_ONLY)
+    LATE_RUN = Row(Severity.NOTE, text=_DETAIL_ONLY)
     RESTORE_SPACE = Row(
         Severity.NOTE, text=_DETAIL_ONLY, next_step="Free up space, or enlarge the disk."
     )

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
+    from pathlib import Path
 
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 POLL_INTERVAL_S = 1.0
@@ -47,6 +48,38 @@ def run_program(
                 break
         status = process.wait()
     return status if status >= 0 else 128 - status
+
+
+def follow_program(
+    command: Sequence[str],
+    directory: Path,
+    variables: Mapping[str, str],
+    show: Callable[[str], None],
+) -> int:
+    """Run a program that must survive a hang-up, and return its exit status.
+
+    The program has no terminal. Each line of its output is passed to `show`, or is dropped if that
+    fails. Ctrl-C and SIGTERM still reach the program.
+    """
+    previous_handler = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        process = subprocess.Popen(  # noqa: S603
+            command,
+            cwd=directory,
+            env={**os.environ, **variables},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="backslashreplace",
+            start_new_session=True,
+        )
+        with process, _forwarding_signals(process.pid):
+            for line in process.stdout or ():
+                with suppress(OSError, UnicodeError):
+                    show(line.removesuffix("\n"))
+    finally:
+        signal.signal(signal.SIGHUP, previous_handler)
+    return process.returncode if process.returncode >= 0 else 128 - process.returncode
 
 
 def _has_exited(process: subprocess.Popen[bytes], timeout_s: float) -> bool:

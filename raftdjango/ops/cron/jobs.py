@@ -12,6 +12,9 @@ This requires two separate mechanisms:
 The claim is committed before the job starts and is never withdrawn. Each scheduled run is therefore
 executed at most once, even if the machine that claimed it crashes.
 
+An extra run, which an operator starts, takes the lock but claims no scheduled run. A scheduled run
+that falls due in the meantime waits for it.
+
 A job that has lost its lock commits nothing more (see `backends/sqlite3/fences.py`). Its program
 can have other effects too, so `OverlapGuard` stops it when another run may start.
 """
@@ -24,6 +27,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, TypeVar
 
 from django.db import Error, connections
+from django.db.models import Q
 
 from raftdjango.backends.sqlite3 import fences
 from raftdjango.backends.sqlite3.replication import replication_of
@@ -129,8 +133,7 @@ class Job:
             return None
         with ExitStack() as stack:
             try:
-                job_lock = lock(lock_name(self._name), timeout=LOCK_TIMEOUT_S)
-                self.held_lock = _retry_while_locked(lambda: stack.enter_context(job_lock))
+                self._wait_for_lock(stack, run)
             except LockNotAcquired:
                 self._record_exit_status(run, NOT_RUN_EXIT_STATUS)
                 raise JobNotRun(
@@ -142,17 +145,65 @@ class Job:
                     f"The job {self._name!r} was skipped and will not run until its next "
                     f"scheduled time, because its lock could not be acquired: {error}"
                 ) from error
-            self._report_unfinished_run(run)
-            status = work()
-            self._record_exit_status(run, status)
+            return self._execute(stack, run, work)
+
+    def run_extra(self, started_at: float, work: Callable[[], int]) -> int:
+        """Call `work` outside the schedule, and return its exit status."""
+        with ExitStack() as stack:
             try:
-                stack.close()
-            except LockLost:
-                self._warn(
-                    f"The job {self._name!r} may have lost its lock while it was running. Without "
-                    "the lock, it could commit nothing more."
-                )
+                self._acquire_lock(stack, timeout_s=0)
+                insert = atomic_retry(using=self._alias)(self._insert_run)
+                run = _retry_while_locked(lambda: insert(-int(started_at * 1000)))
+            except LockNotAcquired:
+                raise JobNotRun(
+                    f"The job {self._name!r} was not started, because it is already running. To "
+                    f"see where, run: {command('jobs')}"
+                ) from None
+            except ReplicationError as error:
+                raise JobNotRun(f"The job {self._name!r} was not started. {error}") from error
+            return self._execute(stack, run, work)
+
+    def _wait_for_lock(self, stack: ExitStack, run: JobRun) -> None:
+        """Acquire the lock. However long an extra run takes, it only delays a scheduled run."""
+        while True:
+            try:
+                return self._acquire_lock(stack, LOCK_TIMEOUT_S)
+            except LockNotAcquired:
+                if not self._follows_extra_run(run):
+                    raise
+
+    def _acquire_lock(self, stack: ExitStack, timeout_s: float) -> None:
+        job_lock = lock(lock_name(self._name), timeout=timeout_s)
+        self.held_lock = _retry_while_locked(lambda: stack.enter_context(job_lock))
+
+    @unchecked()
+    def _follows_extra_run(self, run: JobRun) -> bool:
+        # An extra run can get the lock just after this run has been claimed.
+        others = self._runs().filter(Q(pk__lt=run.pk) | Q(started_ms__lt=0))
+        latest = others.exclude(exit_status=NOT_RUN_EXIT_STATUS).order_by("pk").last()
+        return latest is not None and latest.is_extra
+
+    def _execute(self, stack: ExitStack, run: JobRun, work: Callable[[], int]) -> int:
+        """Do the work and record its result. `stack` holds the job's lock."""
+        self._report_unfinished_run(run)
+        status = work()
+        self._record_exit_status(run, status)
+        try:
+            stack.close()
+        except LockLost:
+            self._warn(
+                f"The job {self._name!r} may have lost its lock while it was running. Without "
+                "the lock, it could commit nothing more."
+            )
         return status
+
+    def _insert_run(self, started_ms: int) -> JobRun:
+        """Add a run, and delete the oldest runs."""
+        runs = self._runs()
+        run = runs.create(job=self._name, started_ms=started_ms, machine=get_settings().node_id)
+        old_keys = list(runs.order_by("-pk").values_list("pk", flat=True)[RETAINED_RUNS_MAX:])
+        runs.filter(pk__in=old_keys).delete()
+        return run
 
     @unchecked()
     def _claim(self, started_ms: int) -> JobRun | None:
@@ -167,15 +218,8 @@ class Job:
         def claim() -> None:
             nonlocal run
             run = None
-            if existing_claims.exists():
-                return
-            run = self._runs().create(
-                job=self._name, started_ms=started_ms, machine=get_settings().node_id
-            )
-            old_keys = list(
-                self._runs().order_by("-pk").values_list("pk", flat=True)[RETAINED_RUNS_MAX:]
-            )
-            self._runs().filter(pk__in=old_keys).delete()
+            if not existing_claims.exists():
+                run = self._insert_run(started_ms)
 
         try:
             if not existing_claims.exists():  # This read is local and works without a majority.
@@ -204,7 +248,7 @@ class Job:
         earlier_runs = self._runs().filter(pk__lt=run.pk).exclude(exit_status=NOT_RUN_EXIT_STATUS)
         previous_run = earlier_runs.order_by("pk").last()
         if previous_run is not None and previous_run.exit_status is None:
-            started_at = datetime.fromtimestamp(previous_run.started_ms / 1000, UTC)
+            started_at = datetime.fromtimestamp(previous_run.started_at, UTC)
             self._warn(
                 f"The previous run of {self._name!r}, started on {previous_run.machine} at "
                 f"{started_at:%Y-%m-%d %H:%M:%S} UTC, did not record an exit status and may be "

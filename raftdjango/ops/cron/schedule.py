@@ -106,6 +106,14 @@ class Schedule:
             day -= timedelta(days=1)
         return max(past)
 
+    def next_due(self, now: float, zone: tzinfo) -> float:
+        """Return the first due time after `now`. Both `now` and the result are Unix times."""
+        zone = self._effective_zone(now, zone)
+        day = datetime.fromtimestamp(now, zone).date()
+        while not (future := [due for due in self._due_times(day, zone) if due > now]):
+            day += timedelta(days=1)
+        return min(future)
+
     def calendar_events(self, now: float, zone: tzinfo) -> list[str]:
         """Return values for `OnCalendar=` that make a timer fire at every due time."""
         zone = self._effective_zone(now, zone)

@@ -23,6 +23,7 @@ from raftdjango.ops.health import (
     backup_age,
     container,
     container_files,
+    late_runs,
     proxies,
     resources,
     services,
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
 
     from raftdjango.ops.health.services import Findings
     from raftdjango.ops.health.site_view import SiteView
+
+CATCH_UP_S = 60
+"""The time that a scheduler gets to make up for a pause of the site."""
 
 
 class Cost(IntEnum):
@@ -233,6 +237,23 @@ CHECKS = (
         alerts={ProblemKind.INTERRUPTED_JOB: "The job {} did not finish"},
         recovery="The job {} has run to its end again",
         targets=services.declared_jobs,
+    ),
+    Check(
+        "late-job",
+        late_runs.check_job_started,
+        Cost.SLOW,
+        alerts={ProblemKind.LATE_RUN: "The job {} has not been started"},
+        recovery="The job {} has been started again",
+        shown_after_s=CATCH_UP_S,
+        targets=services.declared_jobs,
+    ),
+    Check(
+        "late-task",
+        late_runs.check_tasks_sent,
+        Cost.SLOW,
+        alerts={ProblemKind.LATE_RUN: "Celery's scheduler is not sending tasks"},
+        recovery="Celery's scheduler is sending tasks again",
+        shown_after_s=CATCH_UP_S,
     ),
     Check(
         "backup",

@@ -317,8 +317,10 @@ def check_job(site: SiteView, job: str) -> Findings:
     text = f"The job {job!r} exited with status {run.exit_status} on {run.machine}."
     if run.exit_status == NOT_RUN_EXIT_STATUS:
         text += " This status usually means that the previous run had not finished."
-    logs = instruction("logs", "--service", f"job-{job}", node=run.machine)
-    advice = f"To see the job's output, {logs}. The job runs again at its next scheduled time."
+    advice = _describe_next_run(job)
+    if not run.is_extra:  # The operator has seen the output of an extra run.
+        logs = instruction("logs", "--service", f"job-{job}", node=run.machine)
+        advice = f"To see the job's output, {logs}. {advice}"
     return [replace(Problem.create(ProblemKind.FAILED_JOB, text), next_step=advice)]
 
 
@@ -332,18 +334,26 @@ def check_job_finished(site: SiteView, job: str) -> Findings:
         return []
     run = recent[0]
     # A run takes its lock just after it has been claimed.
-    is_starting = abs(wall_time() - run.started_ms / 1000) < LEASE_S
+    is_starting = abs(wall_time() - run.started_at) < LEASE_S
     if is_starting or is_locked(lock_name(job)) or _are_renewals_blocked(site):
         # If the previous run was interrupted, the job has not recovered until this run finishes.
         return None if recent[1:] and recent[1].exit_status is None else []
     if not runs.filter(pk=run.pk, exit_status=None).exists():  # The run has just finished.
         return []
-    started_at = datetime.fromtimestamp(run.started_ms / 1000, UTC)
+    started_at = datetime.fromtimestamp(run.started_at, UTC)
     detail = (
         f"The job {job!r} started on {run.machine} at {started_at:%Y-%m-%d %H:%M} UTC, but did not "
         "record its result. Its machine or its process has probably died."
     )
-    return [Problem.create(ProblemKind.INTERRUPTED_JOB, detail)]
+    advice = f"Check how much of its work the job has done. {_describe_next_run(job)}"
+    return [replace(Problem.create(ProblemKind.INTERRUPTED_JOB, detail), next_step=advice)]
+
+
+def _describe_next_run(job: str) -> str:
+    return (
+        "The job runs again at its next scheduled time. If the work cannot wait, "
+        f"{instruction('jobs', '--run', job)}."
+    )
 
 
 def _are_renewals_blocked(site: SiteView) -> bool:

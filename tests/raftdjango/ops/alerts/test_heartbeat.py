@@ -7,10 +7,10 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 from django.core.management import CommandError, call_command
 
+from raftdjango.cli.commands import alerts
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.alerts import heartbeat, monitor
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands import alerts
 from tests.raftdjango.ops.alerts.fake_service import run_immediately
 
 pytestmark = pytest.mark.extended

@@ -93,6 +93,38 @@ def test_a_due_time_during_the_previous_run_is_skipped(start, warnings, monkeypa
     assert warnings == []
 
 
+def test_an_extra_run_neither_replaces_nor_overlaps_a_scheduled_run(start, warnings):
+    def run_extra(work):
+        return Job("report", 60, warnings.append).run_extra(NOON, work)
+
+    def scheduled_work():
+        with pytest.raises(JobNotRun, match="already running"):
+            elsewhere(lambda: run_extra(must_not_run))
+        return 0
+
+    assert [run_extra(lambda: 3), start(0, scheduled_work), run_extra(lambda: 4)] == [3, 0, 4]
+    assert list(JobRun.objects.order_by("pk").values_list("exit_status", flat=True)) == [3, 0, 4]
+    assert warnings == []
+
+
+def test_a_scheduled_run_waits_for_a_long_extra_run(start, monkeypatch):
+    extra = JobRun.objects.create(job="report", started_ms=-NOON * 1000, machine="n2")
+    held = HeldLock("raftonce report", using="default", lease_s=900)
+    held.join()
+    timeouts = count(1)
+    acquire_lock = Job._acquire_lock
+
+    def finish_at_the_third_attempt(*args):
+        if next(timeouts) == 3:
+            JobRun.objects.filter(pk=extra.pk).update(exit_status=0)
+            held.leave()
+        return acquire_lock(*args)
+
+    monkeypatch.setattr(jobs, "LOCK_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(Job, "_acquire_lock", finish_at_the_third_attempt)
+    assert start(0) == 0
+
+
 def test_the_next_due_time_runs_after_a_machine_has_died(start, warnings):
     JobRun.objects.create(job="report", started_ms=NOON * 1000, machine="n2")
     HeldLock("raftonce report", using="default", lease_s=0.1).join()

@@ -33,6 +33,14 @@ def test_last_due_time(text, zone, now, due):
     assert Schedule.parse(text).last_due(unix_time(now), ZoneInfo(zone)) == unix_time(due)
 
 
+@pytest.mark.parametrize(("text", "zone", "now", "due"), CASES)
+def test_next_due_time_follows_the_last(text, zone, now, due):
+    schedule = Schedule.parse(text)
+    following = schedule.next_due(unix_time(now), ZoneInfo(zone))
+    assert schedule.last_due(following, ZoneInfo(zone)) == following > unix_time(now)
+    assert schedule.last_due(following - 1, ZoneInfo(zone)) == unix_time(due)
+
+
 @pytest.mark.needs("systemd-analyze")
 @pytest.mark.parametrize(("text", "zone", "now", "due"), CASES)
 def test_timer_fires_at_the_due_time(text, zone, now, due):

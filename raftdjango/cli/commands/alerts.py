@@ -1,24 +1,32 @@
-"""The `alerts` subcommand, which runs on every machine."""
+"""`raftdjango alerts`, which runs the alert service or tests it."""
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from raftdjango.checks.email_settings import DEVELOPMENT_BACKENDS
+from raftdjango.cli.operation import Operation
 from raftdjango.client import kept_connections
 from raftdjango.conf import get_settings
 from raftdjango.ops.alerts import monitor
 from raftdjango.ops.alerts.heartbeat import heartbeat_url, send_heartbeat
 from raftdjango.ops.alerts.mail import admin_addresses, send_to_admins
 from raftdjango.ops.arguments import Argument
-from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands.operation import Operation
+from raftdjango.ops.errors import OperationAborted, UsageError
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from raftdjango.cli.context import Context
 
 
 class Alerts(Operation):
     name = "alerts"
-    help = "Watch the cluster, and email ADMINS when it is unhealthy and when it has recovered."
+    examples = ("raftdjango alerts --test", "raftdjango alerts --local")
     description = (
-        "Runs until it is stopped. Run it on every member. The machines coordinate, so that each "
-        "email is normally sent only once."
+        "Watches the site until it is stopped, and emails ADMINS about problems and their end. A "
+        "deployed site and a container already run this service. Otherwise, run it on every "
+        "member. The machines coordinate, so that each email is normally sent only once."
     )
     arguments = (
         Argument(
@@ -31,7 +39,17 @@ class Alerts(Operation):
         ),
     )
     accepts_database = False
-    interrupt_message = "This machine is no longer sending alerts."
+    works_with_previous_release = True
+    interrupt_message = "This process is no longer sending alerts."
+
+    @classmethod
+    def run_on_site(cls, options: Namespace, context: Context) -> None:
+        if not options.test:
+            raise UsageError(
+                "The site's machines already run the alert service. To send a test email, add "
+                "--test."
+            )
+        super().run_on_site(options, context)
 
     def run(self) -> None:
         if self.options.test:

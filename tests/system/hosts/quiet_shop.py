@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import shlex
+import signal
 
 import requests
 
+from tests.system.hosts import faults
 from tests.system.hosts.clients import Clients
 from tests.system.hosts.host import NAS
 from tests.system.hosts.lab import Lab
@@ -18,19 +20,36 @@ MODELS = """
 class Invoice(models.Model):
     document = models.FileField()
 """
-FAILING_RESTORE = """
+RESTORE_HOOKS = """
 
-import os, sys
+import atexit, pathlib, sys, time
 
-if "restore-site" in sys.argv and os.path.exists("/mnt/nas/restore.fail"):
+if any(word.startswith("--request=") for word in sys.argv):
     from raftdjango.ops.restore.pending import OperationAborted, PendingRestore
 
-    def commit(self, digest, commit=PendingRestore.commit):
-        if self._alias == "default":
-            raise OperationAborted("No leader.")
-        return commit(self, digest)
+    def reach(step):
+        gate = pathlib.Path(f"/mnt/nas/hooks/{step}.pause")
+        if gate.exists():
+            reached = gate.with_suffix(".reached")
+            reached.touch()
+            atexit.register(reached.unlink)
+            while gate.exists():
+                time.sleep(0.1)
 
-    PendingRestore.commit = commit
+    def add_hooks(name):
+        def method(self, *arguments, original=getattr(PendingRestore, name)):
+            reach(f"before-{name}-{self._alias}")
+            if (name, self._alias) == ("commit", "default"):
+                if pathlib.Path("/mnt/nas/restore.fail").exists():
+                    raise OperationAborted("No leader.")
+            result = original(self, *arguments)
+            reach(f"after-{name}-{self._alias}")
+            return result
+
+        setattr(PendingRestore, name, method)
+
+    for name in ("prepare", "send", "commit"):
+        add_hooks(name)
 """
 FAILING_JOB_HOOK = "report"
 JOB = f"""
@@ -62,7 +81,7 @@ class QuietShop(ShopSite):
         self.invoices: set[str] = set()
         """The file names of the invoices that the site must have."""
         checkout = self.checkout
-        checkout.append("shop/orders/models.py", MODELS + FAILING_RESTORE)
+        checkout.append("shop/orders/models.py", MODELS + RESTORE_HOOKS)
         checkout.append(checkout.settings_file, JOB)
         checkout.run("python manage.py makemigrations orders")
         checkout.commit("Add invoices and a job")
@@ -90,6 +109,16 @@ class QuietShop(ShopSite):
         output = self.type(None, f"raftdjango restore {point} --run-tasks", status=1)
         marker.unlink()
         return output
+
+    def lose_the_laptop_during_a_restore(self, point: str, step: str) -> None:
+        """Kill the command at a step of `RESTORE_HOOKS`, and wait until the site has recovered."""
+        script = f"exec raftdjango restore {point} --yes --run-tasks"
+        with faults.Pause(step) as pause, self.checkout.start(script, "restore") as run:
+            pause.wait_until_reached()
+            run.send_signal(signal.SIGKILL)
+        reached = faults.DIRECTORY / f"{step}.reached"
+        wait_until(lambda: not reached.exists(), "the end of the restore")
+        self.wait_until_healthy()
 
     def assert_has_invoices(self, names: set[str]) -> None:
         """Check that every machine has exactly these invoices and their files."""

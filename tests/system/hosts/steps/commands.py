@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import signal
 import stat
 from contextlib import closing
 from datetime import UTC, datetime
@@ -36,7 +35,7 @@ def test_first_deploy_saves_the_secrets(site: QuietShop) -> None:
 
 
 def test_everyday_commands(site: QuietShop) -> None:
-    site.hosts[0].run("systemctl start mysite-backup")
+    site.hosts[0].back_up()
 
     assert "Healthy" in site.type(None, "cd shop/orders; raftdjango status")
     assert current_release(site.hosts[0]).name in site.type(None, "raftdjango releases")
@@ -131,19 +130,28 @@ def test_deploy_starts_a_half_restored_site(site: QuietShop) -> None:
     assert not any(host.path("/var/lib/mysite.restoring").exists() for host in site.hosts)
 
 
-def test_site_resumes_if_the_laptop_is_lost_during_a_restore(site: QuietShop) -> None:
+def test_nothing_changes_if_the_laptop_is_lost_early_in_a_restore(site: QuietShop) -> None:
     point = datetime.now(UTC).isoformat()
-    site.add_invoice("discarded.pdf")
-    site.invoices.remove("discarded.pdf")
+    site.add_invoice("kept.pdf")
 
-    with site.checkout.start(
-        f"exec raftdjango restore {point} --yes --run-tasks", "restore"
-    ) as run:
-        run.wait_for("Database files has been restored")
-        run.send_signal(signal.SIGKILL)
+    with closing(Readers(site.addresses(site.hosts))) as readers:
+        for step in ("before-prepare-default", "before-send-files", "after-send-default"):
+            site.lose_the_laptop_during_a_restore(point, step)
+            site.assert_tasks_run()
+            site.assert_no_write_is_lost()
+        readers.assert_no_failures()
 
-    site.wait_until_healthy()
-    site.assert_tasks_run()
+
+def test_site_resumes_if_the_laptop_is_lost_during_a_restore(site: QuietShop) -> None:
+    for step in ("before-commit-files", "before-commit-default", "after-commit-default"):
+        point = datetime.now(UTC).isoformat()
+        site.add_invoice("discarded.pdf")
+        site.invoices.remove("discarded.pdf")
+
+        site.lose_the_laptop_during_a_restore(point, step)
+
+        site.assert_tasks_run()
+        site.assert_has_invoices(site.invoices)
 
 
 def deploy_cents(site: QuietShop) -> str:

@@ -8,6 +8,7 @@ import pytest
 from raftdjango.machine import wall_clock
 from raftdjango.node.status import site_checks
 from raftdjango.ops.alerts import monitor, recorder
+from raftdjango.ops.health import late_runs
 from tests.raftdjango.ops.alerts.fake_service import Site, run_immediately
 
 
@@ -24,4 +25,5 @@ def site(settings, tmp_path, monkeypatch):
     monkeypatch.setattr(monitor, "get_overview", site.overview)
     monkeypatch.setattr(monitor, "send_to_admins", site.send)
     monkeypatch.setattr(recorder, "start_threads", run_immediately)
+    monkeypatch.setattr(late_runs, "_expected_after", {})
     return site

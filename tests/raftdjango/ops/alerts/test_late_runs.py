@@ -25,7 +25,6 @@ def node(site, settings, monkeypatch):
     settings.CELERY_BEAT_SCHEDULER = "raftdjango.celery.Scheduler"
     settings.RAFTDJANGO |= {"NODE_ID": "n1", "NODES": {"n1": "https://127.0.0.1:7001"}}
     site.status["ready"] = True
-    monkeypatch.setattr(late_runs, "_expected_after", {})
     monkeypatch.setattr(late_runs, "model_aliases", lambda: ["default"])
     monkeypatch.setattr(services, "model_aliases", lambda: ["default"])
     return site

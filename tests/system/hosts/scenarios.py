@@ -62,7 +62,7 @@ SCENARIOS = {
     # The same project, which starts on one server and keeps its backups in a bucket.
     "growth": ["growth.py"],
     # The same project, which a new user operates with the `raftdjango` command.
-    "commands": ["commands.py", "health.py", "lost_site.py"],
+    "commands": ["commands.py", "operating.py", "health.py", "lost_site.py"],
     # The manual's procedures, with the commands that its pages print.
     "procedures": [
         "repairs.py",

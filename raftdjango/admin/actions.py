@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.utils.translation import gettext
 
 from raftdjango.admin import site_backup
+from raftdjango.cli.commands.members import Add, MemberChange, Promote, Remove, Replace, Transfer
+from raftdjango.cli.commands.repairs import Reject, Resync, Verify
 from raftdjango.cli.operation import AdminResult
 from raftdjango.conf import backed_up_aliases
 from raftdjango.entries import MEMBERS_FORMAT_VERSION
@@ -19,8 +21,6 @@ from raftdjango.ops.health.overview import status_timeout_s
 from raftdjango.ops.health.site_view import describe_scope
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.subcommands.backups import Backup
-from raftdjango.ops.subcommands.members import Add, MemberChange, Promote, Remove, Replace, Transfer
-from raftdjango.ops.subcommands.repairs import Reject, Resync, Verify
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

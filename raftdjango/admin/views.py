@@ -26,12 +26,12 @@ from raftdjango.admin.actions import (
 )
 from raftdjango.admin.context import assess, page_context
 from raftdjango.admin.log import log_action
+from raftdjango.cli.commands.repairs import Reject
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.consistency.cluster_page_access import unproven_aliases
 from raftdjango.messages.advice import HERE, command
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health.overview import get_overview, run_concurrently
-from raftdjango.ops.subcommands.repairs import Reject
 
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin

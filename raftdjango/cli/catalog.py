@@ -61,63 +61,90 @@ def _light(name: str, path: str, summary: str, runs: Runs) -> Entry:
 
 GROUPS = {
     "On this computer": [
-        _light("init", "", "Set up a Django project.", Runs.ALONE),
+        _light("init", "init.Init", "Set up a Django project.", Runs.ALONE),
         _light("load", "", "Replace your databases with a backup of the site.", Runs.DEVELOPMENT),
         _light("help", "help.Help", "Explain a command or a problem.", Runs.ALONE),
     ],
     "Deploy the site": [
-        _light("deploy", "", "Install or update the site on its machines.", Runs.COMPUTER),
+        _light(
+            "deploy", "deploy.Deploy", "Install or update the site on its machines.", Runs.COMPUTER
+        ),
         _light("rollback", "", "Return to the previous release.", Runs.COMPUTER),
-        _light("run", "", "Run the whole site in a container.", Runs.ALONE),
+        _light("run", "run.Run", "Run the whole site in a container.", Runs.ALONE),
         _light("import", "", "Upload a backup, and deploy the site if it is new.", Runs.NODE),
     ],
     "Operate the site": [
-        _light("status", "", "Show whether the site is healthy, and what to do if not.", Runs.NODE),
-        _light("logs", "", "Show the logs of all machines.", Runs.COMPUTER),
+        Entry(
+            "status", "status.Status", "Show whether the site is healthy, and what to do if not."
+        ),
+        Entry("logs", "logs.Logs", "Show the logs of all machines.", Runs.COMPUTER),
         _light("manage", "", "Run a management command on one machine.", Runs.NODE),
-        _light("secrets", "", "Save the site's secrets on this computer.", Runs.COMPUTER),
-        _light("restart", "", "Restart the services, one machine at a time.", Runs.NODE),
-        _light("stop", "", "Stop the site or one machine, and keep it stopped.", Runs.NODE),
-        _light("start", "", "Start a site or a machine that is stopped.", Runs.NODE),
+        Entry(
+            "secrets", "secrets.Secrets", "Save the site's secrets on this computer.", Runs.COMPUTER
+        ),
+        Entry("restart", "services.Restart", "Restart the services, one machine at a time."),
+        Entry("stop", "services.Stop", "Stop the site or one machine, and keep it stopped."),
+        Entry("start", "services.Start", "Start a site or a machine that is stopped."),
     ],
     "Protect the site's data": [
         _light("backup", "", "Download a backup of the whole site.", Runs.NODE),
         _light("backups", "", "List the backups that you can restore.", Runs.NODE),
-        _light("history", "", "Show when rows were changed or deleted.", Runs.NODE),
-        _light(
-            "restore", "", "Restore the whole site, or undo a deletion or an update.", Runs.NODE
+        Entry("history", "history.ShowHistory", "Show when rows were changed or deleted."),
+        Entry(
+            "restore", "restore.Restore", "Restore the whole site, or undo a deletion or an update."
         ),
-        Entry("verify", "", "Check that all machines have the same data."),
-        Entry("recover", "", "Continue from one machine's data after losing a majority."),
+        Entry("verify", "repairs.Verify", "Check that all machines have the same data."),
+        Entry(
+            "recover",
+            "repairs.Recover",
+            "Continue from one machine's data after losing a majority.",
+        ),
     ],
 }
 """The commands that `raftdjango --help` describes."""
 RARE = [
-    Entry("add", "", "Allow a new machine to join the cluster."),
-    Entry("admit-plain", "", "Accept unencrypted peers again, before a rollback to 0.9."),
+    Entry("add", "members.Add", "Allow a new machine to join the cluster."),
+    Entry(
+        "admit-plain",
+        "members.AdmitPlain",
+        "Accept unencrypted peers again, before a rollback to 0.9.",
+    ),
     Entry("adopt", "", "Bring an existing SQLite database into the cluster."),
     Entry("alerts", "alerts.Alerts", "Send alerts about the site, or a test email with --test."),
     Entry("autobackup", "", "Make a daily backup now, or test the backup locations with --test."),
     Entry("clone", "", "Turn a backup or a copy of a machine's data into a separate site."),
     _light("convert", "", "Copy a PostgreSQL or MySQL database to SQLite.", Runs.ALONE),
     Entry("jobs", "jobs.Jobs", "List the scheduled jobs and their results, or run a job now."),
-    Entry("members", "", "List the members of the cluster."),
-    Entry("promote", "", "Turn an observer into a voter."),
-    Entry("reject", "", "Skip a log entry that no node can apply."),
-    _light("releases", "", "List the releases that you can return to.", Runs.COMPUTER),
-    Entry("remove", "", "Permanently remove a machine from the cluster."),
-    Entry("replace", "", "Let an empty machine replace a lost machine."),
+    Entry("members", "members.Members", "List the members of the cluster."),
+    Entry("promote", "members.Promote", "Turn an observer into a voter."),
+    Entry("reject", "repairs.Reject", "Skip a log entry that no node can apply."),
+    Entry(
+        "releases", "releases.Releases", "List the releases that you can return to.", Runs.COMPUTER
+    ),
+    Entry("remove", "members.Remove", "Permanently remove a machine from the cluster."),
+    Entry("replace", "members.Replace", "Let an empty machine replace a lost machine."),
     _light("reset", "", "Continue after you deleted or replaced a database.", Runs.DEVELOPMENT),
-    Entry("resync", "", "Replace a machine's database with another machine's copy."),
-    Entry("set-aside", "", "Move a machine's data out of the way, so that it can join again."),
-    Entry("systemd", "", "Generate systemd units that you install yourself.", Runs.LOCAL),
-    Entry("transfer", "", "Make another machine the leader."),
+    Entry("resync", "repairs.Resync", "Replace a machine's database with another machine's copy."),
+    Entry(
+        "set-aside",
+        "set_aside.SetAside",
+        "Move a machine's data out of the way, so that it can join again.",
+    ),
+    Entry(
+        "systemd",
+        "systemd.Systemd",
+        "Generate systemd units that you install yourself.",
+        Runs.LOCAL,
+    ),
+    Entry("transfer", "members.Transfer", "Make another machine the leader."),
     Entry("vacuum", "vacuum.Vacuum", "Shrink a machine's database file after deleting rows."),
 ]
 """The commands that `raftdjango --help` only names."""
 COMMANDS = {entry.name: entry for entry in chain(*GROUPS.values(), RARE)}
 INTERNAL = {
-    "await-restore": Entry("await-restore", "", "Wait for the outcome of a restore.", Runs.LOCAL),
+    "await-restore": Entry(
+        "await-restore", "restore.AwaitRestore", "Wait for the outcome of a restore.", Runs.LOCAL
+    ),
 }
 """The commands that only raftdjango itself runs, through `raftctl`."""
 SYNONYMS = {

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.cli.command import Command
 from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.hosting.container import verdict
 from raftdjango.ops.arguments import Argument
@@ -21,23 +22,31 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 EXIT_TIMEOUT_S = 2.0
-EXAMPLES = ["raftdjango run"]
-DESCRIPTION = (
-    "Runs the whole site in a container, as the image's only command: the raftnode, the web "
-    "server, the workers, the jobs, the backups and the alerts. It migrates when it starts, and "
-    "restores the site if all volumes have been lost.\n\n"
-    "Environment variables configure it. To list them, run: "
-    "raftdjango help ref/settings/in-a-container"
-)
-ARGUMENTS = [
-    Argument(verdict.OPTION, dest="inquiry", type=json.loads, help=SUPPRESS),
-    Argument(verdict.CLAIM_OPTION, dest="claim", action="store_true", help=SUPPRESS),
-    Argument(verdict.STOPPED_OPTION, dest="stopped", type=json.loads, help=SUPPRESS),
-    Argument(verdict.MARKER_OPTION, dest="marker", help=SUPPRESS),
-]
 
 
-def run(options: Namespace) -> None:
+class Run(Command):
+    name = "run"
+    examples = ("raftdjango run",)
+    description = (
+        "Runs the whole site in a container, as the image's only command: the raftnode, the web "
+        "server, the workers, the jobs, the backups and the alerts. It migrates when it starts, "
+        "and restores the site if all volumes have been lost.\n\n"
+        "Environment variables configure it. To list them, run: "
+        "raftdjango help ref/settings/in-a-container"
+    )
+    arguments = (
+        Argument(verdict.OPTION, dest="inquiry", type=json.loads, help=SUPPRESS),
+        Argument(verdict.CLAIM_OPTION, dest="claim", action="store_true", help=SUPPRESS),
+        Argument(verdict.STOPPED_OPTION, dest="stopped", type=json.loads, help=SUPPRESS),
+        Argument(verdict.MARKER_OPTION, dest="marker", help=SUPPRESS),
+    )
+
+    @classmethod
+    def run_alone(cls, options: Namespace) -> None:
+        _run(options)
+
+
+def _run(options: Namespace) -> None:
     if not IS_UNIX:
         raise UsageError(f"This operating system is not supported. {UNIX_REQUIRED}")
     # This must precede the imports, because messages choose their commands when they are loaded.

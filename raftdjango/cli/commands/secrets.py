@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.cli.parser import local_path
-from raftdjango.hosting.subcommands.arguments import NODE
+from raftdjango.cli.command import Command, local_path
+from raftdjango.hosting.raftsite.downloads import fetch_secrets
 from raftdjango.ops.arguments import Argument
 
 if TYPE_CHECKING:
@@ -13,25 +13,25 @@ if TYPE_CHECKING:
 
     from raftdjango.cli.context import Context
 
-EXAMPLES = ["raftdjango secrets", "raftdjango secrets ~/vault/mysite.env"]
-DESCRIPTION = (
-    "Saves the site's secrets and other variables in a private file. You need this file to rebuild "
-    "the site if you lose all machines. Run the command again after you change a variable. The "
-    "earlier values are then kept in a separate file."
-)
-ARGUMENTS = [
-    Argument(
-        "file",
-        nargs="?",
-        type=local_path,
-        metavar="FILE",
-        help="File to create or update. Defaults to a file under ~/.local/share/raftdjango.",
-    ),
-    NODE,
-]
 
+class Secrets(Command):
+    name = "secrets"
+    examples = ("raftdjango secrets", "raftdjango secrets ~/vault/mysite.env")
+    description = (
+        "Saves the site's secrets and other variables in a private file. You need this file to "
+        "rebuild the site if you lose all machines. Run the command again after you change a "
+        "variable. The earlier values are then kept in a separate file."
+    )
+    arguments = (
+        Argument(
+            "file",
+            nargs="?",
+            type=local_path,
+            metavar="FILE",
+            help="File to create or update. Defaults to a file under ~/.local/share/raftdjango.",
+        ),
+    )
 
-def run(context: Context, options: Namespace) -> None:
-    from raftdjango.hosting.raftsite.downloads import fetch_secrets
-
-    fetch_secrets(context.session, options.file)
+    @classmethod
+    def run_on_site(cls, options: Namespace, context: Context) -> None:
+        fetch_secrets(context.session, options.file)

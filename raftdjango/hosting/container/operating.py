@@ -8,12 +8,10 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.cli.operation import Operation
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.hosting.container import linger
 from raftdjango.hosting.container.control import Control, is_idle
 from raftdjango.messages.advice import CONTAINER, HERE
-from raftdjango.ops.arguments import YES, Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.overview import get_command_overview, probe_peers
 from raftdjango.settings.deploy import deploy_settings
@@ -27,41 +25,53 @@ STOPPING = "Stopping the services"
 STARTING = "Starting the services"
 
 
-class ContainerServices(Operation):
-    name = "container-services"
-    arguments = (Argument("action", choices=["stop", "start", "restart"]), YES)
-    needs_settings = False
-    interrupt_message = "The container's log shows what its services are doing."
+def stop(dialog: Dialog) -> None:
+    """Stop this container's services until they are started or the container restarts."""
+    control = _confirm_stop("stop", dialog)
+    with dialog.working(STOPPING), control.holding():
+        control.keep_stopped()
+    dialog.say(_advise_start())
 
-    def run(self) -> None:
-        control = _find_control()
-        action = self.options.action
-        if control is None:
-            raise UsageError(
-                "Nothing was changed, because only a container in which 'raftdjango run' is "
-                f"running can {action} its own services. For a deployed site, run this command on "
-                "your computer, without --local."
-            )
-        if action != "start" and not control.is_stop_requested and (outage := _describe_outage()):
-            self.dialog.confirm(f"{outage} {action.capitalize()} its services?")
-        if action == "stop":
-            with self.dialog.working(STOPPING), control.holding():
-                control.keep_stopped()
-            self.dialog.say(_advise_start())
-            return
-        if action == "restart":
-            with self.dialog.working(STOPPING), control.holding():
-                pass
-        with self.dialog.working(STARTING):
-            reason = control.start()
-        if reason:
-            raise OperationAborted(_describe_refusal(reason))
-        self.dialog.say("The services are running.")
+
+def start(dialog: Dialog) -> None:
+    """Start this container's services, and wait until they work."""
+    control = _require_control("start")
+    with dialog.working(STARTING):
+        reason = control.start()
+    if reason:
+        raise OperationAborted(_describe_refusal(reason))
+    dialog.say("The services are running.")
+
+
+def restart(dialog: Dialog) -> None:
+    """Stop and start this container's services."""
+    control = _confirm_stop("restart", dialog)
+    with dialog.working(STOPPING), control.holding():
+        pass
+    start(dialog)
+
+
+def _confirm_stop(action: str, dialog: Dialog) -> Control:
+    control = _require_control(action)
+    if not control.is_stop_requested and (outage := _describe_outage()):
+        dialog.confirm(f"{outage} {action.capitalize()} its services?")
+    return control
+
+
+def _require_control(action: str) -> Control:
+    control = _find_control()
+    if control is None:
+        raise UsageError(
+            "Nothing was changed, because only a container in which 'raftdjango run' is running "
+            f"can {action} its own services. For a deployed site, run this command on your "
+            "computer, without --local."
+        )
+    return control
 
 
 @contextmanager
 def stopping_for(name: str, options: Mapping[str, Any], dialog: Dialog) -> Iterator[None]:
-    """Keep this container's services stopped during a subcommand that changes the node's files."""
+    """Keep this container's services stopped during a command that changes the node's files."""
     control = _find_control()
     if control is None:
         yield

@@ -1,4 +1,4 @@
-"""`raftdjango stop`, `start` and `restart`: decide which machines to act on, and what to ask.
+"""Lock a site's machines for `stop`, `start`, `restart` and the repairs, and start them safely.
 
 Even with `--node`, these commands lock and inspect every machine that they can reach, because only
 the other machines show whether the site can spare a machine, or whether a restore holds the site.
@@ -14,9 +14,7 @@ from typing import TYPE_CHECKING
 from raftcore.quorum import majority
 from raftdjango.hosting.deploy import cluster, preflight, restarts
 from raftdjango.hosting.deploy.console import errors_of, on_each
-from raftdjango.hosting.deploy.remote import lifecycle, pausing, probes, survey, visitors
-from raftdjango.hosting.deploy.rollout_context import wait_until
-from raftdjango.hosting.raftsite.site_services import SiteServices
+from raftdjango.hosting.deploy.remote import lifecycle, survey, visitors
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
 
@@ -159,9 +157,9 @@ class LockedSite:
         on_each([machine for machine in machines if machine not in empty], start_one)
         if empty and self._could_form_second_cluster():
             self.console.confirm(
-                f"A database is missing on {_names(empty)}, and no machine that has all databases "
-                "is known to be running. If a majority of the machines start without a database, "
-                "they form a new, empty cluster for it. Start anyway?"
+                f"A database is missing on {node_names(empty)}, and no machine that has all "
+                "databases is known to be running. If a majority of the machines start without a "
+                "database, they form a new, empty cluster for it. Start anyway?"
             )
         on_each(empty, start_one)
         return self._count_raftnodes(self.machines) >= majority(len(self.config.nodes))
@@ -196,123 +194,6 @@ class LockedSite:
             )
 
 
-def _names(machines: Iterable[Machine]) -> str:
+def node_names(machines: Iterable[Machine]) -> str:
+    """Return the ids of some machines, for a message."""
     return ", ".join(machine.node for machine in machines)
-
-
-def stop(session: Session) -> None:
-    """Stop the selected machines until the next start or deploy."""
-    site = LockedSite(session)
-    drain = False
-    node = None
-    if site.is_whole_site:
-        if any(state["running_units"] for state in site.states.values()):
-            site.console.confirm("The site will be unavailable until you start it. Stop it?")
-    else:
-        (machine,) = site.selected
-        node = machine.node
-        if outage := site.describe_outage(machine):
-            site.console.confirm(f"{outage} Stop {node}?")
-        drain = site.prepare_diversion(machine)
-    services = SiteServices(site.selected, site.console)
-    with site.console.working("Stopping the services"):
-        services.pause_everything(drain=drain)
-        services.keep_stopped()
-    site.console.say(
-        f"The services on {_names(site.selected)} are stopped, and stay stopped after a reboot. To "
-        f"start them, {COMPUTER.instruction('start', node=node)}. A deploy also starts them."
-    )
-    site.finish("stopped")
-
-
-def start(session: Session, *, raftnodes_only: bool = False) -> None:
-    """Start whatever is not running on the selected machines."""
-    site = LockedSite(session)
-    with site.console.working("Starting the services"):
-        if raftnodes_only:
-            site.start_raftnodes(site.selected)
-        else:
-            site.start(site.selected)
-    site.finish("started")
-
-
-def restart(session: Session) -> None:
-    """Restart the selected machines in turn. If all of them are stopped, start them."""
-    site = LockedSite(session)
-    stopped = [machine for machine in site.selected if site.states[machine.node]["is_stopped"]]
-    with site.console.working("Restarting the services"):
-        if stopped == site.selected:
-            site.start(stopped)
-        else:
-            for machine in stopped:
-                advice = COMPUTER.instruction("start", node=machine.node)
-                site.say(machine, f"This machine stays stopped. To start it, {advice}.")
-            _RollingRestart(site).run([item for item in site.selected if item not in stopped])
-    site.finish("restarted")
-
-
-class _RollingRestart:
-    """Restarts one machine at a time, and stops if that breaks a machine that was working."""
-
-    def __init__(self, site: LockedSite) -> None:
-        self._site = site
-        self._accepts_outage = False
-
-    def run(self, machines: Sequence[Machine]) -> None:
-        site = self._site
-        # Restarting a broken machine costs nothing, and may let the site spare the others.
-        works = {item: self._works(item) for item in machines}
-        pending = sorted(machines, key=works.__getitem__)
-        for position, machine in enumerate(pending):
-            self._confirm_outage(machine)
-            has_succeeded = False
-            with site.collecting_error(machine):
-                self._restart(machine)
-                has_succeeded = True
-            if works[machine] and not has_succeeded:
-                if rest := pending[position + 1 :]:
-                    site.console.warn(f"The services on {_names(rest)} were not restarted.")
-                return
-            site.inspect()
-
-    def _works(self, machine: Machine) -> bool:
-        state = self._site.states[machine.node]
-        return state["is_serving"] and state["is_raftnode_ready"]
-
-    def _confirm_outage(self, machine: Machine) -> None:
-        site = self._site
-        if self._accepts_outage:
-            return
-        # A machine that has just restarted needs a moment until it counts as in sync.
-        ready_count = sum(state["is_raftnode_ready"] for state in site.states.values())
-        if ready_count > majority(len(site.config.nodes)):
-            with suppress(OperationAborted):
-                wait_until(lambda: self._describe_outage(machine), "")
-                return
-        if outage := self._describe_outage(machine):
-            site.console.confirm(f"{outage} Restart anyway?")
-            self._accepts_outage = True
-
-    def _describe_outage(self, machine: Machine) -> str | None:
-        site = self._site
-        # With the proxy, the requests for a machine that has no peer wait in its socket.
-        is_alone = site.states[machine.node]["is_serving"] and not site.is_covered(machine)
-        if is_alone and not machine.call(probes.uses_proxy):
-            return f"Only {machine.node} is serving visitors, so requests will fail for a while."
-        if len(site.config.nodes) > 1 and site.is_needed_for_writes(machine):
-            return f"The majority needs {machine.node}, so writes may fail while it restarts."
-        return None
-
-    def _restart(self, machine: Machine) -> None:
-        site = self._site
-        services = SiteServices([machine], site.console)
-        drain = site.prepare_diversion(machine)
-        try:
-            machine.call(pausing.pause_workers)
-            is_ready = machine.call(
-                lifecycle.restart, drain=drain, expects_majority=site.has_majority
-            )
-        except OperationAborted:
-            services.resume()
-            raise
-        site.report_start(machine, site.states[machine.node]["hold"], is_ready=is_ready)

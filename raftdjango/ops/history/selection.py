@@ -69,8 +69,6 @@ class History:
     limit: int
     latest_deletions: int
     """The part of the limit that is reserved for the latest deletions."""
-    includes_routine: bool
-    """Whether to include routine writes, such as those to sessions, without being asked."""
     tables: Collection[str]
     """The case-folded tables to filter by. If this is empty, all changes are candidates."""
     archive: str | None
@@ -99,7 +97,7 @@ class History:
             with closing(reader.changes(window.after, window.last, progress)) as changes:
                 # Filtering first would omit the other steps of a deletion from its command.
                 merged = merge_series(changes, reader.parents)
-                if not (self.includes_routine or self.tables):
+                if not self.tables:
                     merged = merge_migrations(merged)
                 for change in merged:
                     if change.kind == "restore":
@@ -116,8 +114,6 @@ class History:
     def _matches(self, change: Change) -> bool:
         if self.tables:
             return any(fold_case(table) in self.tables for table in change.tables)
-        if self.includes_routine:
-            return True
         return not _is_routine(change) and bool(describe_change(change, ()))
 
     def _list(

@@ -6,10 +6,10 @@ from contextlib import contextmanager
 from unittest import mock
 
 from raftdjango.cli.catalog import COMMANDS
+from raftdjango.cli.commands import members
 from raftdjango.entries import ApplyResultKind, ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.dialog import Dialog
-from raftdjango.ops.subcommands import members
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table, member
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command

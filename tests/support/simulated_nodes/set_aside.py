@@ -6,8 +6,8 @@ import re
 from argparse import ArgumentParser
 from unittest import mock
 
+from raftdjango.cli.commands import set_aside as command
 from raftdjango.ops.dialog import Dialog
-from raftdjango.ops.subcommands import setting_aside
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.simulated_nodes.machine import Machine
 
@@ -17,12 +17,12 @@ def set_aside(machine: Machine, options: str, dialog: Dialog | None = None) -> s
     dialog = dialog or Dialog()
     parser = ArgumentParser()
     parser.add_argument("--database")
-    for argument in setting_aside.SetAside.arguments:
+    for argument in command.SetAside.arguments:
         argument.add_to(parser)
     parsed = parser.parse_args(options.split())
     alias = parsed.database or next(iter(machine.databases))
-    with mock.patch.object(setting_aside, "connections"):
-        run_command(machine, setting_aside.SetAside(alias, dialog, **vars(parsed)).run_in_terminal)
+    with mock.patch.object(command, "connections"):
+        run_command(machine, command.SetAside(alias, dialog, **vars(parsed)).run_in_terminal)
     return "\n".join(dialog.messages)
 
 

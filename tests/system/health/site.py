@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import requests
 
-from raftdjango.hosting.raftsite.site_status import ask
+from raftdjango.cli.commands.status import ask
 from tests.support.waiting import TIMEOUT_S, wait_until, wait_while
 
 TOKEN = "the-token-with-which-prometheus-logs-in"

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftdjango.cli.commands import logs
 from raftdjango.hosting.deploy.remote import inspection
-from raftdjango.hosting.raftsite import logs
 from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite.machines import error_of, run
 

@@ -41,7 +41,7 @@ def run_advised(cluster, machine, command):
 
 @pytest.mark.parametrize("name", CASES)
 def test_the_advice_ends_in_a_healthy_cluster(monkeypatch, name):
-    monkeypatch.setattr("raftdjango.ops.subcommands.members.RESULT_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("raftdjango.cli.commands.members.RESULT_TIMEOUT_S", 1.0)
     keep_logs_off_the_loop(monkeypatch)
     function, causes = CASES[name]
     seen = set()

@@ -3,7 +3,6 @@
 import fcntl
 import io
 import json
-from argparse import Namespace
 from datetime import timedelta
 from pathlib import Path
 
@@ -15,7 +14,8 @@ from django.utils import timezone
 from raftdjango.celery.broker.queues import send_again
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from raftdjango.celery.unit_status import FINISHING_PREFIX
-from raftdjango.cli.commands.status import local_arguments
+from raftdjango.cli.command import Origin
+from raftdjango.cli.commands import status as health
 from raftdjango.hosting.deploy.remote.paths import SitePaths
 from raftdjango.hosting.deploy.remote.site import ownership_line
 from raftdjango.node.problems import Problem, ProblemKind
@@ -23,7 +23,6 @@ from raftdjango.ops.health import proxies, services, untaken_tasks
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.ops.restore.tasks import HELD_REASON
-from raftdjango.ops.subcommands import health
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -109,10 +108,13 @@ def checked_summary(monkeypatch, **status):
 def test_local_status_fails_for_a_problem_that_check_ignores(monkeypatch):
     add(1, state=State.ASIDE)
     assert checked_summary(monkeypatch)["state"] == "degraded"
+    call_command("raftctl", "status", "--json")  # Probes of earlier releases rely on this.
+    monkeypatch.setenv(Origin.VARIABLE, "/")
     with pytest.raises(CommandError, match="Degraded"):
-        call_command(*local_arguments(Namespace(json=True)))
+        call_command("raftctl", "status", "--json")
     QueuedTask.objects.update(error=HELD_REASON)
-    call_command(*local_arguments(Namespace(json=True)))
+    monkeypatch.setenv(Origin.VARIABLE, "/")
+    call_command("raftctl", "status", "--json")
 
 
 def test_dead_letters_degrade_the_site_but_held_tasks_do_not(monkeypatch):

@@ -12,6 +12,8 @@ from unittest.mock import ANY
 import pytest
 from django.core.management import CommandError
 
+from raftdjango.cli.commands.members import Transfer
+from raftdjango.cli.commands.repairs import Resync
 from raftdjango.cli.operation import AdminResult
 from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.status.summary import down_health
@@ -19,8 +21,6 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import SiteView, build_site_view
-from raftdjango.ops.subcommands.members import Transfer
-from raftdjango.ops.subcommands.repairs import Resync
 from tests.raftdjango.admin.cluster_page import PAGE, OperatorTestCase, text_of
 from tests.raftdjango.admin.statuses import member, status
 from tests.raftdjango.management.commands.calling import raftctl

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from unittest import mock
 
+from raftdjango.cli.commands.repairs import Recover
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.repair import recover as recovering
-from raftdjango.ops.subcommands.repairs import Recover
 from tests.support.node.nodes import GROUP
 from tests.support.simulated_nodes.commands import run_command
 

@@ -6,10 +6,10 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.cli.commands.repairs import Recover
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover as recovering
-from raftdjango.ops.subcommands.repairs import Recover
 from raftdjango.wire.peer_pb2 import ClusterInfo
 from tests.raftdjango.ops.repair.recovery import recover
 from tests.support.node.nodes import GROUP

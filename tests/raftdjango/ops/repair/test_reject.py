@@ -4,10 +4,10 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.cli.commands import repairs
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import reject
-from raftdjango.ops.subcommands import repairs
 
 ENTRY = {"index": 8, "members": {"n1": "failed"}, "tables": [], "error": "", "restarted": []}
 

@@ -10,9 +10,9 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError, call_command
 
+from raftdjango.cli.commands import members
 from raftdjango.entries import ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.problems import ProblemKind
-from raftdjango.ops.subcommands import members
 from tests.support.fake_status import (
     CLOSED_STATUS,
     LEADER_STATUS,

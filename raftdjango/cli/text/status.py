@@ -1,4 +1,4 @@
-"""Output formatting for the `status` and `members` subcommands."""
+"""Output formatting for the `status` and `members` commands."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftdjango.messages.advice import HERE, command
 from raftdjango.ops.health.archive_status import describe_archive
 from raftdjango.ops.health.replicas import describe_location, describe_replicas
 from raftdjango.ops.health.status import format_time_ago, role_name
-from raftdjango.ops.subcommands.formatting import UNKNOWN, format_number, format_size, format_table
+from raftdjango.ops.text.tables import UNKNOWN, format_number, format_size, format_table
 from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
@@ -180,13 +180,12 @@ def _format_databases(site: SiteView, limit: int | None) -> list[str]:
     if omitted_count := len(site.databases) - len(rows):
         lines.append(
             f"{omitted_count} more not shown. The least healthy databases are listed first. To "
-            f"list all databases, run: {command('raftctl', 'status', '--all', node=HERE)}"
+            f"list all databases, run: {command('status', '--all', node=HERE)}"
         )
     return [
         *lines,
         "",
-        "For details about a database, run: "
-        f"{command('raftctl', 'status', '--database', 'ALIAS', node=HERE)}",
+        f"For details about a database, run: {command('status', '--database', 'ALIAS', node=HERE)}",
     ]
 
 

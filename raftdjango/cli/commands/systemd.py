@@ -1,11 +1,12 @@
-"""The `systemd` subcommand, which generates files and needs no raftnode."""
+"""`raftdjango systemd`, which generates files and needs no raftnode."""
 
 from __future__ import annotations
 
 import shlex
-from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftdjango.cli.command import local_path
+from raftdjango.cli.operation import Operation
 from raftdjango.hosting.systemd import static_inputs
 from raftdjango.hosting.systemd.files import write_files
 from raftdjango.hosting.systemd.project import (
@@ -16,16 +17,17 @@ from raftdjango.hosting.systemd.project import (
 from raftdjango.hosting.systemd.proxy_units import CONFIG_SUFFIX
 from raftdjango.machine.allocator import skip_final_collection
 from raftdjango.ops.arguments import Argument
-from raftdjango.ops.subcommands.operation import Operation
 from raftdjango.settings.deploy import DEFAULTS
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from raftdjango.hosting.systemd.project import Project
 
 
 class Systemd(Operation):
     name = "systemd"
-    help = "Generate systemd units for the project and an environment file for each node."
+    examples = ("raftdjango systemd deploy --user mysite --env SECRET_KEY",)
     description = (
         "Generates systemd units for the raftnode, the web server and Celery, and an environment "
         "file for each node in NODES. The command does not install the files and does not "
@@ -34,9 +36,9 @@ class Systemd(Operation):
     )
     arguments = (
         Argument(
-            "folder",
+            "directory",
             metavar="DIRECTORY",
-            type=Path,
+            type=local_path,
             help="Directory to write the files to. Existing files are never overwritten.",
         ),
         Argument(
@@ -73,7 +75,7 @@ class Systemd(Operation):
             "--static-dir",
             action="append",
             default=[],
-            type=Path,
+            type=local_path,
             dest="static_directories",
             metavar="DIRECTORY",
             help="Directory from which the proxy serves static files. Defaults to STATIC_ROOT. "
@@ -102,13 +104,13 @@ class Systemd(Operation):
             "times.",
         ),
     )
-    # The system checks require the secret, which this subcommand has yet to generate.
+    # The system checks require the secret, which this command has yet to generate.
     needs_settings = False
 
     def run(self) -> None:
         skip_final_collection()
         options = self.options
-        directory = options.folder
+        directory = options.directory
         project = inspect_project(
             name=options.name,
             user=options.user,

@@ -1,4 +1,4 @@
-"""The subcommands that change the membership or transfer leadership.
+"""The commands that list and change the members, or transfer leadership.
 
 Each change is a log entry. Any member can propose the entry, and the leader then carries out the
 change.
@@ -12,7 +12,18 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
-from raftdjango.conf import get_settings
+from raftdjango.cli.operation import (
+    ALL_BY_DEFAULT,
+    INCOMPATIBLE_WITH_ALL,
+    NOTHING_CHANGED,
+    ONE_BY_DEFAULT,
+    Button,
+    Field,
+    Operation,
+)
+from raftdjango.cli.text.status import format_members
+from raftdjango.conf import get_settings, group_of
+from raftdjango.data_dir import plain_peers
 from raftdjango.entries import (
     MEMBERS_FORMAT_VERSION,
     ChangeMember,
@@ -22,34 +33,41 @@ from raftdjango.entries import (
 )
 from raftdjango.machine.polling import polling
 from raftdjango.messages.advice import command, instruction
+from raftdjango.node.link.calls import AdmitPlainPeers
+from raftdjango.node.link.client import CallFailed
+from raftdjango.node.link.remote import Caller
 from raftdjango.node.status.reports import silence_timeout_s
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
 from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
-from raftdjango.ops.health.status import Unreachable, get_status, is_open, wait_for_leader
-from raftdjango.ops.local_node import propose
-from raftdjango.ops.subcommands.operation import (
-    ALL_BY_DEFAULT,
-    INCOMPATIBLE_WITH_ALL,
-    ONE_BY_DEFAULT,
-    Button,
-    Field,
-    Operation,
+from raftdjango.ops.health.overview import get_overview
+from raftdjango.ops.health.replicas import describe_location
+from raftdjango.ops.health.status import (
+    Unreachable,
+    get_status,
+    is_open,
+    wait_for_leader,
+    wait_until_open,
 )
+from raftdjango.ops.local_node import propose
+from raftdjango.ops.repair.recover import check_user
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from raftdjango.cli.operation import Offer
     from raftdjango.entries import Body
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.ops.subcommands.operation import Offer
     from raftdjango.wire.status import MemberStatus, Status
+
 
 RESULT_TIMEOUT_S = 15.0
 """How long to wait for a change to take effect. A timeout does not cancel the change."""
-NODE = Argument("node", metavar="id", help="ID of the node, as used in the NODES setting.")
+UNKNOWN_CALL = "http_404"
+"""The error code from a member that runs release 0.9, and so has never rejected such peers."""
+NODE = Argument("node", metavar="ID", help="ID of the node, as used in the NODES setting.")
 
 
 class NothingToChange(OperationAborted):
@@ -63,6 +81,31 @@ class PlannedChange(NamedTuple):
     await_result: Callable[[], str]
     """A function that waits for the proposed change to take effect and returns a message for the
     operator. The message contains a `%(name)s` placeholder for the node ID."""
+
+
+class Members(Operation):
+    name = "members"
+    examples = ("raftdjango members",)
+    works_with_previous_release = True
+    works_on_replica = True
+    interrupt_message = NOTHING_CHANGED
+
+    @property
+    def command_for_all(self) -> str:
+        return "status"
+
+    def run(self) -> None:
+        status = wait_until_open(self.alias, timeout_s=self.options.timeout)
+        expected = status.get("expected", {})
+        self.dialog.report({"members": status["members"], "expected": expected}, indent=2)
+        if status["members"]:
+            self.dialog.say(format_members(status))
+        else:
+            self.dialog.warn(
+                "This replica could not fetch the member list because no member responded. "
+                f"{describe_location(status)} Check the network and the members' "
+                "raftnodes, or run this command on a member."
+            )
 
 
 class MemberChange(Operation):
@@ -149,10 +192,13 @@ class MemberChange(Operation):
 
 class Add(MemberChange):
     name = "add"
-    help = "Allow a new machine to join the cluster."
+    examples = ("raftdjango add n4 https://10.0.0.4:7001",)
+    works_with_previous_release = True
     arguments = (
         NODE,
-        Argument("url", help="Address of the new raftnode, such as http://10.0.0.4:7001."),
+        Argument(
+            "url", metavar="URL", help="Address of the new raftnode, such as http://10.0.0.4:7001."
+        ),
     )
     audit_message = "Requested that {name} be allowed to join."
     button = Button(
@@ -220,7 +266,8 @@ class Remove(MemberChange):
     """Removes a member, or revokes a machine's permission to join if it has not joined yet."""
 
     name = "remove"
-    help = "Permanently remove a member from the cluster."
+    examples = ("raftdjango remove n4",)
+    works_with_previous_release = True
     audit_message = "Requested the removal of {name}."
     interrupt_message = (
         "The node may have been removed from only some databases. To complete the removal, run "
@@ -273,7 +320,8 @@ class Remove(MemberChange):
 
 class Replace(MemberChange):
     name = "replace"
-    help = "Allow a new machine to replace a member that is permanently lost."
+    examples = ("raftdjango replace n2",)
+    works_with_previous_release = True
     audit_message = "Requested that {name} be replaced with a new machine."
     button = Button(
         label=_("Replace"),
@@ -327,7 +375,8 @@ class Replace(MemberChange):
 
 class Promote(MemberChange):
     name = "promote"
-    help = "Promote an observer to a voter."
+    examples = ("raftdjango promote n4",)
+    works_with_previous_release = True
     audit_message = "Requested the promotion of {name} to voter."
     button = Button(
         label=_("Promote to voter"),
@@ -360,7 +409,8 @@ class Promote(MemberChange):
 
 class Transfer(MemberChange):
     name = "transfer"
-    help = "Transfer leadership to another member."
+    examples = ("raftdjango transfer n2 --all",)
+    works_with_previous_release = True
     arguments = (
         NODE,
         Argument("--all", action="store_true", help="Transfer leadership of all databases."),
@@ -426,6 +476,55 @@ class Transfer(MemberChange):
             )
 
         return PlannedChange(TransferLeadership(row["member"]), await_result)
+
+
+class AdmitPlain(Operation):
+    name = "admit-plain"
+    examples = ("raftdjango admit-plain",)
+    description = (
+        "Lets every member exchange unencrypted messages with nodes that run raftdjango 0.9. "
+        "After an hour, the members reject such nodes again as soon as no member runs 0.9."
+    )
+    accepts_database = False
+
+    def run(self) -> None:
+        check_user()
+        settings = get_settings()
+        # This comes first, so that it also works if this machine cannot reach any other.
+        plain_peers.readmit(settings.data_dir)
+        rows = get_overview(self.alias).status["members"]
+        members = {row["id"]: row["address"] for row in rows} or settings.nodes
+        failures = [
+            f"Node {name}: {reason}"
+            for name, address in members.items()
+            if name != settings.node_id and (reason := self._ask(name, address))
+        ]
+        if failures:
+            raise OperationAborted(
+                "\n".join(
+                    [
+                        *failures,
+                        "These nodes may still reject unencrypted peers, but the other members "
+                        "admit them. Run this command on each of these nodes too, unless that "
+                        "node will start with raftdjango 0.9.",
+                    ]
+                )
+            )
+        self.dialog.report({"nodes": sorted(members)})
+        self.dialog.say(
+            "The members now accept unencrypted peers that run raftdjango 0.9. Begin the rollback "
+            "within an hour."
+        )
+
+    def _ask(self, name: str, address: str) -> str | None:
+        """Ask another member to admit such peers, and return the reason if that fails."""
+        caller = Caller.of_machine(get_settings(), group_of(self.alias))
+        try:
+            with caller.member(name, address, self.options.timeout) as member:
+                member.call_blocking(AdmitPlainPeers())
+        except CallFailed as error:
+            return None if error.code == UNKNOWN_CALL else error.detail
+        return None
 
 
 def _member_row(status: Status, name: str) -> MemberStatus:

@@ -1,10 +1,13 @@
-"""The `set-aside` subcommand, which empties a stopped node without deleting its files."""
+"""`raftdjango set-aside`, which empties a stopped node without deleting its files."""
 
 from __future__ import annotations
+
+from typing import TYPE_CHECKING
 
 from django.db import connections
 
 from raftcore.quorum import majority
+from raftdjango.cli.operation import INCOMPATIBLE_WITH_ALL, STOPS_SERVICES, Operation
 from raftdjango.conf import get_settings, group_of
 from raftdjango.data_dir.identity import cluster_ids
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_user
@@ -14,15 +17,18 @@ from raftdjango.ops.clone import probe_cluster_id
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.repair.recover import files_locked, stop_and_repeat
 from raftdjango.ops.repair.set_aside import Plan, Selection
-from raftdjango.ops.subcommands.operation import INCOMPATIBLE_WITH_ALL, Operation
+
+if TYPE_CHECKING:
+    from argparse import Namespace
 
 
 class SetAside(Operation):
     name = "set-aside"
-    help = "Move this machine's database and log aside, so that its raftnode starts without them."
+    examples = ("raftdjango set-aside --node n2 --all",)
+    works_with_previous_release = True
     description = (
-        "Moves the machine's database, log and identity to new paths, and deletes no data. The "
-        "machine's raftnode and application processes must not be running meanwhile."
+        "Moves the machine's database, log and identity to new paths, so that its raftnode starts "
+        f"without them. It deletes no data.\n\n{STOPS_SERVICES}"
     )
     arguments = (
         Argument("--all", action="store_true", help="Set aside all replicated databases."),
@@ -42,9 +48,12 @@ class SetAside(Operation):
         # writes that exist only in the intact logs of the other databases.
         return "" if self.options.only else f"{self.name} --all"
 
-    def run(self) -> None:
-        if self.options.all and self.options.database:
+    @classmethod
+    def check(cls, options: Namespace) -> None:
+        if options.all and options.database:
             raise UsageError(INCOMPATIBLE_WITH_ALL)
+
+    def run(self) -> None:
         selection = Selection(self.aliases if self.options.all else [self.alias], self.options.only)
         running_message = (
             "Nothing was changed, because the raftnode or another command is running on this "

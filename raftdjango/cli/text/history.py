@@ -8,13 +8,13 @@ from django.apps import apps
 from django.utils.translation import ngettext
 
 from raftdjango.conf import main_alias
-from raftdjango.messages.advice import command, follow_up_command
+from raftdjango.messages.advice import follow_up_command
 from raftdjango.ops.history.counting import TableCount
 from raftdjango.ops.history.reverting import IndexRange
 from raftdjango.ops.history.selection import likelihood
-from raftdjango.ops.history.summary import describe_change, destroyed_row_count
-from raftdjango.ops.subcommands.formatting import format_table
+from raftdjango.ops.history.summary import describe_change
 from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.ops.text.tables import format_table
 from raftdjango.ops.text.times import format_time, local_time
 from raftdjango.storage.tables import FILE_TABLE
 
@@ -24,23 +24,20 @@ if TYPE_CHECKING:
     from raftdjango.ops.history.reading import Change
     from raftdjango.ops.history.selection import History, ListedChange
 
-HEADINGS = ["index", "time", "machine", "object", "inserted", "updated", "deleted", ""]
+HEADINGS = ["database", "index", "time", "machine", "object", "inserted", "updated", "deleted", ""]
 
 
 class HistoryPrinter:
     """Formats the selected changes as text or JSON.
 
-    An overview names the databases, shows models instead of tables, and begins with the change
-    that is most likely to be the mistake.
+    The text begins with the change that is most likely to be the mistake.
     """
 
-    def __init__(self, history: History, *, is_overview: bool) -> None:
+    def __init__(self, history: History) -> None:
         self._history = history
-        self._is_overview = is_overview
         self._window = next(iter(history.windows.values()))
         self._shown = [item for item in history.changes if not item.is_internal]
-        if is_overview:
-            self._shown.sort(key=likelihood, reverse=True)
+        self._shown.sort(key=likelihood, reverse=True)
 
     def lines(self) -> Iterator[str]:
         """Yield the lines of the text output."""
@@ -65,7 +62,7 @@ class HistoryPrinter:
         return {
             "since": local_time(self._window.since_ms).isoformat(),
             "until": local_time(self._window.until_ms).isoformat(),
-            **({} if self._is_overview else {"timeline": self._window.timeline.name}),
+            **({"timeline": self._window.timeline.name} if len(history.windows) == 1 else {}),
             "transactions": history.transactions,
             "changes": [
                 _change_json(item.change)
@@ -86,9 +83,8 @@ class HistoryPrinter:
         for item in self._shown:
             rows += self._rows(item)
             remarks_by_line[len(rows)] = self._remarks(item)
-        headings = ["database", *HEADINGS] if self._is_overview else HEADINGS
         numbers = {"index", "inserted", "updated", "deleted"}
-        for number, line in enumerate(format_table(headings, rows, numbers).split("\n")):
+        for number, line in enumerate(format_table(HEADINGS, rows, numbers).split("\n")):
             yield line
             yield from remarks_by_line.get(number, ())
 
@@ -98,9 +94,7 @@ class HistoryPrinter:
         time = local_time(change.time_ms).replace(tzinfo=None).isoformat(" ", "milliseconds")
         if local_time(self._window.since_ms).date() == local_time(self._window.until_ms).date():
             time = time.partition(" ")[2]
-        cells = [str(change.index), time, change.machine or "?"]
-        if self._is_overview:
-            cells.insert(0, item.alias)
+        cells = [item.alias, str(change.index), time, change.machine or "?"]
         remarks = [] if change.kind == "write" else [change.kind]
         if change.transactions > 1:
             remarks.append(f"{change.transactions:,} transactions, up to {change.last_index}")
@@ -113,7 +107,7 @@ class HistoryPrinter:
     def _describe(self, change: Change) -> list[tuple[str, TableCount]]:
         history = self._history
         lines = describe_change(change, history.tables)
-        if change.kind != "migration" or history.tables or not self._is_overview:
+        if change.kind != "migration" or history.tables:
             return lines
         # The tables that a deploy creates and fills would bury the other changes.
         losses = [line for line in lines if _may_have_lost_data(line[1])]
@@ -199,10 +193,9 @@ class HistoryPrinter:
 
     def _label(self, table: str) -> str:
         """Return the name under which a table appears."""
-        if self._is_overview:
-            for model in apps.get_models():
-                if model._meta.db_table == table and not model._meta.proxy:
-                    return str(model._meta.label)
+        for model in apps.get_models():
+            if model._meta.db_table == table and not model._meta.proxy:
+                return str(model._meta.label)
         return table
 
     def _omissions(self) -> Iterator[str]:
@@ -214,9 +207,8 @@ class HistoryPrinter:
             )
         shown = sum(item.change.transactions for item in self._shown)
         if omitted := history.transactions - history.internal_transactions - shown:
-            option = "--model" if self._is_overview else "--table"
             yield (
-                f"Transactions not shown: {omitted:,}. To see them, use {option}, --since or "
+                f"Transactions not shown: {omitted:,}. To see them, use --model, --since or "
                 "--limit."
             )
 
@@ -231,15 +223,6 @@ class HistoryPrinter:
                 "To restore every row that has been deleted from those tables since then, omit "
                 "--deleted-by."
             )
-        worst = max(self._shown, key=lambda item: destroyed_row_count(item.change), default=None)
-        if worst and destroyed_row_count(worst.change) and not self._is_overview:
-            options = self._source_options(worst)
-            yield (
-                f"The change at index {worst.change.index} deleted or overwrote the most rows. To "
-                "roll back the whole database and discard all later writes, run:"
-            )
-            point = worst.change.restore_point
-            yield f"    {command('raftctl', 'restore', *options, '--as-of', point)}"
 
     def _notes(self) -> list[str]:
         notes = {}
@@ -250,11 +233,7 @@ class HistoryPrinter:
         return self._per_database(notes)
 
     def _per_database(self, messages: Mapping[str, Iterable[str]]) -> list[str]:
-        return [
-            f"Database {alias}: {message}" if self._is_overview else message
-            for alias in messages
-            for message in messages[alias]
-        ]
+        return [f"Database {alias}: {message}" for alias in messages for message in messages[alias]]
 
 
 def _may_have_lost_data(count: TableCount) -> bool:

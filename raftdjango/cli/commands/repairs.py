@@ -1,4 +1,4 @@
-"""The subcommands that diagnose and repair a member or the whole cluster."""
+"""The commands that diagnose and repair a member or the whole cluster."""
 
 from __future__ import annotations
 
@@ -7,13 +7,23 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from raftdjango.cli.operation import (
+    ALL_BY_DEFAULT,
+    ALL_DATABASES,
+    NOTHING_CHANGED,
+    STOPS_SERVICES,
+    AdminResult,
+    Button,
+    Field,
+    Operation,
+)
 from raftdjango.conf import database_arguments, get_settings, group_of, is_cache_only
 from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.messages.advice import CONTAINER, HERE, instruction, reader
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
 from raftdjango.ops.arguments import YES, Argument
 from raftdjango.ops.clone import recreate_empty
-from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.repair.recover import (
     check_node_is_stopped,
@@ -26,31 +36,25 @@ from raftdjango.ops.repair.recover import (
 from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
 from raftdjango.ops.repair.resync import begin_resync, resync
 from raftdjango.ops.repair.verify import begin_verify, compare_members
-from raftdjango.ops.subcommands.operation import (
-    ALL_BY_DEFAULT,
-    ALL_DATABASES,
-    NOTHING_CHANGED,
-    AdminResult,
-    Button,
-    Field,
-    Operation,
-)
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
+    from argparse import Namespace
     from collections.abc import Iterator, Sequence
 
+    from raftdjango.cli.context import Context
+    from raftdjango.cli.operation import Offer
     from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.repair.recover import SurvivingState
     from raftdjango.ops.repair.verify import MemberComparison
-    from raftdjango.ops.subcommands.operation import Offer
 
 RESYNC_TIMEOUT_S = 600.0
 
 
 class Verify(Operation):
     name = "verify"
-    help = "Check that all members have the same data."
+    examples = ("raftdjango verify --all",)
+    works_with_previous_release = True
     description = (
         "Compares the tables of all members at the same log index while the cluster is running. "
         "Exits with status 1 if any tables differ or a member does not respond."
@@ -121,12 +125,13 @@ def _describe_comparison(comparison: MemberComparison) -> str:
 
 class Resync(Operation):
     name = "resync"
-    help = "Replace a member's database with a snapshot from another member."
+    examples = ("raftdjango resync n2",)
+    works_with_previous_release = True
     arguments = (
         Argument(
             "node",
             nargs="?",
-            metavar="id",
+            metavar="ID",
             help="ID of the member to resync. Defaults to the node that runs the command.",
         ),
         ALL_DATABASES,
@@ -158,6 +163,14 @@ class Resync(Operation):
             return f"resync {self.options.node} --all"
         return "resync --all"
 
+    @classmethod
+    def run_on_site(cls, options: Namespace, context: Context) -> None:
+        if not options.node and len(context.session.nodes) > 1:
+            raise UsageError(
+                f"Name the member to resync. Choose from: {', '.join(context.session.nodes)}."
+            )
+        context.run_on_machine()
+
     def run(self) -> None:
         node = self.options.node
         machine = f"node {node}" if node else "this machine"
@@ -187,7 +200,11 @@ class Resync(Operation):
 
 class Reject(Operation):
     name = "reject"
-    help = "Reject a log entry that all nodes are stuck on."
+    examples = (
+        "raftdjango reject",
+        "raftdjango reject --database files",
+    )
+    works_with_previous_release = True
     description = (
         "Shows the log entry that all nodes are stuck on and, after confirmation, rejects it on "
         "every node. The command fails if any member has already applied the entry."
@@ -196,6 +213,7 @@ class Reject(Operation):
         Argument(
             "index",
             nargs="?",
+            metavar="INDEX",
             type=int,
             default=0,
             help="Expected log index of the stuck entry. The command fails if the nodes are stuck "
@@ -267,11 +285,15 @@ EMPTY_NODES_JOIN = (
 
 class Recover(Operation):
     name = "recover"
-    help = "Create a new cluster from this machine's data after a majority of the members is lost."
+    examples = (
+        "raftdjango recover --node n2 --dry-run",
+        "raftdjango recover --node n2",
+    )
+    works_with_previous_release = True
     description = (
         "Creates a new cluster from the machine's data, with that machine as its only member. Use "
         "this command when a majority of the members is permanently lost. The other members must "
-        "be turned off, or have lost their data."
+        f"be turned off, or have lost their data.\n\n{STOPS_SERVICES}"
     )
     default_databases = ALL_BY_DEFAULT
     arguments = (

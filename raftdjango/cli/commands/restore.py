@@ -1,140 +1,418 @@
-"""`raftdjango restore`."""
+"""The command `restore`: its options, and the one request that they stand for.
+
+In release 0.9, `raftdjango restore` meant the whole site, and `raftctl restore` meant one database.
+A command line keeps its meaning if only one of them accepted it. Any other is an error that shows
+both meanings, because a guess could discard the writes of databases that were not meant.
+"""
 
 from __future__ import annotations
 
+import json
+import os
+import re
 from argparse import SUPPRESS
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from raftdjango.cli import restore_options
-from raftdjango.messages.advice import command
+from raftdjango.cli import restoring
+from raftdjango.cli.command import local_path
+from raftdjango.cli.operation import Operation
+from raftdjango.conf import backed_up_aliases, main_alias
+from raftdjango.hosting.raftsite.relay import Result
+from raftdjango.hosting.raftsite.restoring import restore_site
+from raftdjango.messages.advice import COMPUTER, command
+from raftdjango.node.problems import ProblemKind
 from raftdjango.ops import arguments
-from raftdjango.ops.errors import UsageError
+from raftdjango.ops.arguments import Argument
+from raftdjango.ops.backups.catalog import ChoiceRequired
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.health.release_fit import find_release_problems
+from raftdjango.ops.history.reverting import IndexRange
 from raftdjango.ops.repeated_options import reject_repeated_options
-from raftdjango.ops.restore.options import (
-    SELECTION,
-    check_row_options,
-    format_site_restore,
-    selects_rows,
-)
+from raftdjango.ops.restore import outcome
+from raftdjango.ops.restore.backup_files import format_choice
+from raftdjango.ops.restore.request import RestoreRequest, Source
+from raftdjango.ops.site_databases import excludable_aliases
+from raftdjango.ops.text.times import is_system_log_time, parse_index
+from raftdjango.ops.timelines.restore_points import parse_target
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace
 
     from raftdjango.cli.context import Context
+    from raftdjango.ops.dialog import Dialog
 
-EXAMPLES = (
-    'raftdjango restore "10 minutes ago"',
-    "raftdjango restore 14:02 --missing-rows shop.Order",
-    "raftdjango restore --run 2026-12-26",
-    "raftdjango restore latest --env-file ~/mysite.env",
-)
-DESCRIPTION = (
-    "Returns the whole site, including its uploads, to a point in time or a daily backup. The "
-    "command shows a preview, asks for confirmation, pauses the workers, and prints how to undo "
-    "the restore. If the data is missing migrations, it asks whether to apply them before the site "
-    "resumes. On empty machines, it also deploys the site.\n\n"
-    "With --missing-rows, it restores only deleted rows and their uploads, and keeps later writes. "
-    "With --updated-by, it undoes one update in the same way."
-)
-INTERRUPT_MESSAGE = restore_options.INTERRUPT_MESSAGE
 _REQUIREMENTS = {
-    "deleted_by": ("missing_rows", "--missing-rows"),
-    "updated_by": ("point", "a restore point"),
-    "newest_files": ("run", "--run"),
-    "archive": ("point", "a restore point"),
-    "timeline": ("point", "a restore point"),
+    "deleted_by": ["missing_rows"],
+    "include_rewritten": ["updated_by"],
+    "skip_conflicts": ["missing_rows", "updated_by"],
+    "trust_migrations": ["missing_rows", "updated_by"],
+    "empty_cache": ["missing_rows", "updated_by"],
+    "keep_cache": ["missing_rows", "updated_by"],
 }
+"""An option, and the options of which it needs one."""
+_FOR_FULL_RESTORES = ["all", "undo", "dismiss", "hold_tasks", "run_tasks", "env_file", "copied"]
 _INCOMPATIBLE = {
-    "missing_rows": ("undo", "hold_tasks", "run_tasks", "env_file", "copied"),
-    "updated_by": ("hold_tasks", "run_tasks", "env_file", "copied"),
-    "undo": ("exclude",),
-    "dismiss": ("missing_rows", "env_file", "copied"),
-    "deleted_by": ("run",),
-    "dry_run": ("env_file", "copied"),
+    "missing_rows": _FOR_FULL_RESTORES,
+    "updated_by": ["missing_rows", *_FOR_FULL_RESTORES],
+    "empty_cache": ["keep_cache"],
+    "undo": ["exclude", "database"],
+    "dismiss": ["env_file", "copied"],
+    "dry_run": ["env_file", "copied"],
 }
 
 
-def add_arguments(parser: ArgumentParser) -> None:
-    reject_repeated_options(parser)
-    parser.add_argument(
-        "point",
-        nargs="*",
-        metavar="POINT",
-        help=f'"latest", a log index, or a time such as {arguments.TIME_EXAMPLES}. The default '
-        "time zone is the site's TIME_ZONE.",
+class Restore(Operation):
+    name = "restore"
+    examples = (
+        'raftdjango restore "10 minutes ago"',
+        "raftdjango restore 14:02 --missing-rows shop.Order",
+        "raftdjango restore --run 2026-12-26",
+        "raftdjango restore latest --env-file ~/mysite.env",
     )
-    # Messages that are shared with `raftctl` advise this spelling.
-    parser.add_argument("--as-of", nargs="+", default=[], help=SUPPRESS)
-    parser.add_argument("--if-empty", action="store_true", help=SUPPRESS)  # For `raftdjango run`.
-    for argument in (arguments.UNDO, *SELECTION):
-        argument.add_to(parser)
-    restore_options.add_arguments(parser)
-    parser.add_argument("--node", help="Read the archive or the backup on this machine.")
-    parser.add_argument(
-        "--database",
-        metavar="ALIAS",
-        help="The database that the log index or the missing rows belong to.",
+    description = (
+        "Returns the whole site, including its uploads, to a point in time or a daily backup. The "
+        "command shows a preview, asks for confirmation, pauses the site, and prints how to undo "
+        "the restore. If you manage the site's services yourself, it asks you to stop them. On "
+        "empty servers, it also deploys the site.\n\n"
+        "With --missing-rows, it restores only deleted rows and their uploads, and keeps later "
+        "writes. With --updated-by, it undoes one update in the same way."
     )
+    arguments = (
+        Argument(
+            "source",
+            nargs="*",
+            metavar="POINT|FILE",
+            help=f'"latest", a log index, a time such as {arguments.TIME_EXAMPLES}, or the backup '
+            "of one database. The default time zone is the site's TIME_ZONE.",
+        ),
+        Argument("--as-of", nargs="+", metavar="POINT", help="Another way to give the point."),
+        Argument(
+            "--all",
+            action="store_true",
+            help="Restore all databases. FILE is then a directory of backups.",
+        ),
+        Argument("--storage", metavar="ALIAS", help="Read FILE from this storage in STORAGES."),
+        arguments.RUN,
+        arguments.ARCHIVE,
+        arguments.TIMELINE,
+        arguments.UNDO,
+        arguments.DISMISS,
+        Argument("--dry-run", action="store_true", help="Show the preview, and change nothing."),
+        arguments.MISSING_ROWS,
+        arguments.DELETED_BY,
+        arguments.UPDATED_BY,
+        arguments.COLUMNS,
+        arguments.INCLUDE_REWRITTEN,
+        arguments.SKIP_CONFLICTS,
+        arguments.TRUST_MIGRATIONS,
+        Argument(
+            "--empty-cache",
+            action="store_true",
+            help="Empty the cache after restoring rows or values. --yes does not allow that.",
+        ),
+        Argument(
+            "--keep-cache",
+            action="store_true",
+            help="Keep the cache after restoring rows or values.",
+        ),
+        Argument("--if-empty", action="store_true", help=SUPPRESS),  # For `raftdjango run`.
+        Argument("--request", help=SUPPRESS),  # For the operator's computer.
+    )
+    timeout_s = 30.0
+    default_databases = "No other database is restored, unless you add --all."
+    interrupt_message = restoring.INTERRUPT_MESSAGE
+
+    @classmethod
+    def add_arguments(cls, parser: ArgumentParser) -> None:
+        reject_repeated_options(parser)
+        super().add_arguments(parser)
+        restoring.add_arguments(parser)
+
+    @classmethod
+    def check(cls, options: Namespace) -> None:
+        if not options.request:
+            _check_source_options(options)
+            _check_combinations(vars(options))
+
+    @classmethod
+    def run_on_site(cls, options: Namespace, context: Context) -> None:
+        request = parse_request(options)
+        _check_can_upload(request.source)
+        _warn_about_other_databases(request, options, context.terminal)
+        deploy = restoring.deploy_request(context, options)
+        result = restore_site(context.session, request, deploy, context.terminal)
+        context.finish(Result(0, "", result))
+
+    def run_in_terminal(self) -> None:
+        options = self.options
+        if options.request:
+            request = RestoreRequest.from_json(options.request)
+            restore = restoring.restore_for_computer
+        else:
+            restoring.reject_ssh_options(options)
+            request = parse_request(options)
+            _warn_about_other_databases(request, options, self.dialog)
+            restore = restoring.restore_here
+        try:
+            restore(request, self.dialog)
+        except ChoiceRequired as error:
+            message = format_choice(error, self.name, request.source, *_kept_arguments(request))
+            raise OperationAborted(message) from None
 
 
-def check(options: Namespace) -> None:
-    if options.point and options.as_of and options.point != options.as_of:
-        raise UsageError(
-            f'Two restore points were given: "{" ".join(options.point)}" and '
-            f'"{" ".join(options.as_of)}". Specify only one.'
+def _warn_about_other_databases(
+    request: RestoreRequest, options: Namespace, dialog: Dialog
+) -> None:
+    is_implied = request.source.file and not (request.all_databases or options.database)
+    if is_implied and len(backed_up_aliases()) > 1 and options.verbosity >= 1:
+        dialog.warn(
+            f"This command applies only to database {request.alias}. To select another database, "
+            "use --database."
         )
-    options.point = " ".join(options.as_of or options.point).strip()
-    if sum(map(bool, [options.point, options.run, options.undo, options.dismiss])) != 1:
+
+
+# Options
+
+
+def _check_source_options(options: Namespace) -> None:
+    for name in ("as_of", "run", "dismiss", "deleted_by", "database"):
+        # Ignoring an unset shell variable would restore something else.
+        if (value := getattr(options, name)) is not None and not "".join(value).strip():
+            raise UsageError(f"{_flag(name)} must not be empty.")
+    has_backup = "".join(options.source).strip() or options.run or options.newest_files
+    if sum(map(bool, [has_backup, options.as_of, options.undo, options.dismiss])) != 1:
         raise UsageError(
-            'Specify exactly one of the following: a restore point such as "10 minutes ago", '
-            "--run, --undo or --dismiss. The restore point must come before --missing-rows."
+            'Specify exactly one of the following: a restore point such as "10 minutes ago", a '
+            "file, --run, --undo or --dismiss. The point or file must come before --missing-rows."
         )
-    check_row_options(vars(options))
-    _check_combinations(vars(options))
-    if options.database and not (
-        selects_rows(vars(options)) or options.point.replace(",", "").isdecimal()
+    if options.storage and not has_backup:
+        raise UsageError("--storage requires a file name or --run.")
+
+
+def _check_combinations(values: dict[str, Any]) -> None:
+    # An incomplete command must never fall back to restoring the whole database.
+    if (values["updated_by"] is not None or values["columns"]) and not (
+        values["updated_by"] and values["columns"]
     ):
-        raise UsageError(
-            "--database requires --missing-rows or a log index, because this command otherwise "
-            "covers all databases. To keep the current uploads, use --exclude."
-        )
-
-
-def _check_combinations(values: dict[str, object]) -> None:
-    if values["deleted_by"] == "":  # Ignoring an unset shell variable would restore too many rows.
-        raise UsageError("--deleted-by must not be empty. Copy its value from history.")
-    for name, (required, description) in _REQUIREMENTS.items():
-        if values[name] and not values[required]:
-            raise UsageError(f"{_flag(name)} requires {description}.")
+        raise UsageError("--updated-by and --columns are both required, as history shows.")
+    for name, needed in _REQUIREMENTS.items():
+        if values[name] and not any(map(values.get, needed)):
+            raise UsageError(f"{_flag(name)} requires {' or '.join(map(_flag, needed))}.")
     for name, others in _INCOMPATIBLE.items():
-        for other in others:
-            if values[name] and values[other]:
-                raise UsageError(f"{_flag(name)} cannot be combined with {_flag(other)}.")
-
-
-def run(context: Context, options: Namespace) -> None:
-    from raftdjango.hosting.raftsite.restoring import restore_site
-
-    _check_is_no_backup(context.directory, options.point)
-    deploy = restore_options.deploy_request(context, options)
-    restore_site(context.session, options, deploy, context.terminal)
-
-
-def local_arguments(options: Namespace) -> list[str]:
-    _check_is_no_backup(Path.cwd(), options.point)
-    words = [*restore_options.local_command(options), *format_site_restore(options)]
-    return [*words, "--if-empty"] if options.if_empty else words
-
-
-def _check_is_no_backup(directory: Path, point: str) -> None:
-    # A backup's directory is often named after a date, which would pass for a restore point.
-    if point and any((directory / point).glob("*.sqlite3")):
-        raise UsageError(
-            f"{point} is a backup on this computer. To restore it, run: "
-            f"{command('import', point, '--replace')}"
-        )
+        for other in filter(values.get, others if values[name] else ()):
+            raise UsageError(f"{_flag(name)} cannot be combined with {_flag(other)}.")
 
 
 def _flag(name: str) -> str:
     return "--env" if name == "copied" else f"--{name.replace('_', '-')}"
+
+
+def parse_request(options: Namespace) -> RestoreRequest:
+    """Return the request that the options stand for, or raise `UsageError`."""
+    source = _parse_source(options)
+    _check_needs_archive(options, source)
+    # A single file has no uploads to offer.
+    has_other_databases = source.file is None or source.run is not None or source.newest_files
+    has_cache_answer = options.empty_cache or options.keep_cache
+    request = restoring.make_request(
+        options,
+        source,
+        undo_points=tuple(options.undo),
+        dismissed_timelines=options.dismiss,
+        dry_run=options.dry_run,
+        missing_rows=tuple(options.missing_rows),
+        deleted_by=options.deleted_by,
+        updated_by=options.updated_by,
+        columns=tuple(options.columns),
+        include_rewritten=options.include_rewritten,
+        skip_conflicts=options.skip_conflicts,
+        trust_migrations=options.trust_migrations,
+        empties_cache=options.empty_cache if has_cache_answer else None,
+        is_automatic=options.if_empty,
+    )
+    if request.selects_rows:
+        request = replace(request, includes_uploads=has_other_databases)
+    elif not options.dismiss:
+        request = replace(request, all_databases=_covers_site(options, source))
+    _check_exclusions(request)
+    return request
+
+
+def _parse_source(options: Namespace) -> Source:
+    text = " ".join(options.source).strip()
+    file = None
+    point = " ".join(options.as_of or ()) or None
+    if text and options.storage is not None:
+        file = text
+    elif text and _is_path(text, options):
+        file = str(local_path(text))
+    elif text:
+        point = text
+    return Source(
+        file=file,
+        storage=options.storage,
+        run=options.run,
+        newest_files=options.newest_files,
+        as_of=point,
+        archive=options.archive,
+        timeline=options.timeline,
+        excluded_aliases=tuple(options.exclude),
+    )
+
+
+def _is_path(text: str, options: Namespace) -> bool:
+    """Return whether the positional argument is a path, and not a restore point."""
+    path = local_path(text)
+    error = _find_point_error(text)
+    if options.all or options.run or options.newest_files:
+        if error is None and not os.path.exists(path):  # noqa: PTH110 - The path may be private.
+            raise UsageError(
+                f"{path} does not exist. With --all, --run or --newest-files, the argument is a "
+                "directory of backups. To use a restore point, omit those options."
+            )
+        return True
+    if any(path.glob("*.sqlite3")):
+        raise UsageError(
+            f"{text} is a backup on this computer. To restore it, run: "
+            f"{command('import', text, '--replace')}"
+        )
+    is_file = os.path.isfile(path)  # noqa: PTH113
+    if error is None:
+        _check_is_no_file_name(text, is_file=is_file, is_raftctl=options.is_raftctl)
+        return False
+    if is_file or options.is_raftctl or text.startswith(("/", ".")):
+        return True
+    raise OperationAborted(f"{error} There is no file with that name either.")
+
+
+def _find_point_error(text: str) -> OperationAborted | None:
+    try:
+        if not is_system_log_time(text):  # Only a machine knows the time zone of its logs.
+            parse_target(text)
+    except OperationAborted as error:
+        return error
+    return None
+
+
+def _check_is_no_file_name(point: str, *, is_file: bool, is_raftctl: bool) -> None:
+    # Scripts name their backups after a date. If the file is missing, they must still fail.
+    if is_file or (is_raftctl and re.fullmatch(r"\d{4}-\d\d-\d\d\S*|\d{8}", point)):
+        raise UsageError(
+            f"Nothing was changed, because {point} could be a file or a restore point. For the "
+            f"file, write ./{point} instead. For the restore point, write --as-of {point} instead."
+        )
+
+
+def _check_needs_archive(options: Namespace, source: Source) -> None:
+    for name in ("archive", "timeline", "deleted_by", "updated_by"):
+        if getattr(options, name) and not source.as_of:
+            raise UsageError(f"{_flag(name)} requires a restore point in the archive.")
+    for name in ("deleted_by", "updated_by"):
+        if change := getattr(options, name):
+            IndexRange.parse(change, _flag(name))
+
+
+def _covers_site(options: Namespace, source: Source) -> bool:
+    """Return whether a full restore replaces all databases."""
+    is_index = parse_index(source.as_of or "") is not None
+    if options.all and options.database and not is_index:
+        raise UsageError("--all cannot be combined with --database, except with a log index.")
+    if options.all or options.undo:
+        return True
+    if source.file is not None:
+        return False
+    if options.database:
+        if options.source and is_index:
+            _reject_ambiguity(options, source)
+        return False
+    if options.source or not (options.as_of or options.is_raftctl):
+        return True
+    _reject_ambiguity(options, source)
+    return not options.is_raftctl  # With one database, only the shape of the JSON differs.
+
+
+def _reject_ambiguity(options: Namespace, source: Source) -> None:
+    if len(backed_up_aliases()) == 1:
+        return
+    alias = options.database or main_alias()
+    site, database = "add --all", f"add --database {alias}"
+    if options.database:
+        database = f"write --as-of {source.as_of} instead of {source.as_of}"
+        site = "do the same and add --all"
+    raise UsageError(
+        "Nothing was changed, because this command could mean the whole site or only one of its "
+        f"databases. To restore only database {alias}, {database}. To restore the whole site "
+        f"({', '.join(backed_up_aliases())}), {site}."
+    )
+
+
+def _check_exclusions(request: RestoreRequest) -> None:
+    for alias in request.source.excluded_aliases:
+        if not (request.all_databases or request.includes_uploads):
+            raise UsageError("--exclude requires --all.")
+        if alias not in excludable_aliases():
+            raise UsageError(
+                f"{alias} cannot be excluded, because it is not a separate database for uploaded "
+                "files or a cache. Correct or remove --exclude."
+            )
+
+
+def _check_can_upload(source: Source) -> None:
+    """Raise `UsageError` unless a typed path is a single file on this computer."""
+    if source.file is None or source.storage is not None:
+        return
+    if os.path.isfile(source.file):  # noqa: PTH113
+        log = Path(f"{source.file}-wal")
+        if log.exists() and log.stat().st_size:
+            raise UsageError(
+                f"Some of the data of {source.file} is still in {log.name}. Close any program that "
+                "uses the database, or restore a backup of it."
+            )
+        return
+    on_machine = COMPUTER.command("raftctl", "restore", source.file, node="NODE")
+    raise UsageError(
+        f"{source.file} is not a file on this computer. To restore a directory of backups, run "
+        f"'{COMPUTER.command('import', source.file, '--replace')}'. If the path is on one of the "
+        f"machines, pass your options to '{on_machine}'."
+    )
+
+
+def _kept_arguments(request: RestoreRequest) -> list[str]:
+    """Return the options that a suggested command for another backup keeps."""
+    flags = {
+        "--all": request.all_databases,
+        "--hold-tasks": request.holds_tasks,
+        "--skip-conflicts": request.skip_conflicts,
+        "--trust-migrations": request.trust_migrations,
+        "--dry-run": request.dry_run,
+    }
+    words = [flag for flag, is_given in flags.items() if is_given]
+    if not request.all_databases:
+        words += ["--database", request.alias]
+    return [*words, "--missing-rows", *request.missing_rows] if request.missing_rows else words
+
+
+class AwaitRestore(Operation):
+    """Tells a machine whether it may resume the site (see `remote/resuming.py`)."""
+
+    name = "await-restore"
+    examples = ()
+    arguments = (Argument("versions", type=json.loads), Argument("--wait", type=float, default=0))
+
+    def run(self) -> None:
+        options = self.options
+        result = outcome.wait_for_outcome(
+            options.versions, wait_s=options.wait, timeout_s=options.timeout
+        )
+        if result is outcome.Outcome.RESTORED:
+            self.dialog.say(f"\n{json.dumps({'misfit': _find_misfit()})}")
+        self.dialog.say(result.value)  # The caller reads the outcome from the last line.
+
+
+def _find_misfit() -> str | None:
+    for problem in find_release_problems():
+        if problem.code == ProblemKind.UNFIT_RELEASE.code:
+            return problem.next_step
+    return None

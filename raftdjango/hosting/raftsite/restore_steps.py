@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftdjango.hosting.deploy import cutover, environment, preflight
 from raftdjango.hosting.deploy.console import on_each
@@ -18,7 +18,8 @@ from raftdjango.hosting.raftsite.secrets_offer import offer_to_save_secrets
 from raftdjango.hosting.raftsite.site_services import SiteServices
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.subcommands.site_restore import COMMITTING_EVENT, CONFIRMED_EVENT, RESTORE_SITE
+from raftdjango.ops.restore.pauses import COMMITTING_EVENT, CONFIRMED_EVENT
+from raftdjango.ops.restore.request import VERSION_MISMATCH
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.raftsite.relay import EventHandlers
     from raftdjango.hosting.raftsite.session import Session
     from raftdjango.ops.dialog import Dialog
+    from raftdjango.ops.restore.request import RestoreRequest
 
 CATCH_UP_WAIT_S = 120
 
@@ -94,17 +96,17 @@ def start_with_data(
     session: Session,
     request: DeployRequest,
     dialog: Dialog,
-    load: Callable[[Machine], None],
+    load: Callable[[Machine], object],
     *,
     command_name: str,
-) -> None:
-    """Start the raftnodes of a new site, call `load` for one machine, and complete the deploy."""
+) -> object:
+    """Start a new site's raftnodes, call `load`, and complete the deploy. Return `load`'s value."""
     try:
         deploy(replace(request, raftnodes_only=True), dialog)
         with locked_machines(session, request) as machines:
             if has_started(machines):
                 raise OperationAborted("Another deploy has started the site meanwhile.")
-            load(selected(session, machines)[0])
+            result = load(selected(session, machines)[0])
     except (OperationAborted, UsageError) as error:
         error_class = UsageError if isinstance(error, UsageError) else OperationAborted
         reason = str(error).replace(RETRY_ADVICE, "Fix the cause.")
@@ -121,25 +123,49 @@ def start_with_data(
             f"{error}\nThe site has your data, so continue with '{COMPUTER.command('deploy')}' "
             f"instead of repeating the {command_name}."
         ) from None
+    return result
+
+
+def send(
+    session: Session,
+    machine: Machine,
+    restore: RestoreRequest,
+    dialog: Dialog,
+    events: EventHandlers | None = None,
+) -> dict[str, Any]:
+    """Have a machine carry out a request, and return its report."""
+    # The machine checks that it has this database.
+    words = ["restore", f"--request={restore.to_json()}", f"--database={restore.alias}"]
+    result = run_raftctl(session, machine, words, dialog, events=events)
+    if "unrecognized arguments: --request" in result.error:
+        raise UsageError(f"{machine.node}: {VERSION_MISMATCH}")
+    result.check()
+    return dict(result.report or {})
 
 
 def restore_before_deploy(
-    session: Session, machine: Machine, arguments: Sequence[str], dialog: Dialog
-) -> None:
-    """Restore a site that has only its raftnodes."""
-    run_raftctl(session, machine, [RESTORE_SITE, *arguments, "--before-deploy"], dialog).check()
+    session: Session, machine: Machine, restore: RestoreRequest, dialog: Dialog
+) -> object:
+    """Restore a site that has only its raftnodes, and return the result for `--json`."""
+    return send(session, machine, replace(restore, is_before_start=True), dialog).get("result")
 
 
 def restore_running_site(
     session: Session,
     machines: list[Machine],
     chosen: Machine,
-    arguments: Sequence[str],
+    restore: RestoreRequest,
     dialog: Dialog,
     *,
     request: DeployRequest,
-) -> None:
-    """Restore a site. The workers pause after the confirmation, and the web servers pause later."""
+    precedes_rollback: bool = False,
+) -> object:
+    """Restore a site. The workers pause after the confirmation, and the web servers pause later.
+
+    Return the result for `--json`. With `precedes_rollback`, it is no error that the installed code
+    does not fit the data. The site then stays in maintenance.
+    """
+    restore = replace(restore, retires_unfit_release=True)
     console = session.console
     cutover.end_interrupted(machines, console, is_required=True)
     site = PausedSite(SiteServices(machines, console))
@@ -148,16 +174,17 @@ def restore_running_site(
         COMMITTING_EVENT: site.hold,
     }
     try:
-        result = run_raftctl(session, chosen, [RESTORE_SITE, *arguments], dialog, events=events)
-        result.check()
+        report = send(session, chosen, restore, dialog, events)
     except (OperationAborted, UsageError) as error:
         if advice := site.end_after_failure(chosen):
             raise OperationAborted(f"{error}\n{advice}") from None
         raise
-    warning = result.report["release_warning"]
+    warning = report["release_warning"]
     try:
         with dialog.working("Restarting the site's processes"):
             site.end_after_success(warning)
+        if precedes_rollback:
+            return None
         if site.machines_with(Outcome.UNFIT):
             _make_code_fit(session, site, request)
         elif warning:
@@ -167,6 +194,7 @@ def restore_running_site(
             f"The data has been restored, so don't repeat this command.\n{error}"
         ) from None
     console.say("The site has been restored.")
+    return report.get("result")
 
 
 def _make_code_fit(session: Session, site: PausedSite, request: DeployRequest) -> None:

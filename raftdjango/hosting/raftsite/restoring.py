@@ -1,4 +1,4 @@
-"""`raftdjango restore`: restore the site from its own archive or daily backups.
+"""`raftdjango restore`: the part that runs on the operator's computer.
 
 | situation                  | machines that are locked | effect on the site's processes        |
 |----------------------------|--------------------------|---------------------------------------|
@@ -11,40 +11,59 @@
 from __future__ import annotations
 
 import secrets
+from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import inspection, server
 from raftdjango.hosting.raftsite import restore_steps
 from raftdjango.hosting.raftsite.downloads import default_secrets_path
-from raftdjango.hosting.raftsite.relay import run_raftctl
+from raftdjango.hosting.raftsite.importing import upload_all
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore.options import format_site_restore, selects_rows
-from raftdjango.ops.subcommands.site_restore import RESTORE_SITE
 from raftdjango.ops.text.times import explain_time, format_time, is_system_log_time
 from raftdjango.ops.timelines.restore_points import parse_target
 
 if TYPE_CHECKING:
-    from argparse import Namespace
-
+    from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.deploy.request import DeployRequest
     from raftdjango.hosting.raftsite.session import Session
     from raftdjango.ops.dialog import Dialog
+    from raftdjango.ops.restore.request import RestoreRequest
 
 
 def restore_site(
-    session: Session, options: Namespace, deploy: DeployRequest, dialog: Dialog
+    session: Session, restore: RestoreRequest, deploy: DeployRequest, dialog: Dialog
+) -> object:
+    """Preview a restore, ask for confirmation, carry it out, and return the result for `--json`."""
+    if point := restore.source.as_of:
+        source = replace(restore.source, as_of=_make_absolute(point, dialog))
+        restore = replace(restore, source=source)
+    if restore.needs_pause:
+        return _restore_databases(session, restore, deploy, dialog)
+    return _run_on_one_machine(session, restore, deploy, dialog)
+
+
+def restore_before_rollback(
+    session: Session, restore: RestoreRequest, deploy: DeployRequest, dialog: Dialog
 ) -> None:
-    """Preview a restore, ask for confirmation, and carry it out."""
-    if options.point:
-        options.point = _make_absolute(options.point, dialog)
-    arguments = format_site_restore(options)
-    changes_no_data = options.dry_run or options.dismiss
-    if changes_no_data or selects_rows(vars(options)):
-        _run_on_one_machine(session, arguments, deploy, dialog, needs_lock=not changes_no_data)
-    else:
-        _restore_everything(session, arguments, deploy, dialog)
+    """Restore a running site, and leave it in maintenance if its code does not fit the data."""
+    with restore_steps.locked_machines(session, deploy) as machines:
+        chosen = session.choose(restore_steps.selected(session, machines))
+        restore_steps.restore_running_site(
+            session, machines, chosen, restore, dialog, request=deploy, precedes_rollback=True
+        )
+
+
+def _upload(machine: Machine, restore: RestoreRequest, dialog: Dialog) -> RestoreRequest:
+    """If the source is a file on this computer, return a request for its copy on the machine."""
+    source = restore.source
+    if source.file is None or source.storage is not None:
+        return restore
+    path = Path(source.file)
+    directory = upload_all(machine, {restore.alias: path}, dialog)
+    return replace(restore, source=replace(source, file=f"{directory}/{path.name}"), is_import=True)
 
 
 def _make_absolute(point: str, dialog: Dialog) -> str:
@@ -60,13 +79,8 @@ def _make_absolute(point: str, dialog: Dialog) -> str:
 
 
 def _run_on_one_machine(
-    session: Session,
-    arguments: list[str],
-    deploy: DeployRequest,
-    dialog: Dialog,
-    *,
-    needs_lock: bool,
-) -> None:
+    session: Session, restore: RestoreRequest, deploy: DeployRequest, dialog: Dialog
+) -> object:
     session.nodes = [node for node in session.nodes if node not in deploy.skipped_nodes]
     try:
         machine = session.choose(session.machines())
@@ -75,25 +89,30 @@ def _run_on_one_machine(
             f"{error}\nIf these are new machines for a lost site, don't deploy. Run this command "
             "without --dry-run and --missing-rows. It shows a preview before it starts the site."
         ) from None
-    if needs_lock:
+    if restore.selects_rows and not restore.dry_run:
         # A deploy needs the lock of every machine before it migrates.
         with errors_of(machine.node):
             machine.call(server.lock, secrets.token_hex(8))
-    run_raftctl(session, machine, [RESTORE_SITE, *arguments], dialog).check()
+    restore = _upload(machine, restore, dialog)
+    return restore_steps.send(session, machine, restore, dialog).get("result")
 
 
-def _restore_everything(
-    session: Session, arguments: list[str], deploy: DeployRequest, dialog: Dialog
-) -> None:
+def _restore_databases(
+    session: Session, restore: RestoreRequest, deploy: DeployRequest, dialog: Dialog
+) -> object:
     with restore_steps.locked_machines(session, deploy) as machines:
         if restore_steps.has_started(machines):
             restore_steps.check_copies_no_variables(deploy)
             chosen = session.choose(restore_steps.selected(session, machines))
-            restore_steps.restore_running_site(
-                session, machines, chosen, arguments, dialog, request=deploy
+            return restore_steps.restore_running_site(
+                session, machines, chosen, _upload(chosen, restore, dialog), dialog, request=deploy
             )
-            return
         env_files = on_each(machines, lambda machine: machine.call(inspection.read_env_file))
+    if not restore.all_databases:
+        raise OperationAborted(
+            "Nothing was changed. The site has not been started on these machines, so only the "
+            f"whole site can be restored, as with '{COMPUTER.command('restore', 'latest')}'."
+        )
     if not (deploy.env_file or any(env_files.values())):
         raise OperationAborted(
             "Nothing was changed. The machines are empty, so they need the secrets of the lost "
@@ -103,10 +122,10 @@ def _restore_everything(
             "users out, and use --env for the other variables."
         )
     dialog.confirm("The site has not been started on these machines. Deploy and restore it?")
-    restore_steps.start_with_data(
+    return restore_steps.start_with_data(
         session,
         deploy,
         dialog,
-        lambda machine: restore_steps.restore_before_deploy(session, machine, arguments, dialog),
+        lambda machine: restore_steps.restore_before_deploy(session, machine, restore, dialog),
         command_name="restore",
     )

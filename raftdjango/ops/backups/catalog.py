@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.conf import backed_up_aliases, get_settings
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
 from raftdjango.fileio.progress import no_progress
+from raftdjango.messages.wording import format_duration
 from raftdjango.ops.backups import older_layouts
 from raftdjango.ops.backups.manifest import (
     DAILY,
@@ -37,6 +38,7 @@ from raftdjango.ops.backups.manifest import (
 )
 from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import format_time, local_time
 
 if TYPE_CHECKING:
@@ -219,6 +221,21 @@ class ChoiceRequired(OperationAborted):
 def format_backup_time(time_ms: int) -> str:
     """Format a time in whole seconds, as `--run` accepts it."""
     return format_time(time_ms - time_ms % 1000)
+
+
+def format_backup(name: str, time_ms: int, *, is_known: bool) -> str:
+    """Say how old the backup is that a command has selected."""
+    name = escape_unprintable(name)
+    age = format_backup_age(time_ms, is_known=is_known)
+    if not is_known:
+        return f"{name} does not record its time. Based on its last modification, it is {age} old."
+    return f"{name} is a backup as of {format_backup_time(time_ms)}, and is {age} old."
+
+
+def format_backup_age(time_ms: int, *, is_known: bool) -> str:
+    """Format the age of a backup, such as "3 h 5 min" or "at least 2 d 1 h"."""
+    age = format_duration((now_ms() - time_ms) / 1000)
+    return age if is_known else f"at least {age}"
 
 
 class RunSelector:

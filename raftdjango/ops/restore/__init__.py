@@ -1,19 +1,18 @@
 """Replaces a site's data, starts a new cluster from it, or restores deleted rows.
 
-Every full restore, import and copy has three stages. The subcommands in `ops/subcommands/` run them
-in this order, and ask for confirmation between the second and the third:
+Every full restore, import and adoption of a file uses these modules:
 
-    options.py          declares the operator's options, and `request.py` holds their values
+    request.py          holds the operator's options as one value
+    procedure.py        lists the steps. Start reading there.
+    pauses.py           stops the site's processes, in the way that suits the setup
     plan.py             runs the checks and prepares the new files, without changing any data
-    execution.py        carries out the plan
 
-The stages print nothing. They report to a listener, which `listener.py` defines. The commands
-differ only in their listeners, which decide what to ask, and in whether they pass a `Pause`.
+The steps report to a listener, which `listener.py` defines.
 
 `source.py` provides one SQLite file per database: local, downloaded, or replayed up to the entry
 that `ops/timelines/` chooses. The `backup --as-of` subcommand uses it too. `backup_files.py`
 chooses those files from a directory of backups. `site_sources.py` gives a database a source of its
-own, for `raftdjango restore` (see `ops/subcommands/site_restore.py`).
+own, for a log index or `--undo`.
 
 These modules check and preview the restore during planning:
 
@@ -25,7 +24,7 @@ These modules check and preview the restore during planning:
     tasks.py            determines the effect on Celery tasks
     periodic_tasks.py   finds the periodic runs that would be repeated
 
-These modules are used during execution:
+These modules are used after the confirmation:
 
     pending.py          uploads a file to the members and commits the entry that installs it
     undo.py             creates the undo point, about which `undo_steps.py` informs the operator

@@ -1,7 +1,7 @@
 """Detects what a site that is still running does to a restore.
 
-`raftdjango restore` stops the site's processes, but only on the machines in `NODES`, and `raftctl`
-stops none. Two things can then go wrong:
+A restore cannot pause replicas, or the services that an operator manages. If the operator has not
+stopped them all, two things can go wrong:
 
 * A task runs after the files have been prepared, so it is not held, and would run again.
 * The uploads are restored before the rows. If a request deletes a row and its file in between, only
@@ -66,7 +66,8 @@ class InterferenceCheck:
 
     def before_commit(self, alias: str) -> None:
         """Remember the tasks that have run while the earlier databases were being replaced."""
-        self._repeated_tasks += self._find_repeated(alias)
+        if alias in self._sources:
+            self._repeated_tasks += self._find_repeated(alias)
 
     def after_last_change(self) -> None:
         """Raise `OperationAborted` if the restored site is not what the operator has confirmed."""

@@ -1,4 +1,4 @@
-"""The events that a restore reports while it runs. `ops/subcommands/restore_text.py` prints them.
+"""The events that a restore reports while it runs. `cli/text/restore.py` prints them.
 
 A restore can take minutes and can fail partway through, so each step is reported to the operator as
 it happens rather than at the end.
@@ -6,7 +6,7 @@ it happens rather than at the end.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -56,6 +56,9 @@ class RestoreListener(SourceListener, Protocol):
     def shard_keys_planned(self, *, are_replaced: bool) -> None:
         """Report whether `--all` replaces the database of shard keys."""
 
+    def preview_plan(self, plan: Any) -> None:
+        """Report the rest of the preview, given the `RestorePlan` that planning has produced."""
+
     # Execution
 
     @property
@@ -94,3 +97,6 @@ class RestoreListener(SourceListener, Protocol):
 
     def undo_backup_saved(self, alias: str, file: Path, index: int) -> None:
         """Report the path and log index of the backup that can be used to undo the restore."""
+
+    def print_undo_command(self) -> None:
+        """Report the command that returns to all of those undo points, if there are any."""

@@ -111,7 +111,7 @@ class ReplacementPlan:
     """A plan to replace one or all databases on every node of the running cluster."""
 
     databases: tuple[Replacement, ...]
-    """The replacements in the order of the preview. `execution.py` commits the uploads earlier."""
+    """The replacements in the order of the preview. `procedure.py` commits the uploads earlier."""
     findings: Findings
     all_databases: bool
     overwrites_rows: bool
@@ -235,7 +235,9 @@ def _check_replacements(
 ) -> Findings:
     files = {replacement.alias: replacement.path for replacement in replacements}
     uploads = _check_uploads(files, replacements, listener, has_current_data=True)
-    return Findings(uploads, prepare_for_release(files, may_retire=request.retires_unfit_release))
+    warning = prepare_for_release(files, may_retire=request.retires_unfit_release)
+    # A site that has not started is migrated before its code runs.
+    return Findings(uploads, None if request.is_before_start else warning)
 
 
 def _check_uploads(

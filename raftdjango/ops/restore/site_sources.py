@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.conf import backed_up_aliases, get_settings, group_of
+from raftdjango.conf import backed_up_aliases, get_settings, group_of, replicated_aliases
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.undo_backups import UNDO_BACKUP_DAYS
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -25,7 +25,6 @@ from raftdjango.ops.timelines.restore_points import find_restore_point, now_ms
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
     from pathlib import Path
 
     from raftdjango.archive import PointInTime
@@ -39,7 +38,16 @@ _UNDO_POINT = re.compile(
 )
 
 
-def extend_log_index(request: RestoreRequest) -> RestoreRequest:
+def resolve(request: RestoreRequest) -> RestoreRequest:
+    """Return a request in which each database has the source that it will be read from."""
+    if request.undo_points:
+        return _use_undo_points(request)
+    if request.all_databases or request.includes_uploads:
+        return _extend_log_index(request)
+    return request
+
+
+def _extend_log_index(request: RestoreRequest) -> RestoreRequest:
     """If the restore point is a log index, give the other databases the time of that entry."""
     source = request.source
     if source.as_of is None or parse_index(source.as_of) is None:
@@ -90,16 +98,19 @@ def format_backup_undo(alias: str, file: Path) -> str:
     return f"{alias}:{file.stem.rpartition('-')[2]}"
 
 
-def use_undo_points(request: RestoreRequest, undo_points: Sequence[str]) -> RestoreRequest:
+def _use_undo_points(request: RestoreRequest) -> RestoreRequest:
     """Return a request that restores these undo points, and leaves other databases unchanged."""
-    sources = dict(map(_parse_undo_point, undo_points))
+    sources = dict(map(_parse_undo_point, request.undo_points))
+    if sources.keys().isdisjoint(backed_up_aliases()):  # The cache is restored only by itself.
+        alias, source = sources.popitem()
+        return replace(request, source=source, alias=alias, all_databases=False)
     others = tuple(alias for alias in backed_up_aliases() if alias not in sources)
     return replace(request, source=Source(excluded_aliases=others), source_by_alias=sources)
 
 
 def _parse_undo_point(text: str) -> tuple[str, Source]:
     match = _UNDO_POINT.fullmatch(text)
-    if match is None or match["alias"] not in backed_up_aliases():
+    if match is None or match["alias"] not in replicated_aliases():
         raise UsageError(
             f"{text} is not an undo point of this site. Copy the command that the restore printed."
         )
@@ -109,8 +120,9 @@ def _parse_undo_point(text: str) -> tuple[str, Source]:
     file = get_settings().group_dir(group_of(alias)) / layout.UNDO_BACKUP.format(match["timestamp"])
     if not file.exists():
         raise OperationAborted(
-            f"Nothing was changed, because {file} does not exist. Use --node to select the machine "
-            f"that ran the restore. Each machine keeps its last {UNDO_BACKUPS_MAX} undo backups, "
+            f"Nothing was changed, because {file} does not exist. Run the command on the machine "
+            "that ran the restore, or select that machine with --node. "
+            f"Each machine keeps its last {UNDO_BACKUPS_MAX} undo backups, "
             f"for about {UNDO_BACKUP_DAYS} days."
         )
     return alias, Source(file=str(file))

@@ -88,7 +88,7 @@ GROUPS = {
     ],
     "Protect the site's data": [
         _light("backup", "", "Download a backup of the whole site.", Runs.NODE),
-        _light("backups", "", "List the backups that you can restore.", Runs.NODE),
+        Entry("backups", "backups.Backups", "List the backups that you can restore."),
         Entry("history", "history.ShowHistory", "Show when rows were changed or deleted."),
         Entry(
             "restore", "restore.Restore", "Restore the whole site, or undo a deletion or an update."
@@ -111,7 +111,11 @@ RARE = [
     ),
     Entry("adopt", "", "Bring an existing SQLite database into the cluster."),
     Entry("alerts", "alerts.Alerts", "Send alerts about the site, or a test email with --test."),
-    Entry("autobackup", "", "Make a daily backup now, or test the backup locations with --test."),
+    Entry(
+        "autobackup",
+        "autobackup.AutoBackup",
+        "Make a daily backup now, or test the backup locations with --test.",
+    ),
     Entry("clone", "", "Turn a backup or a copy of a machine's data into a separate site."),
     _light("convert", "", "Copy a PostgreSQL or MySQL database to SQLite.", Runs.ALONE),
     Entry("jobs", "jobs.Jobs", "List the scheduled jobs and their results, or run a job now."),

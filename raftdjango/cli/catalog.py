@@ -69,7 +69,7 @@ GROUPS = {
         _light(
             "deploy", "deploy.Deploy", "Install or update the site on its machines.", Runs.COMPUTER
         ),
-        _light("rollback", "", "Return to the previous release.", Runs.COMPUTER),
+        _light("rollback", "rollback.Rollback", "Return to the previous release.", Runs.COMPUTER),
         _light("run", "run.Run", "Run the whole site in a container.", Runs.ALONE),
         _light("import", "", "Upload a backup, and deploy the site if it is new.", Runs.NODE),
     ],
@@ -78,7 +78,7 @@ GROUPS = {
             "status", "status.Status", "Show whether the site is healthy, and what to do if not."
         ),
         Entry("logs", "logs.Logs", "Show the logs of all machines.", Runs.COMPUTER),
-        _light("manage", "", "Run a management command on one machine.", Runs.NODE),
+        _light("manage", "manage.Manage", "Run a management command on one machine.", Runs.NODE),
         Entry(
             "secrets", "secrets.Secrets", "Save the site's secrets on this computer.", Runs.COMPUTER
         ),

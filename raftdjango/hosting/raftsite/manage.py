@@ -1,4 +1,4 @@
-"""`raftdjango manage`: run a management command with this computer's terminal or pipes."""
+"""`raftdjango manage`: run a management command with this computer's terminal, or detached."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ import json
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy import ssh
+from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.machine import PYTHON
+from raftdjango.hosting.deploy.remote import commands
 from raftdjango.hosting.raftsite.relay import advice_variables
+from raftdjango.messages.advice import COMPUTER
 
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.machine import Machine
@@ -37,6 +40,16 @@ def run_on(session: Session, machine: Machine, arguments: list[str]) -> int:
         session.console.warn(
             f"{machine.node}: The exit status is {status}, which usually means that the SSH "
             "connection failed. The command may have run or may still be running, so check its "
-            "effects before you repeat it."
+            "effects before you repeat it. To let a command outlast the connection, add --detach."
         )
     return status
+
+
+def start_detached(session: Session, machine: Machine, arguments: list[str]) -> None:
+    """Start a command that continues without this computer."""
+    with errors_of(machine.node):
+        machine.call(commands.start_detached, arguments)
+    logs = COMPUTER.command("logs", "--service", "manage", "--follow", node=machine.node)
+    session.console.say(
+        f"The command has started on {machine.node}. To see its output and exit status, run: {logs}"
+    )

@@ -93,7 +93,7 @@ class ClusterPage:
         context = page_context(aliases, permitted_subcommands)
         context["is_unproven"] = bool(unproven_aliases(request))
         context |= _navigation_context(request) | (extra_context or {})
-        context["status_command"] = command("raftctl", "status", "--json", node=HERE)
+        context["status_command"] = command("status", "--json", node=HERE)
         context["tasks_url"] = self._tasks_url(request)
         context["task_problems"] = TASK_PROBLEMS
         if "live" in request.GET:

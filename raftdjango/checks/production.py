@@ -106,7 +106,7 @@ def _check_recommendations(
             "an email backend. Unless you use the generated systemd units or 'raftdjango run', "
             f"also {OWN_TOOLS.instruction('alerts', node=EACH)}. Alternatively, set "
             f"MONITORING_TOKEN and use Prometheus (see '{help_command('guides/monitoring')}'). If "
-            f"you monitor the cluster with '{OWN_TOOLS.command('raftctl', 'status', '--check')}' "
+            f"you monitor the cluster with '{OWN_TOOLS.command('status', '--check')}' "
             "instead, you can silence this check.",
         )
     if find_middleware(middleware, "ClusterErrorMiddleware") is None:

@@ -19,8 +19,8 @@ readers have no command for `deploy`, `logs`, `stop` and the like, and get words
 | `OWN_TOOLS` | run 'manage.py raftctl set-aside --all' on n2                                |
 
 * `node` is a node's id, `HERE`, `EACH` or `ANOTHER`. Pass it if the machine matters.
-* The task `manage` runs a management command. The task `raftctl` is for the forms that only
-  `raftctl` has, such as restoring one database from a file on a machine.
+* The task `manage` runs a management command. The task `raftctl` runs a command on the node
+  itself, which is needed if the command names a file on that machine.
 * The task `join` makes an empty machine join the cluster.
 * Both functions detect the reader. Code that serves only one kind of site names the reader
   instead, as in `COMPUTER.command("rollback")`.
@@ -66,8 +66,6 @@ ANOTHER = "another member"
 """The `node` of a command that changes the membership of the machine that the message concerns."""
 FOR_ONE_MACHINE = frozenset({"adopt", "clone", "recover", "set-aside", "vacuum"})
 """The commands that act on a machine's own files. Their `node` defaults to `HERE`."""
-_PARTIAL_RESTORES = frozenset({"--missing-rows", "--updated-by", "--dismiss"})
-"""The options with which `restore` does not replace the whole site."""
 
 
 class Reader(Enum):
@@ -98,7 +96,7 @@ class Reader(Enum):
             words, node = ["deploy" if self.can_deploy else "restart"], None
         if self is CONTAINER:
             return _join(["raftdjango", *words])
-        options = [*shlex.split(site_option()), *_node_option(task, node)]
+        options = [*shlex.split(site_option()), *_node_option(words, node)]
         return _join(["raftdjango", words[0], *options, *words[1:]])
 
     def instruction(self, task: str, *arguments: object, node: str | None = None) -> str:
@@ -182,11 +180,14 @@ def follow_up_command(task: str, *arguments: object, node: str | None = None) ->
     return _join([*sudo, wrapper, "raftctl", *_raftctl_arguments([task, *map(str, arguments)])])
 
 
-def _node_option(task: str, node: str | None) -> list[str]:
+def _node_option(words: list[str], node: str | None) -> list[str]:
+    task = words[0]
+    if words == ["status"]:  # This covers all machines, and says more than any one of them.
+        return []
     if node is None and task in FOR_ONE_MACHINE:
         node = HERE
-    # The status covers all machines, and the console script chooses a machine that is in service.
-    if node is None or node == ANOTHER or task == "status":
+    # The console script chooses a machine that is in service.
+    if node is None or node == ANOTHER:
         return []
     if node == HERE and is_deployed_machine():
         return ["--node", os.environ.get(NODE_ID_VARIABLE, "NODE")]
@@ -212,37 +213,20 @@ def _own_words(words: list[str]) -> list[str]:
             return ["manage.py", "raftnode", "--join"]
         case ["manage", *arguments]:
             return ["manage.py", *arguments]
-        case [task, *arguments] if site_option() == LOCAL_OPTION and _works_locally(words):
+        case [task, *arguments] if site_option() == LOCAL_OPTION and task != "raftctl":
             return ["raftdjango", task, LOCAL_OPTION, *arguments]
         case _:
             return ["manage.py", "raftctl", *_raftctl_arguments(words)]
 
 
-def _works_locally(words: list[str]) -> bool:
-    """Return whether `--local` performs a task. It cannot pause a site for a full restore."""
-    return words[0] not in {"raftctl", "import"} and not _is_full_restore(words)
-
-
-def _is_full_restore(words: list[str]) -> bool:
-    options = {word.partition("=")[0] for word in words if word.startswith("--")}
-    return words[0] == "restore" and options.isdisjoint(_PARTIAL_RESTORES)
-
-
 def _raftctl_arguments(words: list[str]) -> list[str]:
-    """Translate a command of the console script, which covers all databases by default."""
-    words = ["--table" if word == "--model" else word for word in words]
-    scope = ["--all"] if _is_full_restore(words) else []
-    match words:
-        case ["raftctl", *arguments]:
-            return arguments
-        case ["backup", *_]:
-            return [*words, "--all"]
-        case ["import", directory, "--replace", *arguments]:
-            return ["restore", directory, "--all", *arguments]
-        case ["restore", point, *arguments] if not point.startswith("-"):
-            # A log index belongs to one database.
-            return ["restore", *([] if point.isdecimal() else scope), "--as-of", point, *arguments]
-    return [words[0], *scope, *words[1:]]
+    if words[0] == "raftctl":
+        return words[1:]
+    # Scripts rely on `raftctl` to back up one database, or to restore one from a backup run.
+    options = {word.partition("=")[0] for word in words}
+    is_for_site = options.isdisjoint({"--all", "--database", "--missing-rows"})
+    needs_all = words[0] == "backup" or (words[0] == "restore" and "--run" in options)
+    return [*words, "--all"] if needs_all and is_for_site else words
 
 
 def _join(words: list[str]) -> str:

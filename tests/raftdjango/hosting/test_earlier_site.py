@@ -50,7 +50,7 @@ def test_warning_of_the_raftnodes_counts_unless_it_is_withdrawn(site):
 def test_a_deployed_site_is_restored_from_the_operators_computer(site, monkeypatch):
     site.migration_times.return_value = None
     monkeypatch.setattr(earlier_site, "_archive_has_site", lambda: True)
-    with pytest.raises(OperationAborted, match="raftctl restore --all --as-of latest"):
+    with pytest.raises(OperationAborted, match="raftctl restore latest"):
         earlier_site.check_is_restored()
     monkeypatch.setattr("raftdjango.messages.advice.is_deployed_machine", lambda: True)
     with pytest.raises(OperationAborted, match=r"'raftdjango restore --site \S+ latest'"):

@@ -48,7 +48,7 @@ def test_a_script_on_a_deployed_machine_can_run_a_follow_up_command(install):
     install("my-shop-manage")
     line = advice.follow_up_command("restore", 7, "--missing-rows", "Order")
     output = subprocess.check_output(["/bin/sh", "-c", line], text=True)
-    assert output == "my-shop-manage raftctl restore --as-of 7 --missing-rows Order\n"
+    assert output == "my-shop-manage raftctl restore 7 --missing-rows Order\n"
 
 
 def test_the_shell_receives_each_argument_unchanged(install):
@@ -100,14 +100,15 @@ READERS = {
             "own tools",
             ["import", "old", "--replace"],
             None,
-            "run 'manage.py raftctl restore old --all'",
+            "run 'manage.py raftctl import old --replace'",
         ),
         (
             "--local",
             ["restore", "latest"],
             None,
-            "run 'manage.py raftctl restore --all --as-of latest'",
+            "run 'raftdjango restore --local latest'",
         ),
+        ("own tools", ["backup", "new"], None, "run 'manage.py raftctl backup new --all'"),
         (
             "--local",
             ["restore", "7", "--missing-rows", "Order"],

@@ -61,6 +61,8 @@ _INCOMPATIBLE = {
     "dismiss": ["env_file", "copied"],
     "dry_run": ["env_file", "copied"],
 }
+_FILE_NAME = re.compile(r"20\d\d-?[01]\d-?[0-3]\d(\D\S*)?|(?!latest|now)[a-z]+", re.IGNORECASE)
+"""The restore points after which a script may name its backups. It must fail if one is missing."""
 
 
 class Restore(Operation):
@@ -265,9 +267,9 @@ def _parse_source(options: Namespace) -> Source:
 def _is_path(text: str, options: Namespace) -> bool:
     """Return whether the positional argument is a path, and not a restore point."""
     path = local_path(text)
-    error = _find_point_error(text)
+    is_explicit = text.startswith(("/", "./", "../", "~"))
     if options.all or options.run or options.newest_files:
-        if error is None and not os.path.exists(path):  # noqa: PTH110 - The path may be private.
+        if not (is_explicit or os.path.exists(path)):  # noqa: PTH110
             raise UsageError(
                 f"{path} does not exist. With --all, --run or --newest-files, the argument is a "
                 "directory of backups. To use a restore point, omit those options."
@@ -278,31 +280,24 @@ def _is_path(text: str, options: Namespace) -> bool:
             f"{text} is a backup on this computer. To restore it, run: "
             f"{command('import', text, '--replace')}"
         )
-    is_file = os.path.isfile(path)  # noqa: PTH113
-    if error is None:
-        _check_is_no_file_name(text, is_file=is_file, is_raftctl=options.is_raftctl)
-        return False
-    if is_file or options.is_raftctl or text.startswith(("/", ".")):
-        return True
-    raise OperationAborted(f"{error} There is no file with that name either.")
+    return is_explicit or _is_file_name(text, is_raftctl=options.is_raftctl)
 
 
-def _find_point_error(text: str) -> OperationAborted | None:
+def _is_file_name(text: str, *, is_raftctl: bool) -> bool:
+    is_file = os.path.isfile(local_path(text))  # noqa: PTH113 - The directory may be private.
     try:
         if not is_system_log_time(text):  # Only a machine knows the time zone of its logs.
             parse_target(text)
     except OperationAborted as error:
-        return error
-    return None
-
-
-def _check_is_no_file_name(point: str, *, is_file: bool, is_raftctl: bool) -> None:
-    # Scripts name their backups after a date. If the file is missing, they must still fail.
-    if is_file or (is_raftctl and re.fullmatch(r"\d{4}-\d\d-\d\d\S*|\d{8}", point)):
+        if is_file or is_raftctl:
+            return True
+        raise OperationAborted(f"{error} There is no file with that name either.") from None
+    if is_file or (is_raftctl and _FILE_NAME.fullmatch(text)):
         raise UsageError(
-            f"Nothing was changed, because {point} could be a file or a restore point. For the "
-            f"file, write ./{point} instead. For the restore point, write --as-of {point} instead."
+            f"Nothing was changed, because {text} could be a file or a restore point. For the "
+            f"file, write ./{text} instead. For the restore point, write --as-of {text} instead."
         )
+    return False
 
 
 def _check_needs_archive(options: Namespace, source: Source) -> None:

@@ -10,6 +10,7 @@ from django.db import connections
 
 from raftdjango.cache.database import CacheDatabase
 from raftdjango.cache.options import parse_options
+from raftdjango.cli.text.restore import SourcePrinter
 from raftdjango.entries import WriteSet, decode_command
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.archiving import other_timelines
@@ -22,7 +23,6 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.backup_files import ChosenFiles
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.timelines import local_cluster
 from raftdjango.ops.timelines.resolver import Scope
 from raftdjango.system_tables.cache import SCHEMA

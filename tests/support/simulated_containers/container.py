@@ -289,7 +289,7 @@ class Container(Machine):
     # -- `raftdjango restore` ----------------------------------------------------------------------
 
     def run_restore(self, *, is_automatic, timeline=""):
-        """Go through the steps of `RestoreLocal`, with a download and a commit that only pretend."""
+        """Go through the steps of a restore, with a download and a commit that only pretend."""
         self.catch_up()
         was_empty = not self.has_site()
         if is_automatic and not was_empty:

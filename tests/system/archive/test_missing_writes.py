@@ -119,9 +119,8 @@ def test_only_node_on_an_older_disk_gets_its_rows_back_and_keeps_later_writes(tm
         assert "--yes" in cluster.manage("n1", "raftctl", *dismiss[:-1]).stderr
         assert "dry run" in cluster.raftctl("n1", *dismiss, "--dry-run")
         assert KIND.code in codes(cluster, "n1")
-        # These are the subcommands behind `raftdjango restore` in a container and on a server.
-        assert "been dismissed" in cluster.raftctl("n1", "restore-local", *dismiss[1:])
-        assert "already" in cluster.raftctl("n1", "restore-site", *dismiss[1:])
+        assert "been dismissed" in cluster.raftctl("n1", *dismiss)
+        assert "already" in cluster.raftctl("n1", *dismiss)
         await_health(lambda: cluster.status("n1"))
         cluster.assert_quiet_logs()
 

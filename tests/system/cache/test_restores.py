@@ -86,7 +86,9 @@ def test_the_cache_is_emptied_however_the_data_is_replaced(tmp_path):
         assert_was_emptied(worker, 1)
 
         worker.call("delete_price")
-        cluster.raftctl("n1", "restore", backup, "--yes", "--missing-rows", "project.Account")
+        rows = ["restore", backup, "--yes", "--missing-rows", "project.Account"]
+        assert "--keep-cache" in cluster.manage("n1", "raftctl", *rows).stderr
+        cluster.raftctl("n1", *rows, "--empty-cache")
         assert_was_emptied(worker, 1)
 
         cluster.dismiss_workers()

@@ -22,7 +22,7 @@ def one_machine(directory: Path) -> Machines:
     return Machines(directory, Itself(), size=1, COMMIT_TIMEOUT_S=600, **STEADY)
 
 
-def test_restored_tasks_run_at_once_unless_they_are_held(tmp_path: Path) -> None:
+def test_restored_tasks_run_or_are_held_as_the_operator_chooses(tmp_path: Path) -> None:
     backups = str(tmp_path / "backups")
     with one_machine(tmp_path / "lost") as site:
         site.start_and_migrate()
@@ -35,8 +35,10 @@ def test_restored_tasks_run_at_once_unless_they_are_held(tmp_path: Path) -> None
             site.call("n1", "delay", "tick", ["mail"], {})
         site.raftctl("n1", "backup", backups, "--all")
     with one_machine(tmp_path / "new") as site:
-        said = site.raftctl("n1", "restore", backups, "--all", "--yes")
-        assert "will be queued again: 3" in said
+        undecided = site.manage("n1", "raftctl", "restore", backups, "--all", "--yes")
+        assert "--hold-tasks" in undecided.stderr
+        said = site.raftctl("n1", "restore", backups, "--all", "--yes", "--run-tasks")
+        assert "may have already run: 3" in said
         site.start()
         site.run("worker", options=("--pool=solo",))
         wait_until(lambda: len(site.runs("mail")) == 3, "the restored tasks")
@@ -45,7 +47,7 @@ def test_restored_tasks_run_at_once_unless_they_are_held(tmp_path: Path) -> None
         site.call("n1", "delay", "tick", ["reminder"], {"countdown": 86400})
         said = site.raftctl("n1", "restore", backups, "--all", "--yes", "--hold-tasks")
         assert "will be held back: 3" in said
-        assert "queued after the backup: 1" in said
+        assert "queued later and will be lost: 1" in said
         site.call("n1", "delay", "tick", ["later"], {})
         wait_until(lambda: len(site.call("n1", "queued")) == 3, "a later task to end")
         assert [state for state, _ in site.call("n1", "queued")] == ["dead-lettered"] * 3

@@ -14,7 +14,6 @@ import pytest
 from raftdjango.hosting.deploy.remote.cutover import describe_restore_points
 from raftdjango.hosting.deploy.remote.cutover_command import HAS_APPLIED_SCRIPT
 from raftdjango.hosting.deploy.remote.preloading import PreloadedProcess
-from raftdjango.ops.subcommands.site_restore import RESTORE_SITE
 from tests.raftdjango.cli.script import parse
 from tests.support.harness import STEADY, Cluster, WorkerError
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -70,11 +69,11 @@ def new_job(*, is_backward=False, **fields):
 
 
 def restore_as_advised(cluster, result):
-    """Run the part of the advised `raftdjango restore` that runs on a machine."""
+    """Run the advised `raftdjango restore` on a machine."""
     site = SimpleNamespace(command=lambda arguments: f"raftdjango {arguments}")
     advice = describe_restore_points(site, result)[0]
     options = parse(*shlex.split(advice.partition("run: raftdjango")[2]))
-    cluster.raftctl(options.node or "n1", RESTORE_SITE, "--undo", *options.undo, "--yes")
+    cluster.raftctl(options.machine or "n1", "restore", "--undo", *options.undo, "--yes")
 
 
 def has_applied(database, index):

@@ -58,9 +58,11 @@ def test_deleted_orders_are_restored_and_each_restore_can_be_undone(tmp_path: Pa
 
         # Without an archive, this machine saves a backup as the undo point.
         cluster.own_settings["n3"] = {"ARCHIVE": ""}
-        done = cluster.raftctl("n3", *undo_rows, "--archive", str(archive), "--yes")
+        point = undo_rows[-1].split(":")[1]
+        done = cluster.raftctl("n3", "restore", point, "--archive", str(archive), "--yes")
         assert state() == deleted
-        cluster.raftctl("n3", *commands_in(done)[0], "--missing-rows", "project.Note", "--yes")
+        file = re.search(r"is kept on n3, in (.*)\.", done)[1]
+        cluster.raftctl("n3", "restore", file, "--missing-rows", "project.Note", "--yes")
         assert state()[0][0] == 1830
         cluster.assert_quiet_logs()
 

@@ -33,7 +33,7 @@ def test_the_index_from_history_brings_back_files_that_were_deleted_first(site):
     changes = json.loads(site.raftctl("n1", "history", "--overview", "--json"))["changes"]
     index = max(change["index"] for change in changes if "Document" in (change["undo"] or ""))
 
-    output = site.output("restore-site", "--as-of", index - 1, "--hold-tasks", "--yes")
+    output = site.output("restore", index - 1, "--hold-tasks", "--yes")
     assert "restore point omits: 60\n" in output
     assert not site.missing_files(output)
     assert set(names) <= set(site.call("documents"))
@@ -41,7 +41,7 @@ def test_the_index_from_history_brings_back_files_that_were_deleted_first(site):
 
 def test_a_script_must_decide_about_a_periodic_task_that_has_run(site):
     name = site.call("add_due_schedule", False)
-    restore = ["restore-site", "--as-of", site.index(), "--yes"]
+    restore = ["restore", site.index(), "--yes"]
     site.work()
     site.await_archive()
 

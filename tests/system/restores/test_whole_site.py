@@ -83,10 +83,7 @@ class History:
         site = self.site
         holds_tasks = self.random.random() < 0.7
         words = self.choose_command()
-        if holds_tasks:
-            words.append("--hold-tasks")
-        elif words[0] == "restore-site":
-            words.append("--run-tasks")
+        words.append("--hold-tasks" if holds_tasks else "--run-tasks")
         output = site.output(*words, "--yes")
         missing = site.missing_files(output)
         assert missing <= self.reused or not site.archive, output
@@ -95,17 +92,17 @@ class History:
             assert not holds_tasks, (repeated, output)
             assert "may have already run" in output
         site.call("delete_rows", sorted(missing))
-        if undo := re.search(r"^    raftdjango restore (--undo .*)", output, re.MULTILINE):
-            self.undo = [word for word in shlex.split(undo[1]) if word not in {"--node", "n1"}]
+        if undo := re.search(r"^    manage.py raftctl restore .*(--undo .*)", output, re.MULTILINE):
+            self.undo = shlex.split(undo[1])
 
     def choose_command(self):
         run = self.random.choice(self.site.complete_runs())
-        commands = [["restore", "--all", "--run", run], ["restore-site", "--run", run]]
+        commands = [["restore", "--all", "--run", run]]
         if self.site.archive:
             index, at = self.random.choice(self.points)
-            commands += [["restore", "--all", "--as-of", at], ["restore-site", "--as-of", index]]
+            commands += [["restore", "--all", "--as-of", at], ["restore", index]]
         if self.undo:
-            commands.append(["restore-site", *self.undo])
+            commands.append(["restore", *self.undo])
         return self.random.choice(commands)
 
     def copy(self, directory):

@@ -4,7 +4,6 @@ import json
 import random
 import re
 import resource
-import shlex
 import sys
 import time
 from contextlib import nullcontext
@@ -18,10 +17,10 @@ from django.db.models import F
 from django.test import override_settings
 
 from raftdjango.archive import ArchiveError
+from raftdjango.cli.text.rows import RowsPrinter
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.values import ValuePlan
 from raftdjango.ops.restore import rows
-from raftdjango.ops.subcommands.rows_text import RowsPrinter
 from raftdjango.storage import tables
 from tests.raftdjango.ops.commands import raftctl
 from tests.system.updates.commands import before, during_the_preview, run, undo_commands
@@ -112,8 +111,7 @@ def an_interrupted_undo_reports_the_writes_that_it_has_replaced():
 def two_updates_are_undone_from_the_last_to_the_first():
     first = empty_the_stock()
     (second,) = undo_commands(lambda: stock.update(amount=F("amount") + 7))
-    # This is the subcommand that `raftdjango restore` runs in a container.
-    raftctl("restore-local", *shlex.split(second)[3:], "--yes", "--timeout=60")
+    run(second)
     assert "add --include-rewritten" in run(first)
     assert amounts() == [0] * 5
     run(first, "--include-rewritten")
@@ -122,16 +120,10 @@ def two_updates_are_undone_from_the_last_to_the_first():
 
 @override_settings(ALLOWED_HOSTS=[])
 def the_advice_works_in_development():
-    words = shlex.split(empty_the_stock())[3:]
-    output = raftctl("restore-local", *words, "--yes", "--timeout=60")
+    output = run(empty_the_stock())
     assert amounts() == [1, 2, 3, 4, 5]
     run(re.search(r"To undo .*run:\n(.*)", output)[1])
     assert amounts() == [0] * 5
-
-    with pytest.raises(CommandError, match="can be paused") as rejected:
-        raftctl("restore-local", "--as-of=latest", "--yes")
-    advice = re.search(r"run '([^']* TIME)'", str(rejected.value))[1]
-    assert "dry run" in run(advice.replace("TIME", "latest"), "--dry-run")
 
 
 def a_trigger_does_not_count_twice():
@@ -203,8 +195,7 @@ def a_replaced_file_returns_with_its_name():
     raftctl("history", "--database=files")  # Waits for the archive.
     (command,) = undo_commands(lambda: Book.objects.update(cover=""))
     storage.delete("cover")
-    assert "refer to files that no longer exist: cover" in run(command, "--dry-run")
-    raftctl("restore-site", *shlex.split(command)[3:], "--yes", "--timeout=60")
+    run(command)
     assert Book.objects.get().cover.read() == b"art"
 
 

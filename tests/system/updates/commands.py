@@ -8,8 +8,8 @@ from unittest import mock
 from django.db import connection
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.cli.text import rows as rows_text
 from raftdjango.client.ids import numbering_request
-from raftdjango.ops.subcommands import rows_text
 from tests.raftdjango.ops.commands import raftctl
 
 

@@ -1,4 +1,4 @@
-"""A model of `raftctl restore-site` and `await-restore`, for the machines in `fleet.py`."""
+"""A model of `raftctl restore --request` and `await-restore`, for the machines in `fleet.py`."""
 
 import json
 from contextlib import ExitStack
@@ -10,7 +10,8 @@ from raftdjango.hosting.raftsite import restore_steps
 from raftdjango.hosting.raftsite.relay import Result
 from raftdjango.hosting.raftsite.session import Session
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands.site_restore import COMMITTING_EVENT, CONFIRMED_EVENT
+from raftdjango.ops.restore.pauses import COMMITTING_EVENT, CONFIRMED_EVENT
+from raftdjango.ops.restore.request import RestoreRequest, Source
 from tests.raftdjango.hosting.deploy.fleet import PowerLost
 
 MISFIT = "Run 'raftdjango deploy --site shop.production' on your computer."
@@ -34,12 +35,14 @@ class Restorer:
         with ExitStack() as cleanup:
             session = Session(fleet.config, Console(fleet.dialog), cleanup)
             request = DeployRequest(skipped_nodes=skip, drop_data=drop_data)
+            restore = RestoreRequest(source=Source(), all_databases=True)
             with restore_steps.locked_machines(session, request) as machines:
                 restore_steps.restore_running_site(
-                    session, machines, machines[0], [], fleet.dialog, request=request
+                    session, machines, machines[0], restore, fleet.dialog, request=request
                 )
 
     def _run_restore(self, session, machine, arguments, dialog, events):
+        assert '"retires_unfit_release": true' in arguments[1]
         events[CONFIRMED_EVENT](None)
         events[COMMITTING_EVENT](self.versions)
         release = self._installed_project(machine)["release"]

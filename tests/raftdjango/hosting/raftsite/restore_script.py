@@ -1,8 +1,8 @@
-"""A script that stands in for `raftctl restore-site` on the machines."""
+"""A script that stands in for `raftctl restore --request` on the machines."""
 
 import json
 
-from raftdjango.ops.subcommands.site_restore import COMMITTING_EVENT, CONFIRMED_EVENT
+from raftdjango.ops.restore.pauses import COMMITTING_EVENT, CONFIRMED_EVENT
 from raftdjango.wire.relay import MESSAGE_PREFIX, QUESTION_PREFIX
 
 PAUSED = ["kill celery", "stop celery", "stop web"]

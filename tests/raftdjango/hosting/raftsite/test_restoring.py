@@ -9,11 +9,11 @@ from raftdjango.hosting.deploy import retained
 from raftdjango.hosting.raftsite import restore_steps
 from raftdjango.hosting.raftsite.site_services import SiteServices
 from raftdjango.management.terminal import Terminal
-from raftdjango.ops.errors import UsageError
 from raftdjango.ops.text import times
-from tests.raftdjango.cli.script import parse, raftdjango
+from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite.machines import NEW, OLD, SYSTEMCTL
 from tests.raftdjango.hosting.raftsite.restore_script import AFTER, CLOSED, FITS, PAUSED, install
+from tests.raftdjango.ops.databases import stock_database
 
 pytestmark = pytest.mark.needs("ssh")
 
@@ -27,7 +27,7 @@ def test_workers_pause_only_after_the_confirmation(hosts, settings, monkeypatch)
     result = raftdjango("restore", "10", "minutes", "ago", "--yes")
     assert result.status == 0
     shown = re.search(r"means (.*\+09:00) .*Asia/Tokyo.*\+00:00 on this computer", result.stdout)
-    assert f"--as-of={shown[1]}" in result.stdout
+    assert f'"as_of": "{shown[1]}"' in result.stdout
     assert "unlocked" not in result.stdout
     assert [host.actions() for host in hosts] == [AFTER["restored"]] * 2
 
@@ -180,13 +180,13 @@ def test_the_operator_answers_on_a_terminal(hosts, monkeypatch, answer, actions)
 
 def test_the_machine_interprets_a_time_from_its_journal(hosts):
     hosts[0].on_manage('echo "$@"')
-    assert "--as-of=Dec  6 14:02:59" in raftdjango("restore", "Dec  6 14:02:59", "--dry-run").stdout
+    assert '"Dec  6 14:02:59"' in raftdjango("restore", "Dec  6 14:02:59", "--dry-run").stdout
 
 
 def test_dismissing_missing_writes_pauses_nothing(hosts):
     hosts[0].on_manage('echo "$@"')
     result = raftdjango("restore", "--dismiss", "aa-1", "--yes")
-    assert re.search("restore-site .*--dismiss=aa-1 --yes", result.stdout)
+    assert '"dismissed_timelines": "aa-1"' in result.stdout
     assert [host.actions() for host in hosts] == [[], []]
 
 
@@ -209,29 +209,19 @@ def test_empty_machines_need_the_secrets(hosts):
     assert "Add --env-file" in raftdjango("restore", "latest", "--yes", "--skip=n2").stderr
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
-        "--missing-rows shop.Order 14:02",
-        "latest --run latest",
-        "14:02 --as-of latest",
-        "--as-of 14:02 --as-of latest",
-        "--run 2026-12-26 --run latest",
-        "--undo default:1 --undo files:2",
-        "26 --database default --database files",
-        "26 --deleted-by 27",
-        "26 --deleted-by= --missing-rows shop.Order",
-        "--run latest --deleted-by 27 --missing-rows shop.Order",
-        "latest --database files",
-        "latest --hold-tasks --run-tasks",
-        "latest --skip-conflicts",
-        "latest --dry-run --env KEY",
-        "--undo default:1 --exclude files",
-        "latest --dismiss aa-1",
-        "--dismiss aa-1 --missing-rows shop.Order",
-        "--dismiss=",
-    ],
-)
-def test_contradictory_options_are_rejected(line):
-    with pytest.raises(UsageError):
-        parse("restore", *line.split())
+def test_a_typed_file_is_on_this_computer(hosts, tmp_path):
+    file = stock_database(tmp_path / "old.sqlite3")
+    hosts[0].on_manage("""ls "$(echo "$@" | sed 's/.*"file": "\\([^"]*\\)".*/\\1/')" """)
+    result = raftdjango("restore", file, "--missing-rows", "shop.Order")
+    assert re.search(r"^/.*/old.sqlite3$", result.stdout, re.MULTILINE), result
+    assert str(file) not in result.stdout
+
+    result = raftdjango("restore", tmp_path / "on-a-machine", "--yes")
+    assert re.search("not a file on this computer.*--node NODE raftctl restore", result.stderr)
+
+
+def test_a_machine_of_the_previous_release_is_not_paused(hosts):
+    hosts[0].on_manage('echo "usage: error: unrecognized arguments: --request" >&2; exit 2')
+    result = raftdjango("restore", "latest", "--yes")
+    assert "another version of raftdjango" in result.stderr
+    assert not any("stop" in action for host in hosts for action in host.actions())

@@ -8,16 +8,17 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from django.core.management import CommandError, load_command_class
+from django.core.management import CommandError
 
+from raftdjango.cli.commands.restore import parse_request
 from raftdjango.entries import MigrationLock
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history import series
 from raftdjango.ops.missing_rows.plan import RowPlan
 from raftdjango.ops.restore import rows
-from raftdjango.ops.restore.request import RestoreRequest, Source
 from raftdjango.storage.tables import SCHEMA
 from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.cli.script import parse
 from tests.raftdjango.ops.archives import contents
 from tests.raftdjango.ops.commands import history, raftctl
 
@@ -60,14 +61,7 @@ class Site:
 
     def restore(self, command):
         self.shop.flush()
-        parser = load_command_class("raftdjango", "raftctl").create_parser("", "raftctl")
-        options = parser.parse_args(shlex.split(command))
-        request = RestoreRequest(
-            source=Source(as_of=options.as_of[0]),
-            alias="default",
-            deleted_by=options.deleted_by,
-            timeout_s=1,
-        )
+        request = parse_request(parse(*shlex.split(command)))
         with (
             tempfile.TemporaryDirectory() as directory,
             closing(sqlite3.connect(":memory:", isolation_level=None)) as copy,
@@ -77,7 +71,7 @@ class Site:
             self.shop.connection.backup(copy)
             copy.execute("ATTACH ? AS old", (str(file.path),))
             copy.execute("ATTACH ? AS change", (str(keys),))
-            plan = RowPlan(copy, options.missing_rows, is_one_change=True)
+            plan = RowPlan(copy, request.missing_rows, is_one_change=True)
             self.conflicts, self.notes = plan.conflicts, plan.notes
             return contents(copy)
 
@@ -255,7 +249,7 @@ def test_a_mistyped_change_is_an_error(site, arguments, message):
     ("arguments", "message"),
     [
         ("--as-of 1 --deleted-by 3-2 --missing-rows checks", "must be a log index"),
-        ("--as-of 1 --deleted-by= --missing-rows checks", "must be a log index"),
+        ("--as-of 1 --deleted-by= --missing-rows checks", "must not be empty"),
         ("--as-of 1 --deleted-by 2", "requires --missing-rows"),
         ("file --deleted-by 2 --missing-rows checks", "requires a restore point"),
         ("--as-of 14:02 --as-of latest", "given twice"),

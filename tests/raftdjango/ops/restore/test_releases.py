@@ -6,13 +6,12 @@ from contextlib import closing, nullcontext
 
 import pytest
 
+from raftdjango.cli.commands.restore import AwaitRestore
 from raftdjango.client import kept_connections, retirement
-from raftdjango.hosting.container.restoring import RestoreLocal
 from raftdjango.hosting.deploy.remote import resuming
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.health import release_fit
 from raftdjango.ops.restore import outcome, releases
-from raftdjango.ops.subcommands import site_restore
 from raftdjango.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
 
 ALIASES = ["default", "other"]
@@ -121,25 +120,11 @@ def test_restoring_another_database_does_not_reinstate_the_release(site):
     assert site.restore(may_retire=True)
 
 
-@pytest.mark.parametrize(
-    ("subcommand", "before_deploy", "retires"),
-    [
-        (site_restore.RestoreSite, False, True),
-        (site_restore.RestoreSite, True, False),
-        (RestoreLocal, False, False),
-    ],
-)
-def test_only_a_running_server_retires_its_release(monkeypatch, subcommand, before_deploy, retires):
-    monkeypatch.setattr(site_restore, "get_status", lambda *args, **options: {})
-    restore = subcommand("default", Dialog(), as_of="now", timeout=1, before_deploy=before_deploy)
-    assert restore._parse_request(is_adoption=False).retires_unfit_release is retires
-
-
 @pytest.mark.parametrize("migrations", ["1", "12"])
 def test_a_machine_learns_whether_its_code_fits(site, monkeypatch, migrations):
     def manage(machine, arguments):
         dialog = Dialog()
-        site_restore.AwaitRestore("default", dialog, timeout=1).run()
+        AwaitRestore("default", dialog, timeout=1).run()
         return {"stdout": "\n".join(dialog.messages)}
 
     site.write("default", migrations)

@@ -11,11 +11,8 @@ from django.db import connection
 from django.utils import timezone
 
 from raftdjango.celery.models import Message, Notice, QueuedTask, WorkerLease
-from raftdjango.ops.dialog import Dialog
-from raftdjango.ops.errors import UsageError
+from raftdjango.cli.text.restore import format_tasks
 from raftdjango.ops.restore.tasks import HELD_REASON, RestoredTasks, prepare_tasks
-from raftdjango.ops.subcommands.restoring import Adopt, Restore
-from raftdjango.ops.subcommands.task_text import format_tasks
 from tests.raftdjango.ops.databases import rows, stock_database
 
 pytestmark = pytest.mark.django_db
@@ -84,8 +81,8 @@ def test_preview_lists_repeated_and_lost_tasks(files) -> None:
         "periodic_held": {},
     }
     repeated, lost, _ = format_tasks(tasks)
-    assert "may have already run and will be queued again: 12\n  * mail: 10\n" in repeated
-    assert "queued after the backup: 6\n  * reminder\\x1b: 5\n" in lost
+    assert "may have already run: 12\n  * mail: 10\n" in repeated
+    assert "queued later and will be lost: 6\n  * reminder\\x1b: 5\n" in lost
     assert runnable(files[1]) == {"mail", "report", "webhook", "renewal", "invoice"}
     assert rows(files[1], "SELECT * FROM raft_notice") == []
 
@@ -122,11 +119,3 @@ def test_a_backup_without_celery_loses_all_tasks(files, tmp_path: Path) -> None:
     file = stock_database(tmp_path / "file")
     assert prepare_tasks(files[0], file, hold=True).lost.total() == 9
     assert prepare_tasks(Path(":memory:"), file, hold=True) == RestoredTasks()
-
-
-@pytest.mark.parametrize(
-    ("subcommand", "options"), [(Restore, {"file": "f", "missing_rows": ["t"]}), (Adopt, {})]
-)
-def test_hold_tasks_is_rejected_where_it_has_no_effect(subcommand, options) -> None:
-    with pytest.raises(UsageError, match="--hold-tasks"):
-        subcommand("default", Dialog(), hold_tasks=True, **options).run()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from unittest import mock
 
+from raftdjango.cli.text.restore import RestorePrinter
+from raftdjango.cli.text.rows import RowsPrinter, _describe_derived_data
 from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.missing_rows.plan import TablePlan
-from raftdjango.ops.subcommands.restore_text import RestorePrinter
-from raftdjango.ops.subcommands.rows_text import RowsPrinter, _describe_derived_data
 from tests import ROOT
 
 
@@ -16,7 +16,7 @@ def test_missing_rows_messages_do_not_assume_a_backup():
     dialog = Dialog()
     dialog.confirm = dialog.say
     results = {"default": {}}
-    general = RestorePrinter(dialog, results, all_databases=False, undo_needs_database=False)
+    general = RestorePrinter(dialog, results, all_databases=False)
     printer = RowsPrinter(dialog, general, names_database=False)
     printer.confirm_migrations("default", ["shop.0002_note"])
     written = mock.Mock(indexes=[29], rows=480, relinked=0, altered=0, _asdict=dict)

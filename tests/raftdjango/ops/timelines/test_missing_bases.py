@@ -6,12 +6,12 @@ import pytest
 
 from raftdjango.archive import ArchiveError, markers, retention
 from raftdjango.cli.text.archive_range import show_other_timelines
+from raftdjango.cli.text.restore import SourcePrinter
 from raftdjango.entries import Barrier
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.timelines import local_cluster
 from raftdjango.ops.timelines.missing_bases import find_incomplete_clusters
 from raftdjango.ops.timelines.resolver import Scope

@@ -22,8 +22,7 @@ from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import missing_writes, plan
-from raftdjango.ops.subcommands import backups, restoring
-from raftdjango.ops.subcommands.restoring import Restore as RestoreVerb
+from raftdjango.ops.subcommands import backups
 from raftdjango.ops.timelines import local_cluster, sites
 from tests.raftdjango.ops.archives import at
 from tests.raftdjango.ops.commands import raftctl
@@ -434,17 +433,14 @@ def test_an_archive_without_a_site_restores_nothing(site, as_of):
 
 @pytest.fixture
 def restore_one(tmp_path, monkeypatch):
-    """A function that runs `restore` for one database, without the steps that need a raftnode."""
-    monkeypatch.setattr(restoring, "execute", Mock())
+    """A function that previews the restore of one database, without a raftnode."""
 
-    def restore_one(alias, live, **options):
+    def restore_one(alias, live, *words):
         monkeypatch.setattr(plan, "database_path", lambda alias: live)
         pending = Mock(path=tmp_path / "prepared")
         pending.prepare = lambda source, progress: shutil.copy(source, pending.path)
         monkeypatch.setattr(plan, "begin_restore", lambda alias, timeout_s: nullcontext(pending))
-        subcommand = RestoreVerb(alias, Dialog(), timeout=1, **options)
-        subcommand.run()
-        return subcommand
+        return raftctl("restore", *words, "--database", alias, "--dry-run")
 
     return restore_one
 
@@ -455,8 +451,8 @@ def test_one_database_is_not_restored_from_a_cluster_that_was_only_migrated(
 ):
     lost = site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=True)
-    subcommand = restore_one(alias, new.directory / alias, as_of="latest")
-    assert subcommand.result["as_of"]["timeline"] == lost.names[alias]
+    result = json.loads(restore_one(alias, new.directory / alias, "latest", "--json"))
+    assert result["as_of"]["timeline"] == lost.names[alias]
 
 
 @pytest.mark.parametrize(
@@ -470,8 +466,8 @@ def test_restore_warns_that_uploaded_files_are_in_another_database(
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "tests.raftdjango.ops.store"]
     table = "store_scan" if has_files else "note"
     file = stock_database(tmp_path / "backup", f"CREATE TABLE {table} (id integer PRIMARY KEY)")
-    said = restore_one(alias, stock_database(tmp_path / "live"), file=str(file)).dialog.messages
-    assert ("restore --all" in said[-1]) == (has_files and alias == "default")
+    said = restore_one(alias, stock_database(tmp_path / "live"), file)
+    assert ("restore --all" in said) == (has_files and alias == "default")
 
 
 def test_a_time_needs_no_quotes(site, tmp_path):
@@ -481,7 +477,6 @@ def test_a_time_needs_no_quotes(site, tmp_path):
     for arguments in ([file, "--as-of", *words], ["--as-of", *words, file]):
         assert '"2025-06-02 09:15" is 2025-06-02 09:15:00' in raftctl("backup", *arguments)
         assert rows(file, "SELECT id FROM note") == [(1,)]
-    assert RestoreVerb("default", Dialog(), as_of=words).options.as_of == "2025-06-02 09:15"
     for arguments, window in [
         (words, "09:10:00.* 09:20:00"),
         (["--since", *words, "--until", "2025-06-02", "09:30"], "09:15:00.* 09:30:00"),

@@ -1,5 +1,6 @@
 """The safe defaults of `raftdjango deploy` and `raftdjango rollback`, on simulated machines."""
 
+import re
 import shlex
 from dataclasses import replace
 from unittest import mock
@@ -12,12 +13,14 @@ from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.environment import parse_env_file
 from raftdjango.hosting.deploy.remote import proxy
 from raftdjango.hosting.deploy.remote.system import StepFailed
+from raftdjango.hosting.raftsite import restore_steps
 from raftdjango.hosting.raftsite.downloads import default_secrets_path, save_secrets
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
 from tests.raftdjango.cli.script import parse
 from tests.raftdjango.hosting.deploy.fleet import RAFTNODE, WEB, Interrupted
 from tests.raftdjango.hosting.deploy.operator import Operator
+from tests.raftdjango.hosting.deploy.restore_model import Restorer
 
 
 @pytest.fixture
@@ -188,6 +191,47 @@ def test_dropping_data_needs_more_than_yes(operator, answer, applied):
     operator.type("rollback", "y", answer)
     assert fleet.schema.applied == applied
     fleet.assert_runs(1)
+
+
+@pytest.fixture
+def restores(operator, monkeypatch):
+    """The restores that a rollback performs, on a site whose last deploy has migrated."""
+    fleet = operator.fleet
+    operator.release(1)
+    fleet.project |= {"version": 2, "schema": 1}
+    assert "restore" not in operator.type("deploy")
+    restorer = Restorer(fleet, monkeypatch)
+    vars(restorer).update(_schema=0, _failing_alias=None)
+    send = mock.Mock(wraps=restore_steps.send)
+    monkeypatch.setattr(restore_steps, "send", send)
+    return send.call_args_list
+
+
+@pytest.mark.parametrize("line", [["rollback", "y", "3"], ["rollback --yes --restore-data"]])
+def test_rollback_restores_the_earlier_data_only_on_request(operator, restores, line):
+    loss = r"discard all writes since 20.* \(databases: default\)"
+    with pytest.raises(OperationAborted, match=f"{loss}, add --restore-data"):
+        operator.type("rollback --yes")
+    assert re.search(f"Would restore .*{loss}", operator.type("rollback --restore-data --dry-run"))
+    assert restores == []
+
+    operator.type(*line)
+
+    assert [call.args[2].undo_points for call in restores] == [("default:7",)]
+    assert operator.fleet.schema.applied == 0
+    operator.fleet.assert_runs(1)
+
+
+def test_restore_point_is_offered_only_for_its_own_migrations(operator, restores):
+    fleet = operator.fleet
+    fleet.deploy(3, schema=1)
+    with pytest.raises(OperationAborted, match="No migration is in the way"):
+        operator.type("rollback --yes --restore-data")
+    fleet.deploy(4, schema=2, rolling=True)
+    with pytest.raises(OperationAborted, match="no restore point"):
+        operator.type("rollback --yes --restore-data")
+    assert restores == []
+    fleet.assert_runs(4)
 
 
 @pytest.mark.parametrize("answers", [["y"], ["n"], []])

@@ -1,6 +1,7 @@
 """A user who types the commands of the console script for simulated machines."""
 
 import io
+from contextlib import ExitStack
 from types import SimpleNamespace
 from unittest import mock
 
@@ -8,7 +9,9 @@ from django.core.management.base import BaseCommand
 
 from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.parser import Parser
+from raftdjango.hosting.deploy.console import Console
 from raftdjango.hosting.deploy.environment import parse_env_file
+from raftdjango.hosting.raftsite.session import Session
 from raftdjango.management.terminal import Terminal
 
 
@@ -38,8 +41,11 @@ class Operator:
         with (
             mock.patch("sys.stdin", SimpleNamespace(isatty=lambda: bool(answers))),
             mock.patch("builtins.input", side_effect=answers),
+            ExitStack() as cleanup,
         ):
-            COMMANDS[name].load().run_on_site(options, SimpleNamespace(terminal=terminal))
+            session = Session(self.fleet.config, Console(terminal), cleanup)
+            context = SimpleNamespace(terminal=terminal, session=session)
+            COMMANDS[name].load().run_on_site(options, context)
         return output.getvalue()
 
     def values(self, name):

@@ -16,6 +16,26 @@ def test_arguments_stay_text(hosts, capfd):
     assert json.loads(capfd.readouterr().out) == [*words, "--", "--settings=kept"]
 
 
+def test_detached_command_logs_its_output_and_status(hosts):
+    host = hosts[0]
+    # This substitute runs the service in the foreground.
+    service = 'exec sh -c \'exec "$@" >"$MACHINE/output"\' - "$@"'
+    host.script("bin/systemd-run", f'while [ "${{1#--}}" != "$1" ]; do shift; done; {service}')
+    host.on_manage('echo "$2"')
+
+    advice = run("manage", "--detach", "backfill", "$HOME 'é'").stdout
+
+    lines = (host.root / "output").read_text().splitlines()
+    assert lines[1:] == ["$HOME 'é'", "The command backfill exited with status 0."]
+    host.log(1, "manage", lines[-1])
+    words = advice.partition("run: raftdjango ")[2].split()
+    words.remove("--follow")
+    assert lines[-1] in run(*words).stdout
+
+    host.write("states/shop-manage.service", "active")
+    assert "still running" in error_of("manage", "--detach", "backfill")
+
+
 def test_binary_input_and_output_pass_unchanged(hosts, capfdbinary, tmp_path):
     data = b"\n~.\r\ntop-secret" + bytes(range(256))
     (tmp_path / "input").write_bytes(data)

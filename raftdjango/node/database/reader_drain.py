@@ -10,6 +10,9 @@ never have such a moment. The node therefore makes one:
 
 A reader that never ends defeats both. After a hold has failed, the next one therefore waits until
 the readers are seen to end quickly enough. In the meantime, the status names the reader's process.
+
+That takes seconds, in which a fast writer could double the files. So they also get a long hold when
+they reach each of two sizes, unless the oldest reader has already outlasted such a hold.
 """
 
 from __future__ import annotations
@@ -42,9 +45,9 @@ logger = logging.getLogger("raftdjango.node")
 HOLD_S = 1.5
 """The usual limit of a hold. A page waits longer than this for current data."""
 LONG_HOLD_S = 5.0
-"""The limit of a hold once the files have reached `LONG_HOLD_FULLNESS`."""
-LONG_HOLD_FULLNESS = 1.5
-"""A multiple of the allowed size. It leaves time for a drain before the files have doubled."""
+"""The limit of a hold once the files have reached one of `URGENT_FULLNESSES`."""
+URGENT_FULLNESSES = (1.5, 1.75)
+"""The multiples of the allowed size that end a pause. The manual's bound is twice that size."""
 HOLD_POLL_INTERVAL_S = 0.02
 """Pause between the attempts of one hold."""
 PROBE_INTERVAL_S = 0.1
@@ -97,14 +100,14 @@ class ReaderDrain:
             pauses_s = backoff_delays(HOLD_S, HOLD_INTERVAL_S_MAX)
             while self._log.is_due():
                 self._record(await self._runner.run_job(partial(self._hold, self._hold_limit_s())))
-                await self._wait_for_quick_readers(not_before=context.now() + next(pauses_s))
+                await self._pause(not_before=context.now() + next(pauses_s))
         finally:
             reporting.cancel()
             context.problems[ProblemKind.LONG_READER] = ""
             withdraw_drain_request(context.directory)
 
     def _hold_limit_s(self) -> float:
-        return HOLD_S if self._log.fullness() < LONG_HOLD_FULLNESS else LONG_HOLD_S
+        return HOLD_S if self._log.fullness() < URGENT_FULLNESSES[0] else LONG_HOLD_S
 
     def _hold(self, limit_s: float) -> CheckpointProgress | None:
         """Try to empty the log for a limited time. This runs in the applier thread."""
@@ -116,13 +119,15 @@ class ReaderDrain:
                 return progress
             time.sleep(HOLD_POLL_INTERVAL_S)
 
-    async def _wait_for_quick_readers(self, not_before: float) -> None:
-        """Wait until a hold is likely to succeed, or is no longer needed.
+    async def _pause(self, not_before: float) -> None:
+        """Wait until a hold is likely to succeed, is urgent, or is no longer needed.
 
         A hold outlasts two generations of readers: those that delay the checkpoint, and those that
         have begun in the meantime. So all readers that are open at one moment must end within half
         of its limit, which shows in the checkpoint reaching the last frame of that moment.
         """
+        fullness = self._log.fullness()
+        urgent_fullness = next((mark for mark in URGENT_FULLNESSES if mark > fullness), math.inf)
         marked_at = -math.inf
         marked_frames = math.inf
         while self._log.is_due():
@@ -130,6 +135,8 @@ class ReaderDrain:
             await asyncio.sleep(SLOW_PROBE_INTERVAL_S if is_stalled else PROBE_INTERVAL_S)
             progress = await self._runner.run_job(self._log.truncate)
             self._record(progress)
+            if not is_stalled and self._log.fullness() >= urgent_fullness:
+                return
             now = self._context.now()
             if progress is None or now < not_before:
                 continue

@@ -53,12 +53,12 @@ def overlapping_readers(cluster, name: str, random: Random, longest_s: float):
         reader.result()
 
 
-def timed_write(notes: Notes) -> float:
+def timed_write(notes: Notes, pause_s: float = 0.03) -> float:
     """Write a note, pause briefly, and return how long the write took in simulated time."""
     started_at = the_loop().time()
     notes.write()
     duration_s = the_loop().time() - started_at
-    notes.cluster.pass_time(0.03)
+    notes.cluster.pass_time(pause_s)
     return duration_s
 
 
@@ -82,28 +82,34 @@ def test_the_files_stay_bounded_beside_overlapping_readers(cluster, name, seed):
     notes.assert_everywhere()
 
 
-def test_readers_that_outlast_the_usual_hold_are_drained_at_twice_the_limit(cluster):
+@pytest.mark.parametrize("pause_s", [0.05, 0.2])
+@sweep_seeds(10, quick=1)
+def test_readers_that_outlast_the_usual_hold_are_drained_below_twice_the_limit(
+    cluster, pause_s, seed
+):
     notes = Notes(cluster, "n2")
-    with overlapping_readers(cluster, "n2", Random(0), 2):
+    with overlapping_readers(cluster, "n2", Random(seed), 2):
         for _ in range(12 * ENOUGH):
             notes.write()
-            cluster.pass_time(0.2)
-            assert wal_bytes(cluster, "n2") < 3 * LIMIT_BYTES
+            cluster.pass_time(pause_s)
+            assert wal_bytes(cluster, "n2") < 2 * LIMIT_BYTES
 
 
-@pytest.mark.parametrize("name", ["n2", "r1"])
+@pytest.mark.parametrize(("name", "pause_s", "delays"), [("n2", 0.03, 2), ("r1", 0.3, 1)])
 @carries_out(ProblemKind.LONG_READER)
-def test_an_endless_reader_is_reported_and_delays_only_one_write(cluster, name):
+def test_an_endless_reader_is_reported_and_delays_at_most_two_writes(
+    cluster, name, pause_s, delays
+):
     add_chain(cluster, cluster.followers()[0], "r1")
     notes = Notes(cluster, name)
     get_status = partial(cluster.status, "r1" if name == "r1" else "n1")
     with closing(open_reader(cluster, name)):
-        durations_s = [timed_write(notes) for _ in range(4 * ENOUGH)]
+        durations_s = [timed_write(notes, pause_s) for _ in range(4 * ENOUGH)]
         advice = await_problem(ProblemKind.LONG_READER, get_status)
         assert name in advice
         assert "stop or restart that process" in advice
         durations_s += [timed_write(notes) for _ in range(2 * ENOUGH)]
-        assert sum(duration_s > 0.5 for duration_s in durations_s) == 1
+        assert sum(duration_s > 0.5 for duration_s in durations_s) == delays
         assert is_drain_requested(cluster, name)
     await_health(get_status)
     assert wal_bytes(cluster, name) < LIMIT_BYTES

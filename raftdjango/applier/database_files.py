@@ -50,6 +50,8 @@ class DatabaseFiles:
         """Whether a sync has failed, and the files have not been repaired since."""
         self.awaits_check = False
         """Whether the files have been repaired, but their integrity has not been checked yet."""
+        self._unused_readers: list[sqlite3.Connection] = []
+        """The readers that have not reached `rewrite_database()`, which a stop can prevent."""
         self._open_wal()
 
     @property
@@ -77,6 +79,8 @@ class DatabaseFiles:
 
     def release(self) -> None:
         """Close the descriptors that could keep deleted files on disk while the group is closed."""
+        with suppress(IndexError):
+            self._unused_readers.pop().close()
         self._wal.close()
         if not self._main.is_at(self._database):
             self._main.close()
@@ -134,12 +138,15 @@ class DatabaseFiles:
             [(is_busy, frame_count, copied_count)] = checkpoint.fetchall()
             is_complete = not is_busy and copied_count == frame_count
         finally:
-            if not is_complete:
+            if is_complete:
+                self._unused_readers.append(reader)
+            else:
                 reader.close()
         return reader if is_complete else None
 
     def rewrite_database(self, reader: sqlite3.Connection) -> None:
         """Rewrite and sync the database file, and close the reader from `block_checkpoints()`."""
+        self._unused_readers.remove(reader)  # This raises if `release()` has taken it.
         with closing(reader):
             file = self._main  # The reader does not protect a file that `reopen()` opens later.
             # Syncing a large file all at once would delay the Raft log on the same disk.

@@ -1,5 +1,6 @@
 """A single node loses nothing if the kernel fails to write its database before a compaction."""
 
+import asyncio
 import mmap
 import os
 import sqlite3
@@ -114,3 +115,23 @@ def test_error_in_pages_that_a_partial_checkpoint_copied(node, disk):
     wait_until(lose_database_pages, "a failed writeback")
     checkpoint(node)
     assert_survives_compaction_and_cut(node, disk)
+
+
+def test_a_stop_between_the_steps_of_a_repair_closes_the_database(node, disk, monkeypatch):
+    offload = syncing.offload
+    readers = []
+
+    async def never_rewrite(work, *arguments):
+        if work.__name__ == "rewrite_database":
+            readers.extend(arguments)
+            await asyncio.Event().wait()
+        return await offload(work, *arguments)
+
+    monkeypatch.setattr(syncing, "offload", never_rewrite)
+    lose_wal_pages(node, disk)
+    node.kill()
+    node.start()
+    [reader] = wait_until(lambda: readers, "the repair's reader")
+    node.kill()
+    with pytest.raises(sqlite3.ProgrammingError, match="closed database"):
+        reader.execute("SELECT 1")

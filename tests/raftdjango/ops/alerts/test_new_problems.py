@@ -122,8 +122,9 @@ def test_ordinary_day_sends_no_email(shop, settings, tmp_path):
     assert_quiet(1)
     (tmp_path / "shop.maintenance").unlink()
 
-    # A task that was sent three hours ago becomes due.
+    # A task that was sent three hours ago becomes due. The job has fallen due meanwhile.
     shop.now = reminder.due_at.timestamp()
+    Job("bill", 60, pytest.fail).run_once(shop.now, lambda: 0)
     assert_quiet(4)
     reminder.delete()
 

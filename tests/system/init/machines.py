@@ -52,7 +52,7 @@ class Machines(ExitStack):
         self.manage("n1", "collectstatic", "--no-input")
         for node in nodes:
             node.wait()
-        self.manage("n1", "raftctl", "restore", "--all", "--yes", export)
+        self.manage("n1", "raftctl", "restore", export, "--all", "--yes", "--run-tasks")
         gunicorn = ["-m", "gunicorn", "--no-control-socket", f"{module.partition('.')[0]}.wsgi"]
         servers = [
             self.launch(name, *gunicorn, "--timeout=0", f"--bind=127.0.0.1:{port}", port=port)

@@ -22,8 +22,8 @@ from tests.system.recipes.page import Page
 
 pytestmark = pytest.mark.cluster
 
-RESTORE = Page("guides/manual-deployment.md").command("python manage.py raftctl restore --all --as")
-ARGUMENTS = [*RESTORE.split()[2:], "--yes"]
+RESTORE = Page("guides/manual-deployment.md").command("python manage.py raftctl restore latest")
+ARGUMENTS = [*RESTORE.split()[2:], "--yes", "--run-tasks"]
 WRITE = """
 from django.contrib.auth.models import User
 from django.core.files.base import ContentFile

@@ -138,7 +138,7 @@ def back_up_and_restore(network: Network, sandbox: Sandbox) -> None:
     await_archived("kept", first, lambda line: first.run(line, sandbox))
     first.run("python manage.py raftctl backup - > /tmp/backup", sandbox)
     assert network.request(f"http://{second.address}:8000/", VIA_HTTPS, name="undone")[0] == 200
-    first.run("python manage.py raftctl restore --yes --timeout 60 /tmp/backup", sandbox)
+    first.run("python manage.py raftctl restore /tmp/backup --yes --run-tasks", sandbox)
     wait_until(lambda: all(orders(network, m) == ["kept"] for m in network.machines), "the backup")
 
 

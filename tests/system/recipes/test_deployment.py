@@ -207,7 +207,7 @@ def check_restores(page: Page, network: Network) -> None:
     shell(page, machine, "python manage.py raftctl backup /srv/mysite/data/backup --all")
     for directory in ("/backup", "/srv/mysite/data/backup"):
         assert network.request(SITE, name="undone")[0] == 200
-        restore = f"python manage.py raftctl restore {directory} --all"
+        restore = f"python manage.py raftctl restore {directory} --all --run-tasks"
         shell(page, machine, f"{restore} --yes --timeout 60")
         await_site(network, {"n1", "n2", "n3"}, ["kept"])
 
@@ -217,7 +217,7 @@ def check_undo(page: Page, network: Network) -> None:
     machine = network.machines[1]
     delete = "python manage.py shell -c 'assert Order.objects.all().delete()[0] == 1'"
     file = "/srv/mysite/data/backup/default.sqlite3"
-    restore = f"python manage.py raftctl restore {file} --missing-rows shop.Order"
+    restore = f"python manage.py raftctl restore {file} --missing-rows shop.Order --empty-cache"
     shell(page, machine, delete, f"{restore} --yes --timeout 60")
     await_site(network, {"n1", "n2", "n3"}, ["kept"])
 

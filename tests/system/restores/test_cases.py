@@ -30,7 +30,7 @@ def test_the_index_from_history_brings_back_files_that_were_deleted_first(site):
     visitor.call("upload", 1)
     site.call("delete_rows", names)
     site.await_archive()
-    changes = json.loads(site.raftctl("n1", "history", "--overview", "--json"))["changes"]
+    changes = json.loads(site.raftctl("n1", "history", "--json"))["changes"]
     index = max(change["index"] for change in changes if "Document" in (change["undo"] or ""))
 
     output = site.output("restore", index - 1, "--hold-tasks", "--yes")

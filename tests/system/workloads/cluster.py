@@ -110,7 +110,8 @@ class WorkloadCluster(Cluster):
             while restored is None or restored.result().returncode:
                 tries += 1
                 assert tries < 4, restored and restored.result().stderr
-                restored = pool.submit(self.manage, name, "raftctl", "restore", backup, "--yes")
+                command = ["raftctl", "restore", backup, "--yes", "--run-tasks"]
+                restored = pool.submit(self.manage, name, *command)
                 if tries == 1:
                     time.sleep(after_s)
                     self.kill(killed)

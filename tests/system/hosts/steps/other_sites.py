@@ -111,7 +111,7 @@ def test_replica_is_started_and_its_backup_is_restored(site: ManualSite) -> None
     site.add_order(survives=False)
     first = site.hosts[0]
     first.run("chown -R mysite /mnt/nas/replica")
-    site.type(first, "sudo mysite-manage raftctl restore /mnt/nas/replica --all")
+    site.type(first, "sudo mysite-manage raftctl restore /mnt/nas/replica --all --run-tasks")
 
 
 def run_without_raftdjango(site: ManualSite, database: str, commands: str) -> None:

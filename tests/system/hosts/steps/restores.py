@@ -74,7 +74,7 @@ def test_backup_on_a_machine_is_restored(site: ManualSite) -> None:
     site.assert_has_data(host)
 
     site.add_order(survives=False)
-    site.type(host, RESTORE_ON_MACHINE)
+    site.type(host, f"{RESTORE_ON_MACHINE} --run-tasks")
 
 
 def test_backup_on_the_laptop_is_restored(site: ManualSite) -> None:

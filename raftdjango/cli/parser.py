@@ -92,7 +92,9 @@ class Parser(_Parser):
         self.command = entry.load()
         self.command.add_arguments(self)
         if entry.runs is not Runs.ALONE:
-            self.add_argument("-v", "--verbosity", type=int, default=1, help=SUPPRESS)
+            self.add_argument(
+                "-v", "--verbosity", type=int, choices=range(4), default=1, help=SUPPRESS
+            )
         _add_target_arguments(self, entry, accepts_node=self.command.accepts_node)
 
     def parse(self, words: list[str]) -> Namespace:

@@ -14,7 +14,6 @@ from raftdjango.conf import replicated_aliases
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.remote import commands
 from raftdjango.messages.advice import COMPUTER, SITE_OPTION_VARIABLE, is_read_by_operator
-from raftdjango.ops.arguments import COMMON_OPTIONS
 from raftdjango.ops.errors import EXIT_NOT_ATTEMPTED, OperationAborted, UsageError
 from raftdjango.wire import relay
 
@@ -71,7 +70,7 @@ def run_raftctl(
 
     `events` handles the subcommand's `notify()`. A handler may make calls on any machine.
     """
-    command = ["raftctl", arguments[0], *COMMON_OPTIONS, *arguments[1:]]
+    command = ["raftctl", arguments[0], "--skip-checks", *arguments[1:]]
     variables = {relay.VARIABLE: "1", **advice_variables(command)}
     # A variable such as QUEUE=default must not garble an undo command.
     for alias in replicated_aliases():

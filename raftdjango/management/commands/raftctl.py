@@ -69,8 +69,14 @@ class Command(OperatorCommand):
 
     def execute(self, *words: str, **django_options: Any) -> Any:
         """Parse the command line, and run the system checks only if the command needs them."""
-        if words[:1] in {("--help",), ("-h",)}:
-            words = ("help",)
+        try:
+            return self._execute(words, django_options)
+        finally:
+            Origin.directory = None
+
+    def _execute(self, words: Sequence[str], django_options: dict[str, Any]) -> Any:
+        if words and words[0] in {"--help", "-h"}:
+            words = ["help"]
         # The variables are removed, because child processes have other readers and directories.
         directory = os.environ.pop(Origin.VARIABLE, None)
         Origin.directory = Path(directory) if directory else None

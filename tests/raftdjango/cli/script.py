@@ -2,6 +2,8 @@
 
 import io
 import os
+import sys
+from contextlib import suppress
 from typing import NamedTuple
 from unittest import mock
 
@@ -9,6 +11,7 @@ from django.core.management import call_command
 
 from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.context import Invocation
+from raftdjango.cli.main import main
 from raftdjango.cli.parser import Parser
 from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 
@@ -22,6 +25,21 @@ class Result(NamedTuple):
 def parse(name, *words):
     """Return the options of a command line, or raise `UsageError`."""
     return Parser(COMMANDS[name]).parse(list(map(str, words)))
+
+
+def start_locally(*words):
+    """Return the arguments and the variables with which the console script starts manage.py."""
+    with (
+        mock.patch.dict(os.environ),
+        mock.patch.object(sys, "argv", ["raftdjango", *words]),
+        mock.patch("os.execv", side_effect=SystemExit(0)) as execv,
+        suppress(SystemExit),
+    ):
+        try:
+            main()
+        finally:
+            variables = dict(os.environ)
+    return execv.call_args.args[1][2:], variables
 
 
 def raftdjango(name, *words, stdout=None):

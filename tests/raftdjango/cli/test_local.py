@@ -1,46 +1,54 @@
-"""A command acts on the local node only if it is told to, and then runs `manage.py`."""
+"""A command acts on the local node only if it is told to, or if there is no site to reach."""
 
 import os
 import shlex
-from argparse import ArgumentParser
 from pathlib import Path
 from unittest import mock
 
 import pytest
+from django.core.management import CommandError, call_command
 
 from raftdjango.cli import local
 from raftdjango.cli.catalog import COMMANDS
-from raftdjango.cli.parser import Parser
-from raftdjango.management.commands.raftctl import Command as Raftctl
+from raftdjango.cli.command import Origin
+from raftdjango.cli.commands.secrets import Secrets
+from raftdjango.cli.commands.systemd import Systemd
 from raftdjango.ops.errors import UsageError
-from raftdjango.ops.restore.options import SITE_RESTORE
-from tests.raftdjango.cli.script import parse
+from tests.raftdjango.cli.script import parse, start_locally
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path, monkeypatch):
+    (tmp_path / "manage.py").touch()
+    monkeypatch.chdir(tmp_path)
 
 
 def is_local(line):
     name, *words = line.split()
-    return local.is_selected(COMMANDS[name], parse(name, *words))
+    return local.is_selected(COMMANDS[name], parse(name, *words), Path("manage.py").absolute())
 
 
-@pytest.fixture
-def arguments_of(tmp_path, monkeypatch):
-    """Return a function that gives the arguments of manage.py for a command line."""
-    (tmp_path / "manage.py").touch()
-    monkeypatch.chdir(tmp_path)
-
-    def arguments_of(line):
-        name, *words = shlex.split(line)
-        with mock.patch.dict(os.environ), mock.patch("os.execv") as execv:
-            local.run(COMMANDS[name], parse(name, "--local", *words))
-        return execv.call_args.args[1][2:]
-
-    return arguments_of
-
-
-def test_nothing_is_guessed(monkeypatch):
-    monkeypatch.setenv("container", "podman")
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        ("raftdjango.toml", '[sites.production]\nsettings = "live"'),
+        ("raftdjango.toml", '[sites.staging]\nsettings = "live"'),
+        ("live.py", "configure_production(globals())"),
+    ],
+)
+def test_local_is_implied_only_without_any_site(file, text):
+    assert is_local("status")
+    assert not any(map(is_local, ["status --site staging", "status --node n2", "deploy"]))
+    Path(file).write_text(text)
     assert not is_local("status")
     assert is_local("status --local")
+    assert is_local("systemd units")
+
+
+def test_a_container_is_not_guessed(monkeypatch):
+    Path("live.py").write_text("configure_production(globals())")
+    monkeypatch.setenv("container", "podman")
+    assert not is_local("status")
     monkeypatch.setenv("RAFTDJANGO_LOCAL", "1")
     assert is_local("status")
     assert not any(map(is_local, ["status --site staging", "deploy", "rollback"]))
@@ -48,56 +56,34 @@ def test_nothing_is_guessed(monkeypatch):
         is_local("status --local --site staging")
 
 
+def test_a_path_is_relative_to_the_directory_where_it_was_typed(tmp_path):
+    (tmp_path / "app").mkdir()
+    os.chdir("app")
+    arguments, variables = start_locally("systemd", "units")
+    assert Path.cwd() == tmp_path
+    with mock.patch.dict(os.environ, variables), mock.patch.object(Systemd, "run_here") as run:
+        call_command(*arguments)
+        assert Origin.VARIABLE not in os.environ
+    assert run.call_args.args[0].directory == tmp_path / "app/units"
+    # The directory of one command must not outlive it.
+    assert parse(Secrets.name, "saved").file == tmp_path / "saved"
+
+
+def test_manage_passes_its_arguments_on():
+    words = shlex.split("shell -c 'print(1)' --local --traceback -v 2")
+    assert start_locally("manage", "--local", *words)[0] == words
+
+
 @pytest.mark.parametrize(
-    ("line", "expected"),
+    ("line", "error"),
     [
-        ("status --json", {"verb": "status", "check": True, "json": True}),
-        ("backups", {"verb": "backups", "overview": True}),
-        ("backup /copy", {"verb": "backup", "file": "/copy", "all": True}),
-        ("history --model Order", {"verb": "history", "tables": ["Order"]}),
-        ("restore 10 minutes ago --skip n2", {"as_of": ["10 minutes ago"], "skip": ["n2"]}),
-        ("restore 7 --deleted-by 8 --missing-rows a b", {"missing_rows": ["a", "b"]}),
-        ("restore 7 --updated-by 8 --columns a.b", {"updated_by": "8", "columns": ["a.b"]}),
-        ("restore --undo default:7 --node n1 --yes", {"undo": ["default:7"], "yes": True}),
-        (
-            "import /copy --replace --same-site",
-            {"file": "/copy", "replace": True, "same_site": True},
-        ),
-        ("remove n4 --json", {"verb": "remove", "node": "n4", "json": True}),
-        ("promote n4", {"verb": "promote", "node": "n4"}),
-        ("adopt", {"verb": "adopt", "file": None}),
-        ("set-aside --all --only log", {"verb": "set-aside", "all": True, "only": "log"}),
+        ("set-aside --node n2", "This machine is not n2"),
+        ("set-aside --site staging", "cannot be combined with --site"),
+        ("rollback", "does not run on a node"),
+        ("manage shell", "management command itself"),
     ],
 )
-def test_raftctl_accepts_the_arguments(arguments_of, line, expected):
-    name, *arguments = arguments_of(line)
-    options = vars(Raftctl().create_parser("manage.py", name).parse_args(arguments))
-    assert {key: options[key] for key in expected} == expected
-
-
-@pytest.mark.parametrize("argument", SITE_RESTORE, ids=lambda argument: argument.name)
-def test_raftctl_gets_each_option_of_a_restore(argument):
-    action = argument.add_to(ArgumentParser())
-    words = [argument.name] if action.nargs == 0 else [argument.name, "a value"]
-    options = Parser(COMMANDS["restore"]).parse_args(words)
-    name, *arguments = COMMANDS["restore"].module.local_arguments(options)
-    received = Raftctl().create_parser("manage.py", name).parse_args(arguments)
-    assert getattr(received, action.dest) == getattr(options, action.dest) != action.default
-
-
-@pytest.mark.parametrize("name", ["adopt", "clone"])
-def test_a_file_is_relative_to_the_working_directory(arguments_of, name):
-    path = str(Path("files").absolute())
-    assert arguments_of(f"{name} --database files files")[2:] == ["--database", "files", path]
-    assert arguments_of(f"{name} files --storage bucket")[2] == "files"
-    assert arguments_of(f"{name} files --unknown")[2:] == ["files", "--unknown"]
-
-
-def test_manage_passes_its_arguments_on(arguments_of):
-    assert arguments_of("manage shell -c 'print(1)'") == ["shell", "-c", "print(1)"]
-
-
-@pytest.mark.parametrize("line", ["set-aside --node n2", "restore latest --env KEY", "backup"])
-def test_options_that_need_ssh_are_not_ignored(arguments_of, line):
-    with pytest.raises(UsageError):
-        arguments_of(line)
+def test_raftctl_does_not_ignore_what_needs_ssh(line, error):
+    with pytest.raises(CommandError, match=error) as raised:
+        call_command("raftctl", *line.split())
+    assert raised.value.returncode == 2

@@ -4,20 +4,19 @@ import re
 import shlex
 import subprocess
 import sys
-from argparse import SUPPRESS, _SubParsersAction
+from argparse import _SubParsersAction
 from itertools import dropwhile
 
 import pytest
 from django.core.management import CommandError, load_command_class
 
 from raftdjango import __version__
-from raftdjango.cli.catalog import COMMANDS, LOW_LEVEL
-from raftdjango.cli.commands.low_level import raftctl_parser
+from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.main import main
 from raftdjango.cli.parser import Parser
+from raftdjango.management.commands import raftctl
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import UsageError
-from raftdjango.ops.subcommands import SUBCOMMANDS
 from tests import ROOT
 from tests.raftdjango.cli.script import Result, parse
 
@@ -25,10 +24,13 @@ LAUNCHER = r"(?:python |(?:docker|podman|kubectl) [^`\n]*? )?"
 ALL_HELP = """
 import sys
 sys.modules.update(fcntl=None, pwd=None, grp=None)  # As on Windows.
-from raftdjango.cli.main import COMMANDS, Parser
+from raftdjango.cli import main
 assert "django" not in sys.modules
-for command in COMMANDS.values():
-    Parser(command).format_help()
+for name in main.COMMANDS:
+    try:
+        main._dispatch([name, "--help"])
+    except SystemExit as error:
+        assert not error.code
 """
 
 
@@ -58,11 +60,13 @@ def parse_line(line):
     program, *words = split(line)
     if program == "raftdjango":
         options = parse(*words)
-        if words[0] != "manage" and COMMANDS[words[0]] not in LOW_LEVEL:
+        if words[0] != "manage":
             return
-        words = options.command if words[0] == "manage" else ["raftctl", *options.raftctl_arguments]
+        words = options.command
     name, *arguments = words[1:] if words[0] == "--" else words
-    if name.startswith("raft"):
+    if name == "raftctl":
+        raftctl.parse(arguments)
+    elif name.startswith("raft"):
         management_parser(name).parse_args(arguments)
 
 
@@ -72,6 +76,8 @@ def management_parsers(words):
     if not words:
         return []
     parser = management_parser(words[0])
+    if words[0] == "raftctl" and words[1:] and words[1][0].islower():
+        return [Parser(COMMANDS[words[1]])]
     subparsers = [action for action in parser._actions if isinstance(action, _SubParsersAction)]
     if subparsers and words[1:] and words[1][0].islower():
         return [parser, subparsers[0].choices[words[1]]]
@@ -89,8 +95,6 @@ def check_mention(span):
         parsers.append(Parser(COMMANDS[name]))
     else:
         parsers = [Parser(COMMANDS[name])]
-        if COMMANDS[name] in LOW_LEVEL:
-            parsers.append(raftctl_parser(name))
     known = {option for parser in parsers for option in parser._option_string_actions}
     unknown = {word.partition("=")[0] for word in words if re.match(r"--\w", word)} - known
     assert not unknown
@@ -127,7 +131,9 @@ def test_version(run):
 
 
 def test_help_needs_neither_settings_nor_unix():
-    subprocess.run([sys.executable, "-c", ALL_HELP], env={}, cwd=ROOT, check=True)
+    subprocess.run(
+        [sys.executable, "-c", ALL_HELP], env={}, cwd=ROOT, check=True, stdout=subprocess.DEVNULL
+    )
 
 
 @pytest.mark.parametrize("name", COMMANDS)
@@ -135,22 +141,30 @@ def test_help_starts_with_valid_examples(run, name):
     result = run(f"{name} --help")
     assert result == run(f"help {name}")
     assert result.stdout.startswith(f"examples:\n  raftdjango {name}")
-    for example in Parser(COMMANDS[name]).describe().examples:
+    for example in COMMANDS[name].load().examples:
         parse_line(example)
 
 
-def test_help_of_a_dispatched_command_lists_its_arguments_without_a_project():
+def test_help_of_a_nodes_command_needs_no_project():
     command = [sys.executable, "-m", "raftdjango", "set-aside", "--help"]
     text = subprocess.check_output(command, env={}, cwd=ROOT, text=True)
     assert all(f"\n  {option}" in text for option in ("--only", "--json", "--node", "--local"))
     assert "--pythonpath" not in text
 
 
-@pytest.mark.parametrize("name", [command.name for command in LOW_LEVEL])
+def test_a_usage_error_needs_no_project(tmp_path):
+    command = [sys.executable, "-m", "raftdjango", "set-aside", "--onyl", "log"]
+    environment = {"PYTHONPATH": str(ROOT)}
+    result = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True)
+    assert result.returncode == 2
+    assert "Did you mean --only?" in result.stderr
+
+
+@pytest.mark.parametrize("name", ["members", "transfer", "remove", "verify", "recover", "vacuum"])
 def test_help_says_which_databases_a_command_applies_to(name):
-    covers_all = SUBCOMMANDS[name]("default", Dialog()).command_for_all is None
-    text = raftctl_parser(name)._option_string_actions["--database"].help
-    assert text == SUPPRESS or (" all " in text) == covers_all
+    parser = Parser(COMMANDS[name])
+    covers_all = parser.command("default", Dialog()).command_for_all is None
+    assert (" all " in parser._option_string_actions["--database"].help) == covers_all
 
 
 def test_command_lines_in_the_manual_are_valid():
@@ -172,7 +186,7 @@ def test_commands_in_the_manuals_sentences_exist():
     "line", ["raftdjango verify --yes", "raftdjango manage raftfiles export --yes"]
 )
 def test_the_checks_of_the_manual_notice_a_wrong_argument(line):
-    with pytest.raises(CommandError):
+    with pytest.raises((CommandError, UsageError)):
         parse_line(line)
     with pytest.raises(AssertionError):
         check_mention(line)

@@ -7,8 +7,7 @@ from functools import cache
 
 import pytest
 
-from raftdjango.cli.catalog import COMMANDS, Needs
-from raftdjango.cli.parser import Parser
+from raftdjango.cli.catalog import COMMANDS
 from raftdjango.manual.pages import page_files
 from raftdjango.messages import advice
 from tests import ROOT
@@ -37,7 +36,7 @@ BUILT_AT_RUN_TIME = {
     f"ops/subcommands/{name}.py" for name in ("backup_runs", "backup_text", "operation")
 }
 """These modules repeat the user's own arguments, and their tests run the resulting commands."""
-SITE_COMMANDS = "|".join(name for name, item in COMMANDS.items() if item.needs is Needs.SITE)
+SITE_COMMANDS = "|".join(name for name, item in COMMANDS.items() if item.uses_ssh)
 WRITTEN_OUT = re.compile(
     rf"manage\.py raft(?:ctl|site|node)|-manage [a-z]|(?:'|: |^ +)raftdjango (?:{SITE_COMMANDS})\b",
     re.MULTILINE,
@@ -194,7 +193,7 @@ def test_the_manual_and_the_examples_of_the_help_have_valid_commands():
     lines = {line: name for name, text in texts.items() for line in commands_in(text)}
     for command in COMMANDS.values():
         lines |= dict.fromkeys(
-            commands_in("\n".join(["```sh", *Parser(command).describe().examples, "```"])), "--help"
+            commands_in("\n".join(["```sh", *command.load().examples, "```"])), "--help"
         )
     assert len(lines) > 150
     for text in NOT_COMMANDS:
@@ -205,7 +204,7 @@ def test_the_manual_and_the_examples_of_the_help_have_valid_commands():
 @pytest.mark.parametrize(
     ("line", "in_container"),
     [
-        ("raftdjango status --node n1", False),
+        ("raftdjango deploy --node n1", False),
         ("raftdjango recover --skip-mising", False),
         ("raftdjango manage raftctl recovery", False),
         ("raftdjango deploy", True),

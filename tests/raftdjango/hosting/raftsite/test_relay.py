@@ -14,7 +14,7 @@ from raftdjango.hosting.raftsite.session import Session
 from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import UsageError
-from tests.raftdjango.hosting.raftsite.machines import run
+from tests.raftdjango.hosting.raftsite.machines import NEW, error_of, run
 
 pytestmark = pytest.mark.needs("ssh")
 
@@ -77,6 +77,15 @@ def test_plain_output_is_redacted_and_an_error_names_its_machine(hosts, session,
     with pytest.raises(UsageError, match=r"^n1: Not now\.$"):
         run_raftctl(session, machine, ["history"], dialog).check()
     assert dialog.messages == ["[hidden]"]
+
+
+def test_a_machine_of_the_previous_release_gets_only_commands_that_mean_the_same_to_it(hosts):
+    hosts[0].install(NEW, "0.9.0")
+    hosts[0].on_manage('echo "$@"')
+    assert run("verify", "--node=n1", "--all").stdout == "raftctl verify --skip-checks --all\n"
+    assert "To upgrade the machines, run 'raftdjango deploy'" in error_of("history", "--node=n1")
+    hosts[0].install(NEW)
+    assert run("history", "--node=n1").stdout == "raftctl history --skip-checks\n"
 
 
 def test_commands_that_store_their_messages_do_not_get_the_site_option(hosts, capfd):

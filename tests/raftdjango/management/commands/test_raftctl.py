@@ -12,23 +12,23 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 from unittest import mock
-from unittest.mock import ANY
 
 import pytest
 from django.core.management import CommandError, call_command
 from django.test import override_settings
 
+from raftdjango.cli.commands.vacuum import Vacuum
+from raftdjango.cli.operation import Operation
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import DataDirLock
-from raftdjango.management.commands.raftctl import SUBCOMMANDS, Command
+from raftdjango.management.commands.raftctl import Command
 from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.status import format_time_ago
 from raftdjango.ops.repair import reject, verify
-from raftdjango.ops.subcommands.formatting import format_table
-from raftdjango.ops.subcommands.operation import Operation
+from raftdjango.ops.text.tables import format_table
 from tests import ROOT
 from tests.raftdjango.management.commands.calling import raftctl
 from tests.support.fake_status import (
@@ -51,7 +51,10 @@ pytestmark = [
 def test_json_output_is_the_nodes_status() -> None:
     status = with_health(LEADER_STATUS)
     with raftnode_says(status):
-        assert json.loads(raftctl("status", "--json")) == status | {"site": ANY}
+        printed = json.loads(raftctl("status", "--json"))
+    summary = printed.pop("site")
+    assert summary.keys().isdisjoint(status)
+    assert printed == status | summary
 
 
 def test_check_fails_unless_all_databases_are_healthy() -> None:
@@ -267,7 +270,7 @@ def test_a_repair_of_one_database_advises_the_command_that_stops_the_services(
     capsys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(SITE_OPTION_VARIABLE, "")
-    with mock.patch.object(SUBCOMMANDS["vacuum"], "run"):
+    with mock.patch.object(Vacuum, "run"):
         raftctl("vacuum")
     assert "all databases, run: raftdjango vacuum --node NODE --all" in capsys.readouterr().err
 
@@ -280,7 +283,7 @@ def test_interrupt_reports_whether_the_change_may_still_complete(
     )
     with pytest.raises(CommandError, match="Nothing was changed") as caught:
         raftctl("verify")
-    assert caught.value.returncode == 1
+    assert caught.value.returncode == 130
     with pytest.raises(CommandError, match="may still complete"):
         raftctl("promote", "n3")
     with pytest.raises(CommandError, match="To complete the removal"):
@@ -407,10 +410,10 @@ def test_option_that_would_have_no_effect_is_rejected(arguments: list[str], erro
     assert raised.value.returncode == 2
 
 
-def test_help_lists_only_the_options_that_a_subcommand_accepts(capsys: Any) -> None:
-    parser = Command().create_parser("manage.py", "raftctl")
-    for name, operation in SUBCOMMANDS.items():
-        with pytest.raises(SystemExit):
-            parser.parse_args([name, "--help"])
-        text = capsys.readouterr().out
-        assert ("[--database " in text) == operation.accepts_database, name
+@pytest.mark.parametrize(("name", "accepts_database"), [("verify", True), ("admit-plain", False)])
+def test_help_lists_only_the_options_that_a_command_accepts(
+    name: str, accepts_database: bool, capsys: Any
+) -> None:
+    with pytest.raises(SystemExit):
+        raftctl(name, "--help")
+    assert ("--database " in capsys.readouterr().out) == accepts_database

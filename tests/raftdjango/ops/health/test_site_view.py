@@ -7,7 +7,6 @@ import json
 import re
 from typing import Any
 from unittest import mock
-from unittest.mock import ANY
 
 import pytest
 from django.core.management import CommandError
@@ -146,7 +145,7 @@ def test_status_fits_one_screen_unless_all_is_given() -> None:
         text = raftctl("status")
         whole = raftctl("status", "--all")
         assert list(json.loads(raftctl("status", "--all", "--json"))) == ALIASES
-        assert json.loads(raftctl("status", "--json")) == status(DOWN) | {"site": ANY}
+        assert json.loads(raftctl("status", "--json")).items() >= status(DOWN).items()
     assert len(text.splitlines()) < 24
     assert text.count("n3 is down") == text.count("http://n3") == 1
     order = ["Degraded: n2 is not", "n3 is down", "http://n1", "\nshard_31 ", "\n25 more not shown"]

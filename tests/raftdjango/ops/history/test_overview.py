@@ -22,7 +22,7 @@ def staging(monkeypatch):
 
 
 def commands(*options):
-    output = raftctl("history", "--overview", "--since", "2025-06-02", *options)
+    output = raftctl("history", "--since", "2025-06-02", *options)
     return re.findall(r"To undo: raftdjango restore --site staging (.*)", output)
 
 
@@ -48,7 +48,7 @@ def test_the_latest_deletion_is_listed_despite_larger_changes(shop, monkeypatch)
     assert commands("--table=Session") == [
         f"{purge - 1} --deleted-by {purge} --missing-rows sessions.Session"
     ]
-    assert history("--overview", "--limit=1")["changes"][0]["undo"].endswith(expected[1])
+    assert history("--limit=1")["changes"][0]["undo"].endswith(expected[1])
     with pytest.raises(CommandError, match="no table or model Grup"):
         commands("--table=Grup")
 
@@ -66,8 +66,8 @@ def test_runs_of_periodic_tasks_do_not_displace_a_change_to_the_schedule(shop):
     )
     shop.flush()
 
-    assert history("--overview", "--limit=1")["changes"][0]["index"] == mistake
-    assert history("--overview", "--limit=1", f"--table={table}")["changes"][0]["index"] == run
+    assert history("--limit=1")["changes"][0]["index"] == mistake
+    assert history("--limit=1", f"--table={table}")["changes"][0]["index"] == run
 
 
 def test_the_time_of_the_schedules_last_change_is_not_listed(shop):
@@ -77,8 +77,8 @@ def test_the_time_of_the_schedules_last_change_is_not_listed(shop):
     index = shop.write(sql(f"UPDATE {table} SET last_update = 'now'"))
     shop.flush()
 
-    assert index not in {change["index"] for change in history("--overview")["changes"]}
-    assert history("--overview", f"--table={table}")["changes"][-1]["index"] == index
+    assert index not in {change["index"] for change in history()["changes"]}
+    assert history(f"--table={table}")["changes"][-1]["index"] == index
 
 
 def test_a_command_covers_related_deletions_but_not_other_work_of_the_process(shop):

@@ -218,7 +218,7 @@ def test_the_first_day_begins_with_the_mistake(site):
     site.run("UPDATE t0 SET last_login = 1", request=4)
     site.shop.flush()
 
-    output = raftctl("history", "--overview", "--since", "2025-06-02", "--database=default")
+    output = raftctl("history", "--since", "2025-06-02", "--database=default")
     assert re.findall(r"^default +(\d+)", output, re.MULTILINE)[0] == str(deletion)
     assert re.search(r"16 tables created, altered or filled +migration, 15 transactions", output)
     assert "t14" not in output

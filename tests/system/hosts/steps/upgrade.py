@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 from raftdjango import __version__
 from tests.system.hosts.deployment import (
     PROXY,
@@ -31,11 +29,11 @@ def upgrade(site: UpgradedSite) -> None:
 
 
 def test_commands_work_before_the_machines_are_upgraded(site: UpgradedSite) -> None:
-    site.hosts[0].run("systemctl start mysite-backup")
-
     assert "Healthy" in site.type(None, "raftdjango status")
-    assert "note" in site.type(None, "raftdjango history").lower()
-    assert re.search(r"raftdjango restore .*--run", site.type(None, "raftdjango backups"))
+    assert "n1" in site.type(None, "raftdjango members")
+    assert "Saved a backup" in site.type(None, "raftdjango backup")
+    for name in ("history", "backups"):
+        assert "To upgrade the machines" in site.type(None, f"raftdjango {name}", status=1)
 
 
 def test_services_are_stopped_started_and_restarted(site: UpgradedSite) -> None:

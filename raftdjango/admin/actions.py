@@ -20,7 +20,6 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import status_timeout_s
 from raftdjango.ops.health.site_view import describe_scope
 from raftdjango.ops.health.status import Unreachable
-from raftdjango.ops.subcommands.backups import Backup
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -35,7 +34,7 @@ OPERATIONS: tuple[type[Operation], ...] = (
     Replace,
     Promote,
     Transfer,
-    Backup,
+    site_backup.Backup,
     Verify,
     Resync,
     Reject,

@@ -62,7 +62,12 @@ def _light(name: str, path: str, summary: str, runs: Runs) -> Entry:
 GROUPS = {
     "On this computer": [
         _light("init", "init.Init", "Set up a Django project.", Runs.ALONE),
-        _light("load", "", "Replace your databases with a backup of the site.", Runs.DEVELOPMENT),
+        Entry(
+            "load",
+            "load.Load",
+            "Replace your databases with a backup of the site.",
+            Runs.DEVELOPMENT,
+        ),
         _light("help", "help.Help", "Explain a command or a problem.", Runs.ALONE),
     ],
     "Deploy the site": [
@@ -71,7 +76,12 @@ GROUPS = {
         ),
         _light("rollback", "rollback.Rollback", "Return to the previous release.", Runs.COMPUTER),
         _light("run", "run.Run", "Run the whole site in a container.", Runs.ALONE),
-        _light("import", "", "Upload a backup, and deploy the site if it is new.", Runs.NODE),
+        _light(
+            "import",
+            "import_.Import",
+            "Upload a backup, and deploy the site if it is new.",
+            Runs.NODE,
+        ),
     ],
     "Operate the site": [
         Entry(
@@ -87,7 +97,7 @@ GROUPS = {
         Entry("start", "services.Start", "Start a site or a machine that is stopped."),
     ],
     "Protect the site's data": [
-        _light("backup", "", "Download a backup of the whole site.", Runs.NODE),
+        Entry("backup", "backup.Backup", "Download a backup of the whole site."),
         Entry("backups", "backups.Backups", "List the backups that you can restore."),
         Entry("history", "history.ShowHistory", "Show when rows were changed or deleted."),
         Entry(
@@ -109,15 +119,19 @@ RARE = [
         "members.AdmitPlain",
         "Accept unencrypted peers again, before a rollback to 0.9.",
     ),
-    Entry("adopt", "", "Bring an existing SQLite database into the cluster."),
+    Entry("adopt", "adopt.Adopt", "Bring an existing SQLite database into the cluster."),
     Entry("alerts", "alerts.Alerts", "Send alerts about the site, or a test email with --test."),
     Entry(
         "autobackup",
         "autobackup.AutoBackup",
         "Make a daily backup now, or test the backup locations with --test.",
     ),
-    Entry("clone", "", "Turn a backup or a copy of a machine's data into a separate site."),
-    _light("convert", "", "Copy a PostgreSQL or MySQL database to SQLite.", Runs.ALONE),
+    Entry(
+        "clone", "clone.Clone", "Turn a backup or a copy of a machine's data into a separate site."
+    ),
+    _light(
+        "convert", "convert.Convert", "Copy a PostgreSQL or MySQL database to SQLite.", Runs.ALONE
+    ),
     Entry("jobs", "jobs.Jobs", "List the scheduled jobs and their results, or run a job now."),
     Entry("members", "members.Members", "List the members of the cluster."),
     Entry("promote", "members.Promote", "Turn an observer into a voter."),
@@ -127,7 +141,12 @@ RARE = [
     ),
     Entry("remove", "members.Remove", "Permanently remove a machine from the cluster."),
     Entry("replace", "members.Replace", "Let an empty machine replace a lost machine."),
-    _light("reset", "", "Continue after you deleted or replaced a database.", Runs.DEVELOPMENT),
+    Entry(
+        "reset",
+        "reset.Reset",
+        "Continue after you deleted or replaced a database.",
+        Runs.DEVELOPMENT,
+    ),
     Entry("resync", "repairs.Resync", "Replace a machine's database with another machine's copy."),
     Entry(
         "set-aside",

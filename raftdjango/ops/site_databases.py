@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS
@@ -12,6 +13,10 @@ from raftdjango.archive.reader import main_group
 from raftdjango.cache import ReplicatedCache
 from raftdjango.checks.storages import storage_databases
 from raftdjango.conf import extra_aliases, group_of, replicated_aliases
+from raftdjango.ops.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 
 def cache_aliases() -> list[str]:
@@ -30,6 +35,16 @@ def excludable_aliases() -> list[str]:
     aliases = {*cache_aliases(), *storage_databases().values(), *extra_aliases()}
     main = main_group(map(group_of, replicated_aliases()))
     return [alias for alias in replicated_aliases() if alias in aliases and group_of(alias) != main]
+
+
+def check_exclusions(aliases: Iterable[str]) -> None:
+    """Raise `UsageError` unless `--exclude` may name these databases."""
+    for alias in aliases:
+        if alias not in excludable_aliases():
+            raise UsageError(
+                f"{alias} cannot be excluded, because it is not a separate database for uploaded "
+                "files or a cache. Correct or remove --exclude."
+            )
 
 
 def omits_uploads(alias: str) -> bool:

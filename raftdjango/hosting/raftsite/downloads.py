@@ -1,26 +1,16 @@
-"""The `backup` and `secrets` commands, which save private files on this computer."""
+"""Saves the site's secrets in a private file on this computer."""
 
 from __future__ import annotations
 
-import base64
-import os
-import shlex
-import subprocess
-import tempfile
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.fileio import durable, unsynced
 from raftdjango.hosting.deploy import environment
-from raftdjango.hosting.deploy.console import errors_of
-from raftdjango.hosting.deploy.remote import transfers
 from raftdjango.hosting.raftsite import private_files
-from raftdjango.hosting.raftsite.relay import run_raftctl
 from raftdjango.messages.advice import COMPUTER
-from raftdjango.ops.backups.storage import check_private_path
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands.formatting import format_size
 from raftdjango.ops.text.systemd_quoting import format_assignment
 
 if TYPE_CHECKING:
@@ -28,71 +18,10 @@ if TYPE_CHECKING:
 
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.console import Console
-    from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.raftsite.session import Session
-    from raftdjango.ops.dialog import Dialog
 
 LAST_PATH_FILE = "last-secrets-path"
 """Names the file that the operator last chose for the secrets, so that a deploy can update it."""
-
-
-def download_backup(session: Session, destination: Path | None, dialog: Dialog) -> None:
-    """Back up all databases to a new directory, which appears only when it is complete."""
-    destination = destination or private_files.new_dated_path(session.config, "backup")
-    _check_is_new(destination)
-    check_private_path(destination)
-    prefix = f".{destination.name}.partial-"
-    with tempfile.TemporaryDirectory(prefix=prefix, dir=destination.parent) as temporary:
-        partial = Path(temporary, "incomplete")
-        durable.make_directory(partial)
-        machine = session.choose(session.machines())
-        with errors_of(machine.node):
-            directory = machine.call(transfers.create)
-            machine.call(transfers.give_to_site, directory)
-        sizes = _make_backup(session, machine, directory, dialog)
-        with errors_of(machine.node):
-            for name, size in sizes.items():
-                _download(machine, f"{directory}/{name}", partial / name, size, dialog)
-            machine.call(transfers.delete, directory)
-        durable.rename(partial, destination)
-    session.console.show_verbatim([str(destination)])
-    session.console.say(
-        f"Saved a backup of the site in {destination}. To use its data on this computer, "
-        f"run:\n    raftdjango load {shlex.quote(str(destination))}\nTo replace the site's data "
-        f"with it, run:\n    {COMPUTER.command('import', destination, '--replace')}"
-    )
-    _warn_unless_ignored(session.console, destination)
-
-
-def _make_backup(
-    session: Session, machine: Machine, directory: str, dialog: Dialog
-) -> dict[str, int]:
-    """Write a verified backup on the machine, and return the size of each file by its name."""
-    machine.say("Making a backup.")
-    result = run_raftctl(session, machine, ["backup", directory, "--all", "--json"], dialog)
-    if result.status or not result.report:
-        raise OperationAborted(
-            f"{result.error}\nThe backup failed, and nothing was saved. Fix the cause, or choose "
-            "another machine with --node.".lstrip()
-        )
-    return {Path(report["file"]).name: report["bytes"] for report in result.report.values()}
-
-
-def _download(machine: Machine, source: str, path: Path, size: int, dialog: Dialog) -> None:
-    machine.say(f"Downloading {path.name} ({format_size(size)}).")
-    progress = dialog.step(f"Downloading {path.name}")
-    with (
-        durable.replacing(path, path.with_suffix(".partial")) as temporary_path,
-        unsynced.open_file(temporary_path, "wb") as file,
-    ):
-        while chunk := machine.call(transfers.read, source, file.tell()):
-            file.write(base64.b64decode(chunk))
-            progress(file.tell(), size)
-        if file.tell() != size:
-            raise OperationAborted(
-                f"The download of {path.name} has {file.tell():,} bytes instead of {size:,}, so "
-                "nothing was saved. Run the command again."
-            )
 
 
 def default_secrets_path(config: Config) -> Path:
@@ -120,7 +49,7 @@ def save_secrets(
     if _read_own_secrets(config, destination):
         _update_secrets(config, console, destination.resolve(), content)
     else:
-        _check_is_new(destination)
+        private_files.check_is_new(destination)
         durable.create_file(destination, content)
     if destination != default_secrets_path(config):
         with suppress(OSError, UnicodeError):  # A script may have no writable home directory.
@@ -133,7 +62,7 @@ def save_secrets(
         "rebuild the site with:\n    "
         f"{COMPUTER.command('restore', 'latest', '--env-file', destination)}"
     )
-    _warn_unless_ignored(console, destination)
+    private_files.warn_unless_ignored(console, destination)
 
 
 def format_secrets(config: Config, installed: Mapping[str, Mapping[str, str]]) -> bytes:
@@ -181,21 +110,3 @@ def _update_secrets(config: Config, console: Console, path: Path, content: bytes
         unsynced.open_file(temporary_path, "wb") as file,
     ):
         file.write(content)
-
-
-def _check_is_new(path: Path) -> None:
-    if os.path.lexists(path):
-        raise OperationAborted(f"{path} already exists. Choose another name, or delete it first.")
-    if not path.parent.is_dir():
-        raise OperationAborted(f"The directory {path.parent} does not exist. Create it first.")
-
-
-def _warn_unless_ignored(console: Console, path: Path) -> None:
-    with suppress(FileNotFoundError):  # Git is not installed.
-        command = ["git", "check-ignore", "--quiet", "--", path.name]
-        result = subprocess.run(command, cwd=path.parent, capture_output=True, check=False)  # noqa: S603
-        if result.returncode == 1:  # Outside a repository, the status is 128.
-            console.warn(
-                f"{path} is in a Git repository, where it could be committed by accident. Move it "
-                "elsewhere, or add it to .gitignore."
-            )

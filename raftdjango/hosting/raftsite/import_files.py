@@ -4,34 +4,31 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from raftdjango.conf import backed_up_aliases, replicated_aliases
 from raftdjango.messages.advice import OWN_TOOLS
-from raftdjango.ops.backups.paths import database_backup_path
-from raftdjango.ops.backups.runs.catalog import Catalog
-from raftdjango.ops.backups.runs.grouping import group_into_runs
-from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.site_databases import excludable_aliases
+from raftdjango.ops.backups.catalog import check_directory
+from raftdjango.ops.backups.manifest import SUFFIX
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.site_databases import check_exclusions, excludable_aliases
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-    from pathlib import Path
+    from collections.abc import Callable, Iterable
+
+    from raftdjango.ops.restore.request import Source
 
 T = TypeVar("T")
 
 
-def find_files(
-    directory: Path, excluded_aliases: Collection[str], *, may_mix_runs: bool
-) -> dict[str, Path]:
+def find_files(source: Source) -> dict[str, Path]:
     """Return the file for each database, after checking that no data would be omitted."""
-    if invalid := set(excluded_aliases) - set(excludable_aliases()):
-        raise UsageError(
-            f"{min(invalid)} cannot be excluded, because it is not a separate database for "
-            "uploaded files or a cache. Correct or remove --exclude."
-        )
-    aliases = [alias for alias in backed_up_aliases() if alias not in excluded_aliases]
-    files = {alias: database_backup_path(directory, alias) for alias in aliases}
+    assert source.file is not None
+    check_exclusions(source.excluded_aliases)
+    directory = Path(source.file)
+    aliases = [alias for alias in backed_up_aliases() if alias not in source.excluded_aliases]
+    files = {alias: directory / (alias + SUFFIX) for alias in aliases}
     for alias, path in files.items():
         _check_file(alias, path)
     for path in directory.glob("[!.]*.sqlite3"):
@@ -40,19 +37,9 @@ def find_files(
                 f"{path} cannot be imported, because the site has no replicated database called "
                 f"{path.stem}. Add that database, or move the file out of the directory."
             )
-    if not may_mix_runs:
-        _check_single_run(directory, aliases)
+    if not source.newest_files:
+        check_directory(directory, aliases)
     return files
-
-
-def _check_single_run(directory: Path, aliases: list[str]) -> None:
-    found = Catalog.open(str(directory), storage=None).files(aliases)
-    files = [file for file in found if not (file.run_in_name or file.subdirectory)]
-    if len(group_into_runs(files)) > 1 or any(file.may_be_left_over for file in files):
-        raise OperationAborted(
-            f"Nothing was changed, because some of the files in {directory} may be left over from "
-            "an earlier backup. Use another backup, or add --newest-files to use them anyway."
-        )
 
 
 def _check_file(alias: str, path: Path) -> None:
@@ -64,13 +51,18 @@ def _check_file(alias: str, path: Path) -> None:
         if alias in excludable_aliases():
             message += f" To import the site without this database, add: --exclude {alias}"
         raise OperationAborted(message)
+    check_has_no_log(path)
+    read(path, list_migrations)
+
+
+def check_has_no_log(path: Path) -> None:
+    """Raise `OperationAborted` if a copy of this file alone would omit its latest writes."""
     log = path.with_name(f"{path.name}-wal")
     if log.exists() and log.stat().st_size:
         raise OperationAborted(
             f"Some of the data of {path} is still in {log.name}. Close any program that uses the "
             "database, or import a backup of it."
         )
-    read(path, list_migrations)
 
 
 def list_migrations(database: sqlite3.Connection) -> set[tuple[str, str]]:

@@ -13,6 +13,7 @@ In both cases, the machine asks before it overwrites rows, and records how to un
 from __future__ import annotations
 
 import base64
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.hosting.deploy import environment
@@ -21,19 +22,18 @@ from raftdjango.hosting.deploy.remote import commands, transfers
 from raftdjango.hosting.deploy.remote.system import parse_json, quote_output
 from raftdjango.hosting.raftsite import restore_steps, secret_key
 from raftdjango.hosting.raftsite.import_files import (
+    check_has_no_log,
     find_files,
     list_migrations,
     read,
     read_from_all,
 )
-from raftdjango.ops.arguments import EXCLUDE
-from raftdjango.ops.backups.runs.record import read_record, size_without_record
+from raftdjango.ops.backups.catalog import describe_file, format_backup
+from raftdjango.ops.backups.older_layouts import size_without_record
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.inert import enabled_schedules, format_schedule_warning
-from raftdjango.ops.restore.options import ANSWERS, format_options
 from raftdjango.ops.site_record import is_production
-from raftdjango.ops.subcommands.backup_text import format_backup
-from raftdjango.ops.subcommands.formatting import format_size
+from raftdjango.ops.text.tables import format_size
 from raftdjango.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
 
 if TYPE_CHECKING:
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.raftsite.session import Session
     from raftdjango.ops.dialog import Dialog
+    from raftdjango.ops.restore.request import RestoreRequest
 
 
 LIST_MIGRATIONS = """
@@ -79,18 +80,21 @@ for (alias, path), table in itertools.product({paths!a}.items(), {tables!a}):
 
 
 def import_backup(
-    session: Session, options: Namespace, deploy: DeployRequest, dialog: Dialog
+    session: Session,
+    restore: RestoreRequest,
+    options: Namespace,
+    deploy: DeployRequest,
+    dialog: Dialog,
 ) -> None:
     """Import a backup, and deploy the site if it has not started yet."""
-    files = find_files(options.directory, options.exclude, may_mix_runs=options.newest_files)
+    files = find_files(restore.source)
     with restore_steps.locked_machines(session, deploy) as machines:
         if restore_steps.has_started(machines):
             _check_may_replace(session, options, deploy)
             chosen = session.choose(machines)
-            directory = _prepare(session, chosen, files, options, dialog)
-            arguments = [directory, *_restore_options(options)]
+            restore = _for_uploaded(restore, _prepare(session, chosen, files, options, dialog))
             restore_steps.restore_running_site(
-                session, machines, chosen, arguments, dialog, request=deploy
+                session, machines, chosen, restore, dialog, request=deploy
             )
             return
     _warn_about_schedules(files, session.console)
@@ -102,8 +106,8 @@ def import_backup(
         secret_key.confirm_for_new_site(sessions, copied, installed, session.console)
 
     def load(machine: Machine) -> None:
-        arguments = [upload_all(machine, files, dialog), *_restore_options(options)]
-        restore_steps.restore_before_deploy(session, machine, arguments, dialog)
+        uploaded = _for_uploaded(restore, upload_all(machine, files, dialog))
+        restore_steps.restore_before_deploy(session, machine, uploaded, dialog)
 
     restore_steps.start_with_data(session, deploy, dialog, load, command_name="import")
 
@@ -195,8 +199,10 @@ def _keep_cutover_records(machine: Machine, files: dict[str, Path], directory: s
     _run_script(machine, script, "The backup could not be prepared")
 
 
-def _restore_options(options: Namespace) -> list[str]:
-    return format_options([EXCLUDE, *ANSWERS], options)
+def _for_uploaded(restore: RestoreRequest, directory: str) -> RestoreRequest:
+    # The files are known to belong together, but nothing in their copies says so.
+    source = replace(restore.source, file=directory, newest_files=True)
+    return replace(restore, source=source, is_import=True)
 
 
 def upload_all(machine: Machine, files: dict[str, Path], dialog: Dialog) -> str:
@@ -210,11 +216,11 @@ def upload_all(machine: Machine, files: dict[str, Path], dialog: Dialog) -> str:
 
 
 def _upload(machine: Machine, path: Path, directory: str, dialog: Dialog) -> None:
-    # The run has been checked already. On the machine, `_keep_cutover_records()` could overwrite
-    # the records of some files, and the restore would then take them for a different run.
+    # The copy gets no manifest and no record, because `_keep_cutover_records()` edits it.
+    check_has_no_log(path)
     size = size_without_record(path)
-    if record := read_record(path):
-        dialog.say(format_backup(path.name, record.time_ms, is_known=True))
+    if described := describe_file(path):
+        dialog.say(format_backup(path.name, described.time_ms, is_known=True))
     machine.say(f"Uploading {path.name} ({format_size(size)}).")
     progress = dialog.step(f"Uploading {path.name}")
     with path.open("rb") as file:

@@ -7,6 +7,8 @@ or deleted with the checkout.
 from __future__ import annotations
 
 import os
+import subprocess
+from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
@@ -14,9 +16,11 @@ from typing import TYPE_CHECKING
 
 from raftdjango.fileio import durable
 from raftdjango.hosting.deploy.environment import site_label
+from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
     from raftdjango.hosting.deploy.config import Config
+    from raftdjango.hosting.deploy.console import Console
 
 
 def site_directory(config: Config) -> Path:
@@ -45,3 +49,23 @@ def new_dated_path(config: Config, prefix: str, suffix: str = "") -> Path:
     while os.path.lexists(path):
         path = directory / f"{stem}-{next(numbers)}{suffix}"
     return path
+
+
+def check_is_new(path: Path) -> None:
+    """Raise `OperationAborted` unless a file or directory can be created at this path."""
+    if os.path.lexists(path):
+        raise OperationAborted(f"{path} already exists. Choose another name, or delete it first.")
+    if not path.parent.is_dir():
+        raise OperationAborted(f"The directory {path.parent} does not exist. Create it first.")
+
+
+def warn_unless_ignored(console: Console, path: Path) -> None:
+    """Warn if Git would commit a private file."""
+    with suppress(FileNotFoundError):  # Git is not installed.
+        command = ["git", "check-ignore", "--quiet", "--", path.name]
+        result = subprocess.run(command, cwd=path.parent, capture_output=True, check=False)  # noqa: S603
+        if result.returncode == 1:  # Outside a repository, the status is 128.
+            console.warn(
+                f"{path} is in a Git repository, where it could be committed by accident. Move it "
+                "elsewhere, or add it to .gitignore."
+            )

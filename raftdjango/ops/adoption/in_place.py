@@ -20,6 +20,7 @@ import os
 import shutil
 import sqlite3
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.conf import settings as django_settings
@@ -56,14 +57,17 @@ from raftdjango.ops.backups.older_layouts import read_record
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.inert import make_inert
 from raftdjango.ops.repair.recover import start_new_cluster
+from raftdjango.ops.restore.tasks import prepare_tasks
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from io import BufferedReader
-    from pathlib import Path
 
     from raftdjango.entries import Body
     from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.ops.restore.tasks import RestoredTasks
+
+    ShouldHold = Callable[[RestoredTasks], bool]
 
 BUSY_TIMEOUT_S = 2.0
 
@@ -92,9 +96,12 @@ def is_unadopted_own_file(alias: str, path: Path) -> bool:
     return path.resolve() == database_path(alias).resolve() and needs_adopting(alias)
 
 
-def adopt_in_place(alias: str, progress: ProgressCallback) -> Adopted:
+def adopt_in_place(
+    alias: str, progress: ProgressCallback, should_hold: ShouldHold = lambda tasks: True
+) -> Adopted:
     """Adopt the database file for this alias.
 
+    If the file is a backup, its tasks may have run since, and `should_hold` decides about them.
     On failure, raise `OperationAborted` and leave the data in the file unchanged.
     """
     settings = get_settings()
@@ -117,10 +124,14 @@ def adopt_in_place(alias: str, progress: ProgressCallback) -> Adopted:
         check_logs(settings, [group])
         # A single server may have no `NODES` either. There, adopting a backup is a recovery.
         is_development = django_settings.DEBUG and not raw_settings().get("NODES")
-        return adopt_while_locked(alias, progress, is_copy=is_development and is_backup(database))
+        if not is_backup(database):
+            return adopt_while_locked(alias, progress, is_copy=False)
+        return adopt_while_locked(alias, progress, is_copy=is_development, should_hold=should_hold)
 
 
-def adopt_while_locked(alias: str, progress: ProgressCallback, *, is_copy: bool) -> Adopted:
+def adopt_while_locked(
+    alias: str, progress: ProgressCallback, *, is_copy: bool, should_hold: ShouldHold | None = None
+) -> Adopted:
     """Adopt the file of a cluster's only member. The caller must have locked the node's files.
 
     If the file is a copy of another site, its queued tasks and its schedules will not run.
@@ -140,6 +151,8 @@ def adopt_while_locked(alias: str, progress: ProgressCallback, *, is_copy: bool)
         prepare_file(database, work_dir / "prepared", alias, progress, is_open=True)
         connections[alias].close()
         removed_work = make_inert(work_dir / "prepared") if is_copy else []
+        if should_hold and not is_copy:
+            _settle_tasks(work_dir / "prepared", should_hold)
         make_cluster_database(work_dir / "new", work_dir / "prepared", live, group)
         _lock_exclusively(live, database, version)
         original = _back_up_original(file, database)
@@ -149,6 +162,12 @@ def adopt_while_locked(alias: str, progress: ProgressCallback, *, is_copy: bool)
         live.close()
         sync_directory(database.resolve().parent)
     return Adopted(database, original, old_log, removed_work)
+
+
+def _settle_tasks(prepared: Path, should_hold: ShouldHold) -> None:
+    no_database = Path(":memory:")
+    if should_hold(prepare_tasks(no_database, prepared, hold=False)):
+        prepare_tasks(no_database, prepared, hold=True)
 
 
 def is_backup(database: Path) -> bool:

@@ -1,4 +1,4 @@
-"""`raftctl backup`: writes the database, as of one log index, to an ordinary SQLite file."""
+"""Writes the database, as of one log index, to an ordinary SQLite file."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def writing_backup(
 
     Raise `CorruptCopy` if the copy is corrupt, or `OperationAborted` if it cannot be written.
     """
-    _check_target(target)
+    check_target(target)
     unsynced.remove_abandoned(target.parent)
     # Include the node id, because other machines may be writing the same backup to a shared
     # directory at the same time.
@@ -172,7 +172,7 @@ def check_not_diverged(alias: str, *, timeout_s: float) -> Status | None:
     return status
 
 
-def _check_target(target: Path) -> None:
+def check_target(target: Path) -> None:
     """Raise `OperationAborted` if writing a backup to `target` is impossible or unsafe."""
     if target.is_dir():
         raise OperationAborted(

@@ -3,7 +3,6 @@
 This package runs with the project's old settings, so it must work without raftdjango in
 `INSTALLED_APPS`. It never writes to the source database.
 
-    command.py      `raftdjango convert`
     convert.py      the steps of an inspection and of a copy
     report.py       the findings, and their layout
     source.py       reads one snapshot of the source database

@@ -61,6 +61,11 @@ def append(site: Site, path: str, data: str) -> None:
         file.write(base64.b64decode(data))
 
 
+def size(site: Site, path: str) -> int | None:
+    """Return the size of a file, or None if it does not exist."""
+    return os.lstat(path).st_size if os.path.lexists(path) else None
+
+
 def read(site: Site, path: str, offset: int) -> str:
     """Return a chunk of a file in Base64, or an empty string at the end of the file."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)

@@ -122,7 +122,7 @@ class Settings:
     backups: str | Path = ""
     """The directory or `STORAGES` alias that receives the daily backups."""
     backups_keep: int = 14
-    """Number of days for which each database keeps a backup. See `ops/autobackup/retention.py`."""
+    """Number of days for which the site keeps a backup. See `ops/autobackup/retention.py`."""
     clear_sessions: bool = False
     """Whether application processes delete expired sessions. See `patches/sessions.py`."""
     alert_after_s: float = 180.0

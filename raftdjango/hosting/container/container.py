@@ -398,7 +398,7 @@ class Container:
             self._supervisor.update({})
             self._update_timers(may_start=False)
             time.sleep(TICK_S / 5)
-        if self._backup:  # The next hourly retry makes up for it.
+        if self._backup:  # The next hour makes it again.
             self._backup.kill()
             self._backup.wait()
         log("All services have stopped." if self._is_stop_requested else "Stopped.")

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S
 DAILY_OFFSET_S = 3 * HOUR_S
+BACKOFF_MAX_S = 6 * HOUR_S
 RANDOM_DELAY_MAX_S = 120
 """The delay prevents a machine whose backups fail from being the first every time."""
 BACKUP_OPTIONS = ("--retry",)
@@ -58,7 +59,8 @@ def is_due(catalog: Catalog, cluster: str) -> bool:
     attempts_ms += map(time_of, find_unfinished(catalog.location, [cluster]))
     if not attempts_ms and _was_created_after(day_start):
         return False
-    _check_backoff(list(filter(is_today, attempts_ms)), now)
+    if todays_ms := list(filter(is_today, attempts_ms)):
+        _check_backoff(day_start, max(todays_ms) / 1000, now)
     return True
 
 
@@ -67,19 +69,16 @@ def _was_created_after(moment: float) -> bool:
     return min((event.time for event in read_audit_trail(main_alias())), default=0) > moment
 
 
-def _check_backoff(attempts_ms: list[int], now: float) -> None:
+def _check_backoff(day_start: float, last_attempt: float, now: float) -> None:
     """Double the delay after each attempt that has left files.
 
     One database that keeps failing would otherwise cause a copy of all the others every hour.
     """
-    if len(attempts_ms) < 2:
-        return
-    delay_s = 2 ** (len(attempts_ms) - 1) * HOUR_S
-    if now < max(attempts_ms) / 1000 + delay_s - HOUR_S / 2:
+    delay_s = min(last_attempt - day_start, BACKOFF_MAX_S)
+    if now < last_attempt + delay_s - HOUR_S / 2:
         raise OperationAborted(
-            f"The daily backup has failed {len(attempts_ms)} times since 03:00 UTC, so the next "
-            "attempt is postponed. To make a backup now and see any errors, run: "
-            f"{command('autobackup', '--force')}"
+            "Today's backup is incomplete, and the next attempt is not due yet. To make a backup "
+            f"now and see any errors, run: {command('autobackup', '--force')}"
         )
 
 

@@ -56,8 +56,6 @@ class DatabaseClient(client.DatabaseClient):
                     shell.run_script([*map(_as_statement, scripts)] if scripts else sys.stdin)
                 else:
                     shell.interact()
-        except FAILURES as error:
-            raise CommandError(_describe(error)) from None
         finally:
             shell.roll_back()
 
@@ -96,12 +94,16 @@ class Shell:
         """Whether an error has rolled back the transaction, and the user has yet to end it."""
 
     def run_script(self, lines: Iterable[str]) -> None:
-        """Execute all statements, and raise the first error."""
-        for line in lines:
-            if not self._feed(line):
-                break
-        if _has_sql(self._pending):
-            self._execute(self._pending)
+        """Execute all statements. Raise `CommandError` at the first error."""
+        number = 0
+        try:
+            for number, line in enumerate(lines, start=1):  # noqa: B007
+                if not self._feed(line):
+                    break
+            if _has_sql(self._pending):
+                self._execute(self._pending)
+        except FAILURES as error:
+            raise CommandError(f"The script stopped at line {number}: {_describe(error)}") from None
         if self._in_transaction:
             raise CommandError("The transaction was rolled back, because it has no COMMIT.")
 
@@ -121,7 +123,7 @@ class Shell:
             _warn("The transaction was rolled back, because it has no COMMIT.")
 
     def _read_line(self) -> str | None:
-        prompt = self._connection.alias + "*" * self._in_transaction
+        prompt = self._connection.alias + ("*" if self._in_transaction else "")
         try:
             return input("...> " if _has_sql(self._pending) else f"{prompt}> ")
         except KeyboardInterrupt:

@@ -73,7 +73,7 @@ def test_script_is_split_as_sqlite_does_and_its_writes_are_replicated(capsys) ->
 @pytest.mark.parametrize(
     ("script", "message"),
     [
-        (f"SELECT missing;\n{add('later')}", "no such column"),
+        (f"SELECT missing;\n{add('later')}", "at line 2: no such column"),
         (f"BEGIN; {add('undone')} SELECT missing; COMMIT;", "no such column"),
         (f"BEGIN;\n{add('undone')}\n", "has no COMMIT"),
         (f"BEGIN;\n{add('undone')}\n.quit\n", "has no COMMIT"),

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -15,7 +13,6 @@ from raftdjango.ops.backups.catalog import describe_file
 from raftdjango.ops.backups.manifest import CLUSTER_ID_DIGITS
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import back_up_as_of, describe_skipped_files
-from raftdjango.ops.backups.runs.record import RunInfo, append_record
 from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.errors import OperationAborted, OutOfSpace
 from raftdjango.ops.restore.backup_files import ChosenFiles, with_default_location
@@ -160,7 +157,7 @@ class SourceReader:
         return Origin(self._source, file.time_ms, file.cluster, directory=directory)
 
     def replay(
-        self, alias: str, path: Path, listener: SourceListener, run: RunInfo | None = None
+        self, alias: str, path: Path, listener: SourceListener
     ) -> restore_points.RestorePoint:
         """Rebuild the database as of the `--as-of` restore point, and write it to `path`."""
         assert self._source.as_of
@@ -174,18 +171,12 @@ class SourceReader:
         listener.restore_point_found(alias, point)
         timeline = point.position.timeline
         unpack_progress = listener.step("Unpacking the base backup")
-        finish = None
-        if run:
-            # A backup of an earlier state must not count as the newest run.
-            time_ms = point.requested_ms or point.position.time_ms
-            finish = partial(append_record, run=replace(run, time_ms=time_ms), time_ms=time_ms)
         back_up_as_of(
             timeline,
             point.position.index,
             path,
             unpack_progress,
             listener.step("Replaying the log"),
-            finish=finish,
         )
         listener.archive_replayed(alias, describe_skipped_files(timeline))
         return point

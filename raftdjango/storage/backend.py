@@ -65,7 +65,7 @@ class ReplicatedStorage(Storage):
         raise NotImplementedError(
             "This backend doesn't support absolute paths. ReplicatedStorage keeps its files in a "
             "database, so read a file with its open() method. To copy all files to a directory, "
-            f"{instruction('manage', 'raftfiles', 'export', 'DIRECTORY')}."
+            f"{instruction('backup', 'BACKUP', '--uploads', 'DIRECTORY')}."
         )
 
     def exists(self, name: str) -> bool:

@@ -9,9 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.capture import project_triggers
-from raftdjango.conf import main_alias
 from raftdjango.exceptions import NotReplicable
-from raftdjango.messages.advice import EACH, HERE, instruction
+from raftdjango.messages.advice import EACH, instruction
 from raftdjango.sql.classify import SAVEPOINT_KINDS, StatementKind
 from raftdjango.sql.tokenizer import tokenize
 
@@ -54,11 +53,10 @@ def check_replicable(
 def _describe_unsupported(statement: UserStatement, alias: str) -> str:
     keyword = statement.parsed.keyword
     if keyword == "VACUUM" and any(token.symbol == "INTO" for token in tokenize(statement.sql)):
-        option = [] if alias == main_alias() else ["--database", alias]
         return (
             "VACUUM INTO is not supported on a replicated database, because the copy would "
             "contain this node's replication state. To copy the data to an ordinary SQLite file, "
-            f"{instruction('raftctl', 'backup', 'FILE', *option, node=HERE)}."
+            f"{instruction('backup', 'FILE', '--database', alias)}."
         )
     message = (
         f"{keyword} is not supported on a replicated database, because it would affect only this "

@@ -16,7 +16,7 @@ from raftdjango.routers import ReplicatedRouter
 from raftdjango.shards.commands import OneDatabaseCommand
 from raftdjango.shards.databases import sharded_apps
 
-FILES_HINT = f"To export the files, run: {command('manage', 'raftfiles', 'export', 'DIRECTORY')}"
+FILES_HINT = f"To export the files, run: {command('backup', 'BACKUP', '--uploads', 'DIRECTORY')}"
 SHARDS_HINT = (
     "Use --database to dump shard_keys and each shard separately, or back up the whole site with: "
     f"{command('backup', 'DIRECTORY')}"

@@ -128,7 +128,8 @@ def describe_conflict(staying: ClusterInfo, yielding: ClusterInfo, group: str) -
 
 
 def _backup_command(group: str) -> str:
-    return command("raftctl", "backup", *database_arguments(group), "FILE", node="NODE")
+    database = database_arguments(group) or ["--database", "default"]
+    return command("backup", *database, "FILE", node="NODE")
 
 
 def describe_leaderless(staying: ClusterInfo, other: ClusterInfo, group: str) -> str:

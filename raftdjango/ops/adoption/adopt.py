@@ -152,7 +152,7 @@ def _abort_on_file_error(source: Path) -> Iterator[None]:
         ) % {
             "path": source,
             "error": error,
-            "command": command("raftctl", "backup", "FILE", node="NODE"),
+            "command": command("backup", "DIRECTORY", node="NODE"),
         }
         if advice := _reindex_advice(str(error)):
             message = f"{message} {advice}"

@@ -214,9 +214,7 @@ class OverwrittenValues:
 
     def _cannot_undo(self, reason: str) -> OperationAborted:
         point = self._change.first - 1
-        export = instruction(
-            "raftctl", "backup", "FILE", "--as-of", point, "--database", self._alias
-        )
+        export = instruction("backup", "FILE", "--as-of", point, "--database", self._alias)
         return OperationAborted(
             f"Nothing was changed. Change {self._change} cannot be undone, because {reason}. To "
             f"write the earlier data to an SQLite file from which you can copy values, {export}."

@@ -210,7 +210,7 @@ def manual_migration_advice() -> str:
         "Write the earlier database to a file with '%(export)s'. "
         "Update the tables, primary keys and django_migrations in that file to match the current "
         "database, and then restore from the file instead of using --as-of."
-    ) % {"export": command("raftctl", "backup", "FILE", "--as-of", "TIME")}
+    ) % {"export": command("backup", "FILE", "--as-of", "TIME", "--database", "ALIAS")}
 
 
 def _unsafe_migration_error(reason: str, last_effect: Effect, advice: str) -> OperationAborted:

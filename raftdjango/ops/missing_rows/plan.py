@@ -329,7 +329,7 @@ class RowPlan:
                     "table": self._display_name(table),
                     "removed": ", ".join(removed),
                     "added": ", ".join(added),
-                    "export": command("raftctl", "backup", "FILE", "--as-of", "TIME"),
+                    "export": command("backup", "FILE", "--as-of", "TIME", "--database", "ALIAS"),
                 }
             )
 

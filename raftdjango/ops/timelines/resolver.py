@@ -128,7 +128,7 @@ from django.utils.translation import gettext
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.archive.reader import TimelineSelector, describe_timelines, has_writes, is_blank
 from raftdjango.conf import backed_up_aliases, group_of, main_alias
-from raftdjango.messages.advice import HERE, command, instruction
+from raftdjango.messages.advice import command, instruction
 from raftdjango.ops import archive_claim
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.timelines import local_cluster
@@ -414,15 +414,15 @@ def _timelines_of_other_site(
         gettext(
             "Cannot determine which timeline of the database %(alias)s belongs to the site "
             "%(site)s. Available timelines: %(timelines)s. Create a directory, and save each "
-            "database in it with '%(command)s', using --database and --timeline instead of --all. "
-            "You can then restore or clone that directory."
+            "database in it with '%(command)s', adding --timeline. You can then import or clone "
+            "that directory."
         )
         % {
             "alias": alias,
             "site": describe_timelines(_main_timelines([site])),
             "timelines": describe_timelines(catalog.timelines[alias]) or gettext("none"),
             "command": command(
-                "raftctl", "backup", "DIRECTORY/ALIAS.sqlite3", "--as-of", "TIME", node=HERE
+                "backup", "DIRECTORY/ALIAS.sqlite3", "--as-of", "TIME", "--database", "ALIAS"
             ),
         }
     )

@@ -238,11 +238,11 @@ class ActionTests(OperatorTestCase):
     def test_a_backup_has_a_permission_of_its_own(self) -> None:
         assert self.post(verb="backup").status_code == 403
         self.allow("view_cluster", "backup_cluster")
-        noted = self.enterContext(mock.patch("raftdjango.ops.subcommands.backups.record_backup"))
+        noted = self.enterContext(mock.patch("raftdjango.admin.site_backup.record_backup"))
         database = cluster_database(Path(self.enterContext(TemporaryDirectory())) / "db")
-        with mock.patch("raftdjango.ops.subcommands.backups.database_path", lambda alias: database):
+        with mock.patch("raftdjango.admin.site_backup.database_path", lambda alias: database):
             answer = self.post(verb="backup")
-            with mock.patch("raftdjango.ops.subcommands.backups.DOWNLOAD_BYTES_MAX", 1000):
+            with mock.patch("raftdjango.admin.site_backup.DOWNLOAD_BYTES_MAX", 1000):
                 self.assertContains(self.post(verb="backup"), "raftctl backup DIRECTORY --all")
                 assert "verb=backup" not in self.page(status())
         assert 'filename="default-7.sqlite3"' in answer["Content-Disposition"]

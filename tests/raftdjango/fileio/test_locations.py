@@ -24,11 +24,11 @@ from django.core.management import CommandError
 from raftdjango.archive import open_archive, retention
 from raftdjango.archive.writing import write_segment
 from raftdjango.checks import check_archive
+from raftdjango.cli.commands import backup as backups
 from raftdjango.fileio.locations import open_storage
 from raftdjango.fileio.privacy import open_private_location
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.storage import downloaded, find_storage
-from raftdjango.ops.subcommands import backups
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, contents_of
 from tests.raftdjango.ops.commands import raftctl
@@ -367,7 +367,7 @@ def test_two_machines_share_the_work_of_all_databases(
     once(monkeypatch, backups, "back_up", "after", lambda: back_up("--all", name="daily"))
     results = back_up("--all", name="daily")
     assert len(results) > 1
-    assert files() == sorted(f"{alias}.sqlite3{end}" for alias in results for end in ("", ".json"))
+    assert files() == sorted([*(f"{alias}.sqlite3" for alias in results), "manifest.json"])
 
 
 @pytest.mark.parametrize("storage_backend", [case("local")], indirect=True)

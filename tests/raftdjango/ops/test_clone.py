@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.cli.commands.clone import Clone
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import StartupError
@@ -19,7 +20,6 @@ from raftdjango.ops import clone
 from raftdjango.ops.adoption import adopt
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.subcommands.cloning import Clone
 from tests.support.harness import disk_faults
 from tests.support.node.nodes import GROUP, make_table, write
 from tests.support.node.notes import log_directory

@@ -46,7 +46,7 @@ SECRET_KEY = "only for the tests"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions", "shop"]
 SESSION_ENGINE = "django.contrib.sessions.backends.cached_db"
-MEDIA_ROOT = BASE_DIR / "export/media"
+MEDIA_ROOT = BASE_DIR / "export/uploads/default"
 
 def sqlite(name):
     return {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / name}

@@ -52,7 +52,6 @@ class Site:
 
     def run(self, commands, *, stdin="", fails=False):
         """Return the output of shell commands, or their error output if `fails` is set."""
-        commands = commands.replace("/srv/mysite/data/", "").replace("--node n1 ", "")
         done = subprocess.run(
             ["bash", "-eo", "pipefail", "-c", commands],
             cwd=self.directory,
@@ -101,7 +100,7 @@ def test_leaving_for_sqlite(site):
     second = "Coupon.objects.using('second').create(code='kept', percent=5)"
     assert site.python(project.ADD_TRIGGER + project.ADD_AUDITED_ORDER + second) == "1\n"
 
-    site.run(page.take("raftdjango backup"))
+    site.run(page.take("raftdjango backup export\n"))
     stop_raftnode(site.directory)
     site.configure(project.EXPORTED_SQLITE)
     site.run(page.take("remove_stale_contenttypes"), stdin="yes\n")
@@ -134,8 +133,7 @@ def test_leaving_for_postgresql_and_redis(site, postgresql_port, tmp_path):
         assert site.run(page.take("Message.objects")) == "0\n"
         (site.directory / "move_tasks.py").write_text(move_tasks)
         assert site.run(page.command("raftdjango manage shell <")).endswith("Not moved: []\n")
-        site.run(page.take("raftdjango backup") + page.take("export/default.yaml"))
-        site.run(page.take("raftfiles export"))
+        site.run(page.take("--uploads") + page.take("export/default.yaml"))
         find_repeated_keys = page.take("seen = {}")
         assert "shop.coupon have the key welcome" in site.python(find_repeated_keys, fails=True)
         site.python("Coupon.objects.using('shard_1').update(code='hello')\n" + find_repeated_keys)

@@ -64,7 +64,7 @@ def test_the_manual_moves_the_rows_of_an_app(tmp_path: Path) -> None:
         assert shell(drop + SHOW) == before
         assert "no issues" in manage("check")
 
-        assert "raftfiles export" in manage("dumpdata", "--database=files", code=1)
+        assert "--uploads DIRECTORY" in manage("dumpdata", "--database=files", code=1)
         assert "raftfiles import" in manage("loaddata", "any", "--database=files", code=1)
         assert "The shards still contain data" in manage("flush", "--no-input")
         unsharded.touch()

@@ -157,7 +157,7 @@ def test_a_tool_that_needs_paths_is_told_to_export_the_files(settings, tmp_path)
         },
     }
     storage = ReplicatedStorage(database="default")
-    with pytest.raises(NotImplementedError, match="raftfiles export DIRECTORY"):
+    with pytest.raises(NotImplementedError, match="backup BACKUP --uploads DIRECTORY"):
         storage.path(storage.save("a.txt", ContentFile(b"contents")))
     call_command("raftfiles", "export", str(tmp_path))
     assert (tmp_path / "a.txt").read_bytes() == b"contents"

@@ -27,7 +27,7 @@ def site_is(statuses: dict[str, Any]) -> Iterator[None]:
             "ops.health.overview.get_status": lambda alias, **_: statuses[alias],
             "ops.health.overview.node_client": mock.Mock(),
             "admin.context.read_audit_trail": lambda alias: [],
-            "ops.subcommands.backups.database_path": lambda alias: Path(__file__),
+            "admin.site_backup.database_path": lambda alias: Path(__file__),
         }.items():
             stack.enter_context(mock.patch(f"raftdjango.{name}", fake))
         yield

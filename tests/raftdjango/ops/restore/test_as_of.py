@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from django.core.management import CommandError
 
+from raftdjango.cli.commands import backup as backups
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
-from raftdjango.ops.subcommands import backups
 from raftdjango.ops.timelines import restore_points
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of, corrupt

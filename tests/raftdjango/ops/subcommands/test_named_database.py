@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.admin import site_backup
 from raftdjango.admin.site_backup import SiteBackup
 from raftdjango.conf import database_path
 from raftdjango.messages.advice import OWN_TOOLS, SERVER
@@ -15,7 +16,6 @@ from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.restore import preview
-from raftdjango.ops.subcommands import backups
 from raftdjango.ops.subcommands.restoring import Restore
 from tests.raftdjango.admin.statuses import status
 from tests.raftdjango.management.commands.calling import raftctl
@@ -36,22 +36,22 @@ def test_a_download_is_restored_with_the_site_paused_and_its_tasks_held(
     monkeypatch, reader, advice
 ):
     write_for(monkeypatch, reader)
-    monkeypatch.setattr(backups, "backed_up_aliases", lambda: ["default"])
-    (offer,) = backups.Backup.offers(Overview("default", status(), "n1"))
+    monkeypatch.setattr(site_backup, "backed_up_aliases", lambda: ["default"])
+    (offer,) = site_backup.Backup.offers(Overview("default", status(), "n1"))
     assert "save it as default.sqlite3 in an empty directory" in offer.effect
     assert advice in offer.effect
     assert advice in SiteBackup.offer_all().effect
 
 
 def test_the_download_of_one_of_several_databases_advises_a_full_backup() -> None:
-    (offer,) = backups.Backup.offers(Overview("other", status(), "n1"))
+    (offer,) = site_backup.Backup.offers(Overview("other", status(), "n1"))
     assert offer.effect.endswith("whole site, run 'manage.py raftctl backup DIRECTORY --all'.")
     fakes = {"catch_up_for_backup": mock.DEFAULT, "is_too_large_to_download": lambda alias: True}
     with (
-        mock.patch.multiple(backups, **fakes),
+        mock.patch.multiple(site_backup, **fakes),
         pytest.raises(OperationAborted, match=r"raftctl backup DIRECTORY --all'"),
     ):
-        backups.Backup("other", Dialog(), timeout=1).run_in_admin()
+        site_backup.Backup("other", Dialog(), timeout=1).run_in_admin()
 
 
 def test_migrate_advice_after_adopt_names_the_database() -> None:

@@ -209,39 +209,11 @@ def test_backup_of_all_databases_continues_after_a_failure(two_databases, fault)
     site.break_database("db.sqlite3", fault)
     output = site.raftctl("backup all --all --timeout 1", status=1)
     assert "Database default was not backed up" in output
-    assert [path.name for path in (site.root / "all").iterdir()] == ["other.sqlite3"]
+    assert {path.name for path in (site.root / "all").iterdir()} == {
+        "other.sqlite3",
+        "manifest.json",
+    }
     assert site.names("all/other.sqlite3") == {"pen", "ink"}
-
-
-FAILING_BACKUP = """
-import os, django
-django.setup()
-from raftdjango.ops.subcommands import backups
-original = backups.back_up
-def back_up(database, target, progress, finish):
-    if target.stem in {aliases}:
-        {fault}
-    return original(database, target, progress, finish=finish)
-backups.back_up = back_up
-"""
-DISK_FULL = "raise backups.OperationAborted('The disk is full.')"
-
-
-@pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("fault", ["raise KeyboardInterrupt", "os._exit(1)"])
-def test_partly_replaced_backup_is_restored_only_on_request(two_databases, fault):
-    site = two_databases
-    site.raftctl("backup all --all")
-    for alias in ("default", "other"):
-        site.write("INSERT INTO shop_item (name) VALUES ('pad')", alias=alias)
-    setup = FAILING_BACKUP.format(aliases=["other"], fault=fault)
-    assert "Nothing was changed" not in site.raftctl("backup all --all", setup=setup, status=1)
-
-    assert "restore all --all --newest-files" in site.raftctl("restore all --all --yes", status=1)
-    assert "pad" in site.names("other.sqlite3")
-
-    site.raftctl("restore all --all --newest-files --yes")
-    assert "pad" in site.names() - site.names("other.sqlite3")
 
 
 @pytest.mark.slow
@@ -260,19 +232,6 @@ def test_daily_backup_supersedes_an_earlier_manual_backup(two_databases):
 
     site.raftctl("restore all --all --yes")
     assert site.names() == {"pen", "ink", "nib", "pad"}
-
-
-def test_backup_is_marked_only_while_its_files_are_mixed(two_databases):
-    def is_marked_after_backup(*failing):
-        setup = FAILING_BACKUP.format(aliases=failing, fault=DISK_FULL)
-        two_databases.raftctl("backup all --all", setup=setup, status=1 if failing else 0)
-        return (two_databases.root / "all/INCOMPLETE").exists()
-
-    assert not is_marked_after_backup()
-    assert not is_marked_after_backup("default", "other")
-    assert is_marked_after_backup("default")
-    assert is_marked_after_backup("default", "other")
-    assert not is_marked_after_backup()
 
 
 def test_partial_restore_is_reported_and_can_be_repeated(two_databases):

@@ -7,12 +7,12 @@ from contextlib import ExitStack, closing
 import pytest
 
 from raftdjango.archive.missing_writes import mark_as_watched
+from raftdjango.cli.commands import backup as backups
 from raftdjango.cli.text.restore import SourcePrinter
 from raftdjango.entries import Barrier, MigrationLock, Restore, WriteSet
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.subcommands import backups
 from raftdjango.ops.timelines import local_cluster
 from raftdjango.ops.timelines.resolver import Scope
 from tests.raftdjango.applier.replica import sql

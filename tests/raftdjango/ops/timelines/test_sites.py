@@ -16,13 +16,13 @@ from django.core.management import CommandError, call_command
 from raftdjango.archive import ArchiveError, markers
 from raftdjango.archive.missing_writes import Finding, Records, mark_as_watched
 from raftdjango.checks.storages import BACKEND
+from raftdjango.cli.commands import backup as backups
 from raftdjango.entries import Barrier
 from raftdjango.hosting.container.decision import Facts, decide
 from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import missing_writes, plan
-from raftdjango.ops.subcommands import backups
 from raftdjango.ops.timelines import local_cluster, sites
 from tests.raftdjango.ops.archives import at
 from tests.raftdjango.ops.commands import raftctl

@@ -410,7 +410,7 @@ class Commands(TransactionTestCase):
         for command, advice in (
             (["dumpdata"], "raftctl backup DIRECTORY --all"),
             (["dumpdata", "shop.Order"], "each shard separately"),
-            (["dumpdata", "--exclude=shop"], "raftfiles export"),
+            (["dumpdata", "--exclude=shop"], "--uploads DIRECTORY"),
             (["showmigrations"], "migrate --plan"),
             (["sqlflush"], "--database shard_0"),
             (["sqlmigrate", "shop", "0001"], "--database shard_0"),

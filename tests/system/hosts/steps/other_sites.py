@@ -62,8 +62,8 @@ def test_staging_is_created_and_refreshed_and_the_refresh_is_undone(site: Manual
         site.wait_until_archived()
         clone(site, staging, "--as-of latest --archive /mnt/nas/archive")
         newer_order = site.add_order()
-        site.type(site.hosts[0], "sudo mysite-manage raftctl backup /mnt/nas/backups/site --all")
-        clone(site, staging, "/mnt/nas/backups/site")
+        site.type(None, "raftdjango backup ~/for-staging")
+        clone(site, staging, "~/for-staging")
 
         earlier = staging.run(f"ls {DATA}/db.sqlite3.set-aside-*[0-9]").split()[-1]
         site.type(staging, f"sudo mysite-manage raftctl restore {earlier} --database default")
@@ -140,14 +140,12 @@ def test_site_is_exported_for_plain_django(site: ManualSite) -> None:
     output = site.type(None, printed(page, "move_tasks.py"))
     not_moved = ast.literal_eval(output.partition("Not moved:")[2].strip())
     assert sorted(task_id for _, task_id in not_moved) == sorted(dead_letters)
-    site.type(None, printed(page, "raftdjango backup"))
+    site.type(None, printed(page, "--uploads"))
     site.type(None, printed(page, "export/default.yaml"))
-    site.type(None, printed(page, "raftfiles export"))
-    site.type(None, printed(page, "tar -x"))
 
     export = site.checkout.directory / "export"
     assert {path.name for path in export.glob("*.sqlite3")} == {"default.sqlite3", "files.sqlite3"}
-    assert {path.name for path in (export / "media").iterdir()} == uploads >= site.orders
+    assert {path.name for path in (export / "uploads/default").iterdir()} == uploads >= site.orders
     run_without_raftdjango(site, "default.sqlite3", printed(page, "remove_stale_contenttypes"))
     run_without_raftdjango(site, "loaded.sqlite3", printed(page, "manage.py loaddata"))
 

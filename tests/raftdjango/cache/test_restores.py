@@ -104,7 +104,7 @@ def test_the_warning_about_an_empty_cluster_outlasts_cache_writes(use_cache, sit
     site("a", "09:00").use("09:10")
     new = site("b", "10:00")
     use_cache(new.databases["default"])
-    assert "restore --all --as-of latest" in empty_cluster_problem(new, "default")
+    assert "restore latest" in empty_cluster_problem(new, "default")
 
 
 def test_an_archived_cache_is_not_offered_as_a_sites_data(use_cache, site):

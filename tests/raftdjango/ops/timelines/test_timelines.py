@@ -224,7 +224,7 @@ def test_empty_cluster_is_a_problem_only_if_another_timeline_has_data(shop, othe
     assert not other_timelines.empty_cluster_problem
     other("ee", "11:00")
     other_timelines.refresh(new.timeline.name, at("12:01"))
-    assert "restore --all --as-of latest'." in other_timelines.empty_cluster_problem
+    assert "restore latest'." in other_timelines.empty_cluster_problem
 
 
 def test_the_problem_of_an_empty_cluster_outlasts_migrate(shop, other, tmp_path):

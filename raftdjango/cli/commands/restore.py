@@ -12,7 +12,6 @@ import os
 import re
 from argparse import SUPPRESS
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.cli import restoring
@@ -33,7 +32,7 @@ from raftdjango.ops.repeated_options import reject_repeated_options
 from raftdjango.ops.restore import outcome
 from raftdjango.ops.restore.backup_files import format_choice
 from raftdjango.ops.restore.request import RestoreRequest, Source
-from raftdjango.ops.site_databases import excludable_aliases
+from raftdjango.ops.site_databases import check_exclusions
 from raftdjango.ops.text.times import is_system_log_time, parse_index
 from raftdjango.ops.timelines.restore_points import parse_target
 
@@ -238,7 +237,9 @@ def parse_request(options: Namespace) -> RestoreRequest:
         request = replace(request, includes_uploads=has_other_databases)
     elif not options.dismiss:
         request = replace(request, all_databases=_covers_site(options, source))
-    _check_exclusions(request)
+    if options.exclude and not (request.all_databases or request.includes_uploads):
+        raise UsageError("--exclude requires --all.")
+    check_exclusions(options.exclude)
     return request
 
 
@@ -343,28 +344,9 @@ def _reject_ambiguity(options: Namespace, source: Source) -> None:
     )
 
 
-def _check_exclusions(request: RestoreRequest) -> None:
-    for alias in request.source.excluded_aliases:
-        if not (request.all_databases or request.includes_uploads):
-            raise UsageError("--exclude requires --all.")
-        if alias not in excludable_aliases():
-            raise UsageError(
-                f"{alias} cannot be excluded, because it is not a separate database for uploaded "
-                "files or a cache. Correct or remove --exclude."
-            )
-
-
 def _check_can_upload(source: Source) -> None:
     """Raise `UsageError` unless a typed path is a single file on this computer."""
-    if source.file is None or source.storage is not None:
-        return
-    if os.path.isfile(source.file):  # noqa: PTH113
-        log = Path(f"{source.file}-wal")
-        if log.exists() and log.stat().st_size:
-            raise UsageError(
-                f"Some of the data of {source.file} is still in {log.name}. Close any program that "
-                "uses the database, or restore a backup of it."
-            )
+    if source.file is None or source.storage is not None or os.path.isfile(source.file):  # noqa: PTH113
         return
     on_machine = COMPUTER.command("raftctl", "restore", source.file, node="NODE")
     raise UsageError(

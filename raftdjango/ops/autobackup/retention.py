@@ -50,20 +50,9 @@ def expiring_clusters(cluster_id: bytes) -> set[str]:
     return {short_id(cluster_id)} | (predecessors - set(map(short_id, incomplete)))
 
 
-def find_unfinished(location: BackupLocation, clusters: Collection[str]) -> list[str]:
-    """Return the directories of these clusters' daily backups that have no manifest."""
-    return [
-        name
-        for name in location.list("")[0]
-        if manifest.writer_of(name) == manifest.DAILY
-        and manifest.cluster_of(name) in clusters
-        and manifest.read_manifest(location, "", name) is None
-    ]
-
-
 def delete_abandoned(location: BackupLocation, clusters: Collection[str]) -> None:
     """Delete the remains of backups whose process was killed."""
-    for name in find_unfinished(location, clusters):
+    for name in manifest.find_unfinished(location, clusters):
         if manifest.time_of(name) < manifest.now_ms() - ABANDONED_AFTER_MS:
             manifest.delete_directory(location, name, backed_up_aliases())
 
@@ -96,11 +85,7 @@ def _may_expire(backup: Backup, clusters: Collection[str]) -> bool:
 
 def _find_retained(backups: list[Backup], keep: int) -> set[Backup]:
     complete = list(filter(_is_complete, backups))
-    # A file of an earlier release may be an upload that was never verified.
-    verified = [item for item in complete if all(file.is_described for file in item.files.values())]
-    # Release 0.7 counted outdated uploads as complete, and may have deleted every better backup.
-    full = [item for item in backups if item.files.keys() >= set(_required_aliases(item))]
-    retained = {*complete[-keep:], *verified[-1:], *full[-1:]}
+    retained = {*complete[-keep:], *_last_resorts(backups)}
     for alias in newest_files_in(backups):
         with_alias = [backup for backup in backups if alias in backup.files]
         retained.add(with_alias[-1])
@@ -108,6 +93,19 @@ def _find_retained(backups: list[Backup], keep: int) -> set[Backup]:
         if keep > 1 and alias in backed_up_aliases():
             retained.update(_first_of_each_day(with_alias)[-keep:])
     return retained
+
+
+def _last_resorts(backups: list[Backup]) -> list[Backup]:
+    """Return the backups to keep in case an earlier release's newest backups are unusable."""
+    # A file without a record may be an upload that was never verified.
+    verified = [
+        backup
+        for backup in filter(_is_complete, backups)
+        if all(file.is_described for file in backup.files.values())
+    ]
+    # Release 0.7 counted outdated uploads as complete, and may have deleted every better backup.
+    full = [item for item in backups if item.files.keys() >= set(_required_aliases(item))]
+    return verified[-1:] + full[-1:]
 
 
 def _first_of_each_day(backups: list[Backup]) -> list[Backup]:

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, NoReturn
 from raftdjango.conf import backed_up_aliases, main_alias
 from raftdjango.machine.wall_clock import wall_time
 from raftdjango.messages.advice import command
-from raftdjango.ops.autobackup.retention import find_unfinished
-from raftdjango.ops.backups.manifest import time_of
+from raftdjango.ops.backups.manifest import find_unfinished, time_of
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import read_audit_trail
 
@@ -24,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftdjango.ops.backups.catalog import Catalog
+    from raftdjango.ops.backups.manifest import Backup
 
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S
@@ -52,8 +52,7 @@ def is_due(catalog: Catalog, cluster: str) -> bool:
         return day_start <= time_ms / 1000 < day_start + DAY_S
 
     backups = [item for item in catalog.backups(daily_only=True) if item.cluster == cluster]
-    todays = [backup for backup in backups if is_today(backup.time_ms)]
-    if any(not backup.missing(backed_up_aliases()) for backup in todays):
+    if any(is_today(backup.time_ms) for backup in filter(_is_complete, backups)):
         return False
     attempts_ms = [backup.time_ms for backup in backups]
     attempts_ms += map(time_of, find_unfinished(catalog.location, [cluster]))
@@ -62,6 +61,10 @@ def is_due(catalog: Catalog, cluster: str) -> bool:
     if todays_ms := list(filter(is_today, attempts_ms)):
         _check_backoff(day_start, max(todays_ms) / 1000, now)
     return True
+
+
+def _is_complete(backup: Backup) -> bool:
+    return not backup.missing(backed_up_aliases())
 
 
 def _was_created_after(moment: float) -> bool:

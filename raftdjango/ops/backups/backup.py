@@ -37,7 +37,7 @@ from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.schema import read_state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.wire.status import Status
@@ -46,16 +46,10 @@ FREE_SPACE_MARGIN_BYTES = 16 * 1024 * 1024
 """The free space that a backup needs in addition to the size of the database."""
 
 
-def back_up(
-    database: Path,
-    target: Path,
-    progress: ProgressCallback,
-    *,
-    finish: Callable[[Path], None] | None = None,
-) -> int:
+def back_up(database: Path, target: Path, progress: ProgressCallback) -> int:
     """Write a backup like `write_backup()`, and report any corruption to the raftnode."""
     try:
-        return write_backup(database, target, progress, finish=finish)
+        return write_backup(database, target, progress)
     except CorruptCopy as error:
         raise _report_corrupt_database(database, str(error)) from error
 
@@ -66,7 +60,6 @@ def write_backup(
     progress: ProgressCallback,
     *,
     skip_integrity_check: bool = False,
-    finish: Callable[[Path], None] | None = None,
 ) -> int:
     """Back up the local database to `target`, and return the last log index in the backup.
 
@@ -86,7 +79,7 @@ def write_backup(
     if not skip_integrity_check:
         copy_progress, check_progress = split_copy_and_check_progress(progress)
     with (
-        writing_backup(target, database.stat().st_size, check_progress, finish) as partial_path,
+        writing_backup(target, database.stat().st_size, check_progress) as partial_path,
         closing(open_snapshot(database)) as source,
     ):
         state = read_state(source)
@@ -107,13 +100,11 @@ def writing_backup(
     target: Path,
     size: int,
     check_progress: ProgressCallback | None = no_progress,
-    finish: Callable[[Path], None] | None = None,
 ) -> Iterator[Path]:
     """Yield a temporary path for a copy of a node's database, and then make the copy a backup.
 
     On exit, the copy is checked, converted to an ordinary SQLite file and renamed to `target`.
     `size` is the expected size in bytes. Pass `check_progress=None` to skip the integrity check.
-    `finish` is called with the temporary path just before the rename.
 
     Raise `CorruptCopy` if the copy is corrupt, or `OperationAborted` if it cannot be written.
     """
@@ -138,8 +129,6 @@ def writing_backup(
             else:
                 with open_for_editing(partial_path) as copy:
                     make_ordinary(copy)
-            if finish:
-                finish(partial_path)
             copy_permissions(target, partial_path)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         if may_be_corruption(error):

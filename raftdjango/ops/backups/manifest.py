@@ -388,6 +388,17 @@ def _decode(content: bytes, directory: str) -> Backup:
     )
 
 
+def find_unfinished(location: BackupLocation, clusters: Collection[str]) -> list[str]:
+    """Return the directories of these clusters' daily backups that have no manifest."""
+    return [
+        name
+        for name in location.list("")[0]
+        if writer_of(name) == DAILY
+        and cluster_of(name) in clusters
+        and read_manifest(location, "", name) is None
+    ]
+
+
 def delete_directory(location: BackupLocation, directory: str, aliases: Iterable[str]) -> None:
     """Delete a daily backup or its remains, but no file that an operator has put beside it.
 

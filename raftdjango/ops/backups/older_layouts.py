@@ -252,13 +252,9 @@ class Directory:
         name = first.run or first.name
         record = None if first.is_loose else first.record
         files = {file.alias: file for file in sorted(group, key=lambda file: file.time_ms)}
-        if record:
-            time_ms = max(file.record.run_time_ms for file in group if file.record)
-        else:
-            time_ms = min(file.time_ms for file in files.values())
         return Backup(
             name=name,
-            time_ms=time_ms,
+            time_ms=_time_of_group(list(files.values()), record),
             is_time_known=bool(record) or all(file.is_time_known for file in group),
             directory=self.subdirectory,
             files=files,
@@ -286,6 +282,13 @@ def delete_files(location: BackupLocation, backup: Backup) -> None:
 
 
 # -- Pairing files --------------------------------------------------------------------------------
+
+
+def _time_of_group(files: _Files, record: Record | None) -> int:
+    """Return when a run started, or for a backup from the archive, its restore point."""
+    if record is None:
+        return min(file.time_ms for file in files)
+    return max(item.run_time_ms for item in [record, *(file.record for file in files)] if item)
 
 
 def _find_outdated(files: dict[str, _File]) -> list[str]:

@@ -23,7 +23,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import format_time
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
 
     from raftdjango.archive import Timeline
@@ -153,12 +153,10 @@ def back_up_as_of(
     target: Path,
     on_fetched: ProgressCallback = no_progress,
     on_applied: ProgressCallback = no_progress,
-    *,
-    finish: Callable[[Path], None] | None = None,
 ) -> int:
     """Replay like `replay_to()`, but produce an ordinary SQLite file that is checked and synced."""
     try:
-        with writing_backup(target, size=0, finish=finish) as partial_path:
+        with writing_backup(target, size=0) as partial_path:
             return replay_to(timeline, index, partial_path, on_fetched, on_applied)
     except CorruptCopy as error:
         raise ReplayFailed(

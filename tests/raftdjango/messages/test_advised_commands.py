@@ -46,7 +46,6 @@ MAY_WRITE_OUT = {
     "hosting/deploy/environment.py": "The text identifies saved files.",
     "init/command.py": "The new site is production, and the reader is on the computer.",
     "init/plan.py": "The text names the command.",
-    "ops/subcommands/backup_runs.py": "The text names the command.",
     "ops/subcommands/history.py": "The text names the command.",
     "ops/subcommands/loading.py": "The text names the command.",
     "cli/commands/load.py": "The text names the command.",

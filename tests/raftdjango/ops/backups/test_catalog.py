@@ -1,6 +1,7 @@
 """A restore takes the newest backup or the named backup, and never guesses."""
 
 import json
+import re
 import shlex
 import shutil
 from unittest import mock
@@ -75,6 +76,26 @@ def test_incomplete_backup_needs_a_choice(two_days):
         ["third", "third", "second"],
         ["third", "third"],
     ]
+
+
+def test_advised_commands_select_the_alternatives(two_days):
+    two_days.daily("third", failing=["files"])
+    restored = []
+
+    def read(request, listener):
+        restored.append(two_days.restore(**vars(request.source)))
+        raise OperationAborted("The files were read.")
+
+    with mock.patch("raftdjango.ops.restore.procedure.plan_restore", read):
+        with pytest.raises(CommandError, match="is incomplete") as error:
+            two_days.raftctl("restore", "--all", "--run", "latest", "--dry-run")
+        *restores, listing = re.findall(r"^    .* raftctl (.*)", str(error.value), re.MULTILINE)
+        for line in restores:
+            assert "--dry-run" in line
+            with pytest.raises(CommandError, match="were read"):
+                two_days.raftctl(*shlex.split(line))
+    assert restored == [["second"] * 3, ["third", "third", "second"], ["third", "third"]]
+    assert "missing files" in two_days.raftctl(*shlex.split(listing))
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"format": 2}', b'{"format": 1, "files": {}}'])

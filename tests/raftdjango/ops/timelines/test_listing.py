@@ -23,17 +23,15 @@ def test_lost_site_is_listed_with_a_command_that_restores_it(site, monkeypatch, 
     lost = site("a", "09:00").use("09:30")
     site("b", "10:00")  # This cluster started empty, and nobody has used it.
     current = site("c", "11:00", is_here=True).restore("default", "other").use("11:30")
-    arguments = ["backups"]
     if is_console_script:
         monkeypatch.setenv(SITE_OPTION_VARIABLE, "")
-        arguments.append("--overview")
-    listing = raftctl(*arguments)
+    listing = raftctl("backups")
     assert "They never expire" in listing
-    command = "raftdjango restore" if is_console_script else "raftctl restore --all --as-of"
+    command = "raftdjango restore" if is_console_script else "raftctl restore"
     (timeline,) = re.findall(f"{command} latest --timeline (.*)", listing)
     assert restored(timeline) == lost.names
 
-    spans = json.loads(raftctl(*arguments, "--json"))["other_timelines"]
+    spans = json.loads(raftctl("backups", "--json"))["other_timelines"]
     until = {span["timeline"]: span["until"] for span in spans}
     assert [until[name] for name in lost.names.values()] == ["2025-06-02T09:30:00+00:00"] * 2
     assert not until.keys() & current.names.values()

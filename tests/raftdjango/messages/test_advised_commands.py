@@ -32,8 +32,8 @@ UNPACKED = {
     r"latest \*options": [[], ["--same-site"]],
     r"restore .*has_archive": [[], ["--run"]],
 }
-BUILT_AT_RUN_TIME = {
-    f"ops/subcommands/{name}.py" for name in ("backup_runs", "backup_text", "operation")
+BUILT_AT_RUN_TIME = {f"ops/subcommands/{name}.py" for name in ("backup_text", "operation")} | {
+    "ops/restore/backup_files.py"
 }
 """These modules repeat the user's own arguments, and their tests run the resulting commands."""
 SITE_COMMANDS = "|".join(name for name, item in COMMANDS.items() if item.uses_ssh)

@@ -3,7 +3,7 @@
 * `views.py` handles the requests. It is imported when the page is first visited.
 * `context.py` builds the template context. It uses `diagram.py` for the diagram of the members,
   and `activity.py` for the plots and the section on slow writes.
-* An action is an operation in `raftdjango.ops.subcommands` that declares a button. `actions.py`
+* An action is an operation in `raftdjango.cli.commands` that declares a button. `actions.py`
   lists and runs the actions, and `log.py` records them in Django's admin log.
 * `consistency/cluster_page_access.py` keeps the page available in an outage, and decides whether it
   may offer actions.

@@ -1,12 +1,18 @@
-"""The console script `raftdjango`, which only dispatches to the other packages.
+"""Every command and its output.
 
-main.py               selects the command; start reading here
-catalog.py            lists the commands, for the help and for suggestions
-parser.py             parses the arguments of one command, and formats its help
+commands/             has the class of each command; start reading at its docstring
+text/                 has the output that is too long for a command's own module
+catalog.py            lists the commands, and says where each of them runs
+command.py            the base class of all commands
+operation.py          the base class of the commands that work on a node's databases
+arguments.py          the arguments that several commands share
+deploy_options.py     the options of a deploy, which other commands share
+restoring.py          the part of a restore that several commands share
+main.py               the console script, which selects the command
+parser.py             parses a command line, and formats a command's help
 sites.py              selects the deployed site that a command acts on
-local.py              runs a command on this machine's own node instead
+local.py              passes a command to `manage.py raftctl` on this machine instead
 project.py            finds the project, and loads it through manage.py
-context.py            runs a command in the loaded project
+context.py            runs a command on the developer's computer, and sends it to a machine
 operator_commands.py  runs `raftctl` and its siblings without manage.py
-commands/             has one module for each command
 """

@@ -46,10 +46,6 @@ class Entry(NamedTuple):
 
     def load(self) -> type[Command]:
         """Import the command. Unless it is light, Django must have been set up."""
-        if not self.path:
-            from raftdjango.cli import legacy
-
-            return legacy.load(self)
         module, _, name = self.path.rpartition(".")
         command: type[Command] = getattr(import_module(f"raftdjango.cli.commands.{module}"), name)
         return command

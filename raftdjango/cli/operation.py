@@ -172,8 +172,7 @@ class Operation(Command):
 
         On a deployed machine and in a container, the services are then stopped meanwhile.
         """
-        # A running cluster adopts any file but its own.
-        return cls.name in FOR_ONE_MACHINE and not (cls.name == "adopt" and options.file)
+        return cls.name in FOR_ONE_MACHINE
 
     @classmethod
     def run_here(cls, options: Namespace, dialog: Dialog) -> None:

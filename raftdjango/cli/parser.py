@@ -14,7 +14,6 @@ from argparse import REMAINDER, SUPPRESS, ArgumentParser
 from typing import TYPE_CHECKING, NoReturn
 
 from raftdjango.cli.catalog import Runs
-from raftdjango.cli.command import local_path  # noqa: F401 - TRANSITIONAL
 from raftdjango.messages.upgrades import REMOVAL_ADVICE
 from raftdjango.ops.errors import UsageError
 

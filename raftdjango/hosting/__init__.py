@@ -5,7 +5,6 @@ cutover/      the steps of a cutover that run in the project's own Python
 fingerprint/  describes what a raftnode uses, so that a deploy can leave it running
 systemd/      generates the units
 proxy/        generates the configuration of Caddy
-raftsite/     the commands that operate a deployed site over SSH
-subcommands/  the options of a deploy, and `raftctl systemd`
+raftsite/     reaches a deployed site over SSH, for the commands in `cli/`
 earlier_site  detects an empty cluster whose data can be restored, for `migrate --guarded`
 """

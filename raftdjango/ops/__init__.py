@@ -1,7 +1,7 @@
-"""The operations behind `raftctl` and the admin page.
+"""The work behind the commands and the admin page.
 
-`subcommands/` declares each subcommand, parses its options and prints its result. The other modules
-implement the operations and are grouped by subject:
+`raftdjango.cli` declares each command, parses its options and prints its result. The modules here
+are grouped by subject:
 
     adoption/        adopt
     alerts/          alerts

@@ -59,7 +59,6 @@ NODE_LAYERS = [
     "duration_average errors limits problems removals resources tasks",
 ]
 OPS_LAYERS = [
-    "subcommands",
     "autobackup",
     "alerts",
     "restore",
@@ -76,7 +75,7 @@ OPS_LAYERS = [
 ]
 HOSTING_LAYERS = [
     "container",
-    "raftsite subcommands",
+    "raftsite",
     "cutover earlier_site fingerprint systemd",
     "proxy",
     "deploy",

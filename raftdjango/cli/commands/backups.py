@@ -47,15 +47,9 @@ class Backups(Operation):
             metavar="ALIAS",
             help="List only the backups in this storage in STORAGES, or in DIRECTORY within it.",
         ),
-        Argument(
-            "--overview",
-            action="store_true",
-            help="Show the archive even with DIRECTORY or --storage.",
-        ),
     )
     accepts_database = False
     works_on_replica = True
-    works_with_previous_release = True
     interrupt_message = NOTHING_CHANGED
 
     @classmethod
@@ -66,15 +60,12 @@ class Backups(Operation):
                 "directory on a machine, run: "
                 f"{command('manage', 'raftctl', 'backups', options.directory)}"
             )
-        # A machine that has not been upgraded yet shows the archive only on request.
-        words = [*options.words, "--overview"] if options.storage is None else options.words
-        machine = context.session.choose(context.session.machines())
-        context.finish(context.send(machine, words))
+        context.run_on_machine()
 
     def run(self) -> None:
         """Show each part even if another cannot be read, because it then matters all the more."""
         parts: dict[str, Callable[[], object]] = {"runs": self._show_backups}
-        if self.options.overview or self._is_site_location:
+        if self._is_site_location:
             parts["archive"] = lambda: show_archive_range(self.dialog)
             parts["other_timelines"] = lambda: show_other_timelines(self.dialog)
         failures = []

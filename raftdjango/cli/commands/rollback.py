@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.cli import restoring
 from raftdjango.cli.command import Command
-from raftdjango.hosting.subcommands.arguments import (
+from raftdjango.cli.deploy_options import (
     add_migration_arguments,
     add_repair_arguments,
     deploy_arguments,

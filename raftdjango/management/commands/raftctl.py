@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 from django.core.management.base import CommandError, CommandParser
 
 from raftdjango.archive import ArchiveError
-from raftdjango.cli import legacy
 from raftdjango.cli.catalog import COMMANDS, INTERNAL, explain_unknown, format_overview
 from raftdjango.cli.command import Origin
 from raftdjango.cli.local import check_no_site
@@ -128,7 +127,7 @@ def parse(words: Sequence[str]) -> tuple[type[cli.Command], Namespace]:
     if not words:
         raise UsageError(format_overview())
     name, *arguments = words
-    parser = Parser(legacy.for_raftctl(name) or _find_entry(name))
+    parser = Parser(_find_entry(name))
     options = parser.parse(arguments)
     if parser.entry.uses_ssh:
         check_no_site(options)

@@ -12,8 +12,8 @@ from django.contrib.sessions.models import Session
 from django.test import AsyncClient, Client
 
 from raftdjango.admin.views import BUTTONS
+from raftdjango.cli.operation import AdminResult
 from raftdjango.node.status.audit_trail.files import new_event
-from raftdjango.ops.subcommands.operation import AdminResult
 from raftdjango.testing.faults import failed_wait, inject, lag
 from tests.raftdjango.admin.cluster_page import PAGE, cluster_is
 from tests.raftdjango.admin.statuses import status

@@ -23,13 +23,13 @@ from django.urls import path, re_path
 
 from raftdjango.admin import diagram, log
 from raftdjango.admin.actions import OPERATIONS
+from raftdjango.cli.operation import AdminResult
 from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.conf import get_settings
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.status.audit_trail.files import new_event
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands.operation import AdminResult
 from tests.raftdjango.admin.cluster_page import PAGE, OperatorTestCase, cluster_is, text_of
 from tests.raftdjango.admin.statuses import VERSIONS, member, status
 from tests.raftdjango.ops.databases import cluster_database, rows

@@ -15,8 +15,13 @@ def raftctl(*arguments: object) -> str:
     return out.getvalue()
 
 
+def history_text(*arguments: object) -> str:
+    """List the changes of the default database, because the tests archive no other."""
+    return raftctl("history", "--database=default", *arguments)
+
+
 def history(*arguments: str) -> dict[str, Any]:
-    return json.loads(raftctl("history", "--since", "2025-06-02", "--json", *arguments))
+    return json.loads(history_text("--since", "2025-06-02", "--json", *arguments))
 
 
 def counts(found: dict[str, Any]) -> dict[int, dict[str, tuple[Any, ...]]]:

@@ -40,9 +40,9 @@ def test_deleted_orders_are_restored_and_each_restore_can_be_undone(tmp_path: Pa
         deleted = state()
 
         history = cluster.raftctl("n1", "history", "--table", "project.Account")
-        assert re.search(r"n2 +project_account +3,660\n +project_account_tags +10\n", history)
-        only_rows, _ = commands_in(history)
-        assert only_rows[-2:] == ["--missing-rows", "project_account"]
+        assert re.search(r"n2 +project.Account +3,660\n +project_account_tags +10\n", history)
+        (only_rows,) = commands_in(history)
+        assert only_rows[-2:] == ["--missing-rows", "project.Account"]
         asked = cluster.manage("n3", "raftctl", *only_rows)
         assert re.search(r"project_account +3,660 +0 +0", asked.stdout)
         assert "Pass --yes" in asked.stderr

@@ -1,4 +1,4 @@
-"""The supervisor of `raftdjango run` imports neither the raftnode nor the subcommands."""
+"""The supervisor of `raftdjango run` imports neither the raftnode nor the other commands."""
 
 import signal
 from contextlib import closing
@@ -19,7 +19,7 @@ NEVER_NEEDED = {
     "raftdjango.node.context",
     "raftdjango.node.database",
     "raftdjango.node.raft",
-    "raftdjango.ops.subcommands",
+    "raftdjango.cli.operation",
     "raftdjango.write_lock",
 }
 SETTINGS = """

@@ -101,13 +101,13 @@ def test_a_command_covers_related_deletions_but_not_other_work_of_the_process(sh
 def test_backups_are_listed_with_the_archive(shop, settings, tmp_path):
     shop.order(clock="10:00")
     shop.flush()
-    assert "makes no daily backups" in raftctl("backups", "--overview")
+    assert "makes no daily backups" in raftctl("backups")
     directory = tmp_path / "backups"
     raftctl("backup", directory, "--all", "--as-of", "latest")
     assert f"raftctl restore {directory} --all" in raftctl("backups", directory)
 
     settings.RAFTDJANGO = {**settings.RAFTDJANGO, "BACKUPS": directory}
-    report = json.loads(raftctl("backups", "--overview", "--json"))
+    report = json.loads(raftctl("backups", "--json"))
     assert report["archive"][0]["until"] == "2025-06-02T10:00:00+00:00"
     command = f"raftdjango restore --site staging --node n1 --run {report['runs'][0]['name']}"
-    assert command in raftctl("backups", "--overview")
+    assert command in raftctl("backups")

@@ -6,7 +6,7 @@ import pytest
 
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop
-from tests.raftdjango.ops.commands import raftctl
+from tests.raftdjango.ops.commands import history_text
 
 
 def test_a_full_text_table_is_listed_but_not_suggested(shop: Shop) -> None:
@@ -16,7 +16,7 @@ def test_a_full_text_table_is_listed_but_not_suggested(shop: Shop) -> None:
     deletion = shop.write(sql("DELETE FROM shop_order"), sql("DELETE FROM Search"), clock="10:03")
     shop.flush()
 
-    output = raftctl("history", "2025-06-02 10:03")
+    output = history_text("2025-06-02 10:03")
     assert "Search" in output
     assert f"--deleted-by {deletion} --missing-rows shop_order\n" in output
 
@@ -32,7 +32,7 @@ def test_a_full_text_table_is_listed_but_not_suggested(shop: Shop) -> None:
                 "django_admin_log": "content_type_id REFERENCES django_content_type",
                 "django_content_type": "x",
             },
-            "django_admin_log django_content_type",
+            "admin.LogEntry contenttypes.ContentType",
         ),
     ],
     ids=["cascade", "SET NULL in the schema", "cycle", "SET_NULL in a model"],
@@ -45,4 +45,4 @@ def test_a_table_is_omitted_only_if_the_restore_reaches_it(shop, columns_by_tabl
     shop.write(*(sql(f"DELETE FROM {table}") for table in columns_by_table), clock="10:03")
     shop.flush()
 
-    assert f"--missing-rows {expected}\n" in raftctl("history", "2025-06-02 10:03")
+    assert f"--missing-rows {expected}\n" in history_text("2025-06-02 10:03")

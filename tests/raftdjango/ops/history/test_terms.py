@@ -7,13 +7,13 @@ import re
 from raftdjango.storage.tables import SCHEMA
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop
-from tests.raftdjango.ops.commands import counts, history, raftctl
+from tests.raftdjango.ops.commands import counts, history, history_text
 
 
 def lines(*arguments: str) -> list[str]:
     """Return what the command prints after its first line, without times and machines."""
-    text = raftctl("history", "--since", "2025-06-02 10:00", *arguments)
-    text = re.sub(r"\d+ +(2025-06-02 )?[\d:.]{12} +n1", "", text)
+    text = history_text("--since", "2025-06-02 10:00", *arguments)
+    text = re.sub(r"default +\d+ +(2025-06-02 )?[\d:.]{12} +n1", "", text)
     return [" ".join(line.split()) for line in text.splitlines()[1:] if line]
 
 
@@ -32,18 +32,17 @@ def test_history_names_files_and_does_not_count_purges_as_deletions(shop: Shop) 
     clearing = shop.write(sql("DELETE FROM raft_file_piece"), clock="11:04")
     shop.flush()
 
-    assert lines()[:-4] == [
-        "index time machine object inserted updated deleted",
-        *["file a\\x1b (bucket private) 1", "file cv.pdf 1"],
+    assert lines()[:-2] == [
+        "database index time machine object inserted updated deleted",
+        "file cv.pdf 1",
+        f"To restore only files: manage.py raftctl restore {deletion - 1} --deleted-by {deletion} --missing-rows raft_file",
         *[f"file {n:02} 1" for n in range(10)],
-        *["more files 2", "file cv.pdf 1"],
-        f"To restore only files: manage.py raftctl restore --as-of {deletion - 1} --deleted-by {deletion} --missing-rows raft_file",
-        "Transactions that only updated raftdjango's internal records of uploads, tasks, locks or the cache: 2.",
+        *["more files 2", "file a\\x1b (bucket private) 1", "file cv.pdf 1"],
     ]
     found = history()
-    assert counts(found)[clearing] == {"raft_file_piece": (0, 0, 14, "")}
+    assert clearing not in counts(found)
     assert counts(found)[deletion] == {"raft_file": (0, 0, 1, "")}
-    assert [(item["name"], item["deleted"]) for item in found["changes"][-2]["named"]] == [
+    assert [(item["name"], item["deleted"]) for item in found["changes"][-1]["named"]] == [
         ("cv.pdf", 1)
     ]
 
@@ -63,8 +62,5 @@ def test_history_does_not_suggest_restoring_sent_tasks_or_locks(shop: Shop) -> N
     shop.write(sql("DELETE FROM raft_lock_place"), clock="10:04")
     shop.flush()
 
-    assert lines("--limit", "2")[1:] == [
-        *["shard key acme in shard_1 1", "task shop.mail 2"],
-        "Transactions that only updated raftdjango's internal records of uploads, tasks, locks or the cache: 3.",
-    ]
+    assert lines()[1:] == ["shard key acme in shard_1 1"]
     assert lines("--table", "raft_outbox")[1:3] == ["raft_outbox 2", "raft_outbox 2"]

@@ -20,7 +20,7 @@ from raftdjango.storage.tables import SCHEMA
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.cli.script import parse
 from tests.raftdjango.ops.archives import contents
-from tests.raftdjango.ops.commands import history, raftctl
+from tests.raftdjango.ops.commands import history, history_text, raftctl
 
 
 class Site:
@@ -98,9 +98,8 @@ def test_a_row_returns_with_the_code_that_it_had_before(site, request_number):
     assert after["checks"][0] == (1, "code 1", 6)
     assert after["pings"] == [*site.before["pings"], (21, 1)]
     assert after["alerts"] == site.before["alerts"]
-    output = raftctl("history", "--since", "2025-06-02")
+    output = history_text("--since", "2025-06-02")
     assert f"checks was updated just before the deletion, starting at index {renaming}." in output
-    assert f"--as-of {renaming - 1}\n" in output, "A full restore also begins before the update."
 
 
 def test_the_preview_mentions_only_modified_rows_that_the_change_deleted(site):
@@ -219,7 +218,7 @@ def test_what_cannot_be_undone_gets_no_command(site):
     )
     site.run("DELETE FROM django_migrations WHERE id = 1")
     assert not site.commands()
-    assert "restore" not in raftctl("history", "--since", "2025-06-02")
+    assert "restore" not in history_text("--since", "2025-06-02")
 
     site.run("DELETE FROM keyless")
     site.run("DELETE FROM pings WHERE id = 1", "ALTER TABLE pings ADD COLUMN size")

@@ -24,7 +24,7 @@ from raftdjango.ops.missing_rows.values import ValuePlan
 from raftdjango.ops.timelines import local_cluster
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.cli.script import parse
-from tests.raftdjango.ops.commands import history, raftctl
+from tests.raftdjango.ops.commands import history, history_text, raftctl
 
 pytestmark = pytest.mark.extended
 
@@ -160,7 +160,7 @@ def test_the_updates_of_a_loop_that_also_deletes_can_be_undone(tagged_site):
     first, _, last = (retag(tagged_site, key) for key in ALL)
     assert tagged_site.commands() == [f"{first}-{last} item.price"]
     assert tagged_site.plan(*tagged_site.commands()) == ALL
-    output = raftctl("history", "--since", "2025-06-02")
+    output = history_text("--since", "2025-06-02")
     assert f"has made to these columns from index {first} to {last}" in output
 
 
@@ -168,7 +168,7 @@ def test_the_updates_of_merged_requests_are_undone_one_at_a_time(tagged_site, mo
     monkeypatch.setattr(series, "LOOP_REQUESTS_MIN", 3)
     _, second, _ = (retag(tagged_site, key, request=key) for key in ALL)
     assert not tagged_site.commands()
-    output = raftctl("history", "--since", "2025-06-02")
+    output = history_text("--since", "2025-06-02")
     assert "requests have also updated item.price" in output
     (change,) = history(f"--since={second}", f"--until={second}")["changes"]
     assert tagged_site.plan(change["undo_update"].split()[-3] + " item.price") == {2: (2,)}
@@ -205,7 +205,7 @@ def test_a_deletion_gets_a_second_command_only_for_its_other_updates(site):
     site.run("DELETE FROM item WHERE id = 1", request=1)
     both = site.run("DELETE FROM item WHERE id = 2", save(3, "stock = 1"), request=2)
     assert site.commands() == [f"{both} item.stock"]
-    assert "To undo the update: " in raftctl("history", "--since", "2025-06-02")
+    assert "To undo the update: " in history_text("--since", "2025-06-02")
 
 
 def test_the_first_day_begins_with_the_mistake(site):
@@ -218,7 +218,7 @@ def test_the_first_day_begins_with_the_mistake(site):
     site.run("UPDATE t0 SET last_login = 1", request=4)
     site.shop.flush()
 
-    output = raftctl("history", "--since", "2025-06-02", "--database=default")
+    output = history_text("--since", "2025-06-02", "--database=default")
     assert re.findall(r"^default +(\d+)", output, re.MULTILINE)[0] == str(deletion)
     assert re.search(r"16 tables created, altered or filled +migration, 15 transactions", output)
     assert "t14" not in output

@@ -16,7 +16,7 @@ from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWher
 from raftdjango.ops.timelines import restore_points
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of, corrupt
-from tests.raftdjango.ops.commands import counts, history, raftctl
+from tests.raftdjango.ops.commands import counts, history, history_text, raftctl
 from tests.raftdjango.ops.restore.local_database import create_undo_point, use_database
 
 
@@ -30,24 +30,21 @@ def test_history_finds_a_deletion_and_suggests_restore_commands(shop: Shop) -> N
     shop.order(clock="14:30")
     shop.flush()
 
-    assert raftctl("history", "2025-06-02 14:02", "--limit", 2).splitlines() == [
+    assert history_text("2025-06-02 14:02", "--limit", 2).splitlines() == [
         "From 2025-06-02 13:57:00+00:00 to 2025-06-02 14:07:00+00:00: 8 transactions.",
         "",
-        "index  time          machine  object      inserted  updated  deleted",
-        "   11  14:02:50.000  n1       shop_order                  1",
-        "    To undo: manage.py raftctl restore --as-of 10 --updated-by 11 --columns shop_order.total",
-        "   12  14:03:00.250  n2       shop_line                          200",
-        "                              shop_order                       3,660",
-        "    To undo: manage.py raftctl restore --as-of 11 --deleted-by 12 --missing-rows shop_order",
+        "database  index  time          machine  object      inserted  updated  deleted",
+        "default      12  14:03:00.250  n2       shop_line                          200",
+        "                                        shop_order                       3,660",
+        "    To undo: manage.py raftctl restore 11 --deleted-by 12 --missing-rows shop_order",
+        "default      11  14:02:50.000  n1       shop_order                  1",
+        "    To undo: manage.py raftctl restore 10 --updated-by 11 --columns shop_order.total",
         "",
-        "Transactions not shown: 6. To see them, use --table, --since or --limit.",
+        "Transactions not shown: 6. To see them, use --model, --since or --limit.",
         "Each command shows a preview first. It restores only what its change deleted or "
         "overwrote, and keeps all later writes.",
         "To restore every row that has been deleted from those tables since then, omit "
         "--deleted-by.",
-        "The change at index 12 deleted or overwrote the most rows. To roll back the whole "
-        "database and discard all later writes, run:",
-        "    manage.py raftctl restore --as-of 11",
     ]
     assert list(counts(history("--table", "shop_line", "--since", str(bad)))) == [bad]
     with pytest.raises(CommandError, match="no table or model shop_oder"):
@@ -249,4 +246,4 @@ def test_a_second_cluster_in_the_same_archive_is_named(shop: Shop, tmp_path: Pat
     assert f"Use --timeline to select another: {old} (" in told
     assert "This cluster's timeline begins" in history()["notes"][1]
     assert f"add: --timeline {old}" in history()["notes"][0]
-    assert f"restore --timeline {old} --as-of {index - 1}" in raftctl("history", "2025-06-02 9:00")
+    assert f" --timeline {old}\n" in history_text("2025-06-02 9:00")

@@ -39,4 +39,4 @@ def test_lost_site_is_listed_with_a_command_that_restores_it(site, monkeypatch, 
 
 def test_site_without_predecessors_gets_no_further_section(site):
     site("a", "09:00", is_here=True).use("09:30")
-    assert "other clusters" not in raftctl("backups", "--overview")
+    assert "other clusters" not in raftctl("backups")

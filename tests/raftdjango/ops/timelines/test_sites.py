@@ -25,7 +25,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import missing_writes, plan
 from raftdjango.ops.timelines import local_cluster, sites
 from tests.raftdjango.ops.archives import at
-from tests.raftdjango.ops.commands import raftctl
+from tests.raftdjango.ops.commands import history_text, raftctl
 from tests.raftdjango.ops.databases import rows, stock_database
 from tests.raftdjango.ops.timelines.archived_sites import ALIASES, restored, site
 
@@ -482,7 +482,7 @@ def test_a_time_needs_no_quotes(site, tmp_path):
         (["--since", *words, "--until", "2025-06-02", "09:30"], "09:15:00.* 09:30:00"),
         (["--since", "2025-06-02T09:00", "2025-06-02T09:15"], "09:00:00.* 09:20:00"),
     ]:
-        assert re.match(f"From 2025-06-02 {window}", raftctl("history", *arguments))
+        assert re.match(f"From 2025-06-02 {window}", history_text(*arguments))
 
 
 @pytest.mark.parametrize("time", ["latest", "2025-06-02 09:15", "2025-06-02 9:15 am"])

@@ -20,7 +20,7 @@ from raftdjango.ops.restore.preview import preview
 from raftdjango.ops.timelines import local_cluster
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at
-from tests.raftdjango.ops.commands import history, raftctl
+from tests.raftdjango.ops.commands import history, history_text, raftctl
 from tests.raftdjango.ops.restore.local_database import use_database
 from tests.support.archive.writing import ArchivedDatabase
 
@@ -246,9 +246,9 @@ def test_control_characters_in_table_names_are_escaped(shop, tmp_path):
     shop.write(sql(f'DELETE FROM "{name}"'))
     shop.flush()
     sqlite3.connect(tmp_path / "empty").close()
-    told = raftctl("history", "--since", "2025-06-02")
+    told = history_text("--since", "2025-06-02")
     with pytest.raises(CommandError) as caught:
-        raftctl("history", "--since", "2025-06-02", "--table", "b\x1b[2J")
+        history_text("--since", "2025-06-02", "--table", "b\x1b[2J")
     for text in (told, format_preview(preview(tmp_path / "source", tmp_path / "empty"))):
         assert r"a\x1b[2J\n\x9b\u202e'\é" in text
     assert (told + str(caught.value)).replace("\n", "").isprintable()

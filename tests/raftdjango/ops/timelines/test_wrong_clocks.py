@@ -17,7 +17,7 @@ from raftdjango.ops.text.times import format_time
 from raftdjango.ops.timelines import local_cluster, restore_points
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at, contents_of
-from tests.raftdjango.ops.commands import raftctl
+from tests.raftdjango.ops.commands import history_text, raftctl
 
 pytestmark = pytest.mark.extended
 
@@ -47,7 +47,7 @@ def offered(error):
 
 
 def listed(*arguments):
-    found = json.loads(raftctl("history", "--json", "--limit", 1000, *arguments))
+    found = json.loads(history_text("--json", "--limit", 1000, *arguments))
     return {
         index: change["time"]
         for change in found["changes"]
@@ -140,7 +140,7 @@ def test_history_omits_nothing_if_a_time_is_ambiguous(shop, tmp_path, wrong_ms, 
         assert index in listed(format_time(time_ms))
         assert index in listed(index)
     assert {*times} <= {*listed("--since", 4, "--until", max(times))}
-    assert "A machine's clock jumped after log index 5" in raftctl("history", format_time(time_ms))
+    assert "A machine's clock jumped after log index 5" in history_text(format_time(time_ms))
 
     backup = ["backup", tmp_path / "then", "--as-of"]
     with pytest.raises(CommandError, match="use a log index as the restore point") as caught:

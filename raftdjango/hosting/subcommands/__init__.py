@@ -1,1 +1,0 @@
-"""The subcommands of `raftctl` that install a site on its machines."""

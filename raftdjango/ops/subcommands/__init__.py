@@ -1,1 +1,0 @@
-"""TRANSITIONAL: the commands move to `cli/commands/`."""

@@ -1,3 +1,0 @@
-"""TRANSITIONAL."""
-
-from raftdjango.ops.text.tables import *  # noqa: F403

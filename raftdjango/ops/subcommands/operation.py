@@ -1,3 +1,0 @@
-"""TRANSITIONAL."""
-
-from raftdjango.cli.operation import *  # noqa: F403

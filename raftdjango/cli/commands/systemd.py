@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.cli.command import local_path
@@ -20,8 +21,6 @@ from raftdjango.ops.arguments import Argument
 from raftdjango.settings.deploy import DEFAULTS
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from raftdjango.hosting.systemd.project import Project
 
 
@@ -38,7 +37,7 @@ class Systemd(Operation):
         Argument(
             "directory",
             metavar="DIRECTORY",
-            type=local_path,
+            type=Path,
             help="Directory to write the files to. Existing files are never overwritten.",
         ),
         Argument(
@@ -110,7 +109,7 @@ class Systemd(Operation):
     def run(self) -> None:
         skip_final_collection()
         options = self.options
-        directory = options.directory
+        directory = options.directory  # The advice keeps a relative path, for other machines.
         project = inspect_project(
             name=options.name,
             user=options.user,
@@ -122,7 +121,7 @@ class Systemd(Operation):
             proxy=options.proxy,
             static_directories=options.static_directories,
         )
-        paths = write_files(project, directory)
+        paths = write_files(project, local_path(str(directory)))
         self.dialog.report(
             {
                 "files": [str(path) for path in paths],

@@ -59,12 +59,12 @@ def test_a_container_is_not_guessed(monkeypatch):
 def test_a_path_is_relative_to_the_directory_where_it_was_typed(tmp_path):
     (tmp_path / "app").mkdir()
     os.chdir("app")
-    arguments, variables = start_locally("systemd", "units")
+    arguments, variables = start_locally("systemd", "units", "--static-dir=static")
     assert Path.cwd() == tmp_path
     with mock.patch.dict(os.environ, variables), mock.patch.object(Systemd, "run_here") as run:
         call_command(*arguments)
         assert Origin.VARIABLE not in os.environ
-    assert run.call_args.args[0].directory == tmp_path / "app/units"
+    assert run.call_args.args[0].static_directories == [tmp_path / "app/static"]
     # The directory of one command must not outlive it.
     assert parse(Secrets.name, "saved").file == tmp_path / "saved"
 

@@ -32,9 +32,7 @@ UNPACKED = {
     r"latest \*options": [[], ["--same-site"]],
     r"restore .*has_archive": [[], ["--run"]],
 }
-BUILT_AT_RUN_TIME = {f"ops/subcommands/{name}.py" for name in ("backup_text", "operation")} | {
-    "ops/restore/backup_files.py"
-}
+BUILT_AT_RUN_TIME = {"cli/operation.py", "ops/restore/backup_files.py"}
 """These modules repeat the user's own arguments, and their tests run the resulting commands."""
 SITE_COMMANDS = "|".join(name for name, item in COMMANDS.items() if item.uses_ssh)
 WRITTEN_OUT = re.compile(
@@ -46,8 +44,6 @@ MAY_WRITE_OUT = {
     "hosting/deploy/environment.py": "The text identifies saved files.",
     "init/command.py": "The new site is production, and the reader is on the computer.",
     "init/plan.py": "The text names the command.",
-    "ops/subcommands/history.py": "The text names the command.",
-    "ops/subcommands/loading.py": "The text names the command.",
     "cli/commands/load.py": "The text names the command.",
     "management/commands/raftsite.py": "The text names the removed command.",
     "settings/missing_variables.py": "The text names the command.",

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, ClassVar
 
-from django.db import Error, connections
+from django.db import DatabaseError, Error
 from django.db.models import Max
 
 from raftdjango.applier import open_for_editing
@@ -127,11 +127,12 @@ def _last_job_start(timeout_s: float) -> float:
     """Return when any container last started a job, or 0."""
     alias = lock_database_alias()
     node_client(alias).refresh(timeout_s=timeout_s)
-    if JobRun._meta.db_table not in connections[alias].introspection.table_names():
-        return 0
     # A wrong clock may have left a run in the future, which must not suspend the jobs until then.
     runs = JobRun.objects.using(alias).filter(started_ms__lte=1000 * wall_time())
-    return (runs.aggregate(last=Max("started_ms"))["last"] or 0) / 1000
+    try:
+        return float(runs.aggregate(last=Max("started_ms"))["last"] or 0) / 1000
+    except DatabaseError:  # An empty or corrupt database is a reason to restore.
+        return 0
 
 
 def _check_locations(request: RestoreRequest, dialog: Dialog) -> str:

@@ -28,7 +28,8 @@ UNPACKED = {
     r"\*tables|\*columns": [["shop.Order.price"]],
     r"_source_options|restore \*options": [[], ["--database", "default", "--timeline", "1"]],
     r"\*skip": [[], ["--skip", "n2"]],
-    r"--undo \*words": [["default:7"], ["default:7", "--node", "n1"]],
+    r"--undo \*": [["default:7"]],
+    r"\*exclusions": [[], ["--exclude", "files"]],
     r"latest \*options": [[], ["--same-site"]],
     r"restore .*has_archive": [[], ["--run"]],
 }
@@ -51,7 +52,6 @@ MAY_WRITE_OUT = {
 }
 NOT_COMMANDS = {
     "raftdjango deploy authority",  # The name of a certificate.
-    "raftdjango restore --undo",
 }
 
 

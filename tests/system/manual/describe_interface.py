@@ -73,7 +73,11 @@ def console_script_lines() -> Iterator[str]:
     for name, command in COMMANDS.items():
         yield from parser_lines(f"raftdjango {name}", Parser(command), {"-h", "--help"})
         # This script also describes release 0.9, whose `raftctl` has subparsers instead.
-        if hasattr(command, "runs") and (command.works_locally or name == "help"):
+        if (
+            hasattr(command, "runs")
+            and name != "manage"
+            and (command.works_locally or name == "help")
+        ):
             yield from parser_lines(f"raftctl {name}", Parser(command), {"-h", "--help"})
 
 

@@ -154,7 +154,8 @@ def changed_names(released: set[str], now: set[str]) -> set[str]:
     """Return the name of each setting, command, option, route or metric that has changed."""
     # An argument may become optional, but a released command must not gain a required argument.
     lines = {line for line in released - now if not line.endswith(" is required")}
-    for line in now - released:
+    # The console script of 0.9 left some commands' arguments to `raftctl`.
+    for line in now - released - {line.replace("raftctl", "raftdjango") for line in released}:
         if line.endswith(" is required") and f"command {names_in(line)[1]}" in released:
             lines.add(line)
     remaining = {name for line in now for name in names_in(line)[:2]}

@@ -75,7 +75,7 @@ def delete_expired(catalog: Catalog, clusters: Collection[str], keep: int, new: 
             break
         if backup.has_manifest:
             manifest.delete_directory(catalog.location, backup.directory, backup.files)
-        else:
+        elif _is_complete(new):  # An earlier release may not have verified those that remain.
             older_layouts.delete_files(catalog.location, backup)
 
 
@@ -85,7 +85,7 @@ def _may_expire(backup: Backup, clusters: Collection[str]) -> bool:
 
 def _find_retained(backups: list[Backup], keep: int) -> set[Backup]:
     complete = list(filter(_is_complete, backups))
-    retained = {*complete[-keep:], *_last_resorts(backups)}
+    retained = set(complete[-keep:])
     for alias in newest_files_in(backups):
         with_alias = [backup for backup in backups if alias in backup.files]
         retained.add(with_alias[-1])
@@ -93,19 +93,6 @@ def _find_retained(backups: list[Backup], keep: int) -> set[Backup]:
         if keep > 1 and alias in backed_up_aliases():
             retained.update(_first_of_each_day(with_alias)[-keep:])
     return retained
-
-
-def _last_resorts(backups: list[Backup]) -> list[Backup]:
-    """Return the backups to keep in case an earlier release's newest backups are unusable."""
-    # A file without a record may be an upload that was never verified.
-    verified = [
-        backup
-        for backup in filter(_is_complete, backups)
-        if all(file.is_described for file in backup.files.values())
-    ]
-    # Release 0.7 counted outdated uploads as complete, and may have deleted every better backup.
-    full = [item for item in backups if item.files.keys() >= set(_required_aliases(item))]
-    return verified[-1:] + full[-1:]
 
 
 def _first_of_each_day(backups: list[Backup]) -> list[Backup]:
@@ -121,13 +108,9 @@ def _first_of_each_day(backups: list[Backup]) -> list[Backup]:
 
 
 def _is_complete(backup: Backup) -> bool:
-    return not backup.missing(_required_aliases(backup))
-
-
-def _required_aliases(backup: Backup) -> list[str]:
-    """Return those of today's databases that existed when a backup was made."""
-    existed = backed_up_aliases() if backup.databases is None else backup.databases
-    return [alias for alias in backed_up_aliases() if alias in existed]
+    """Return whether a backup has those of today's databases that existed when it was made."""
+    existed = backup.databases or backed_up_aliases()
+    return not backup.missing(alias for alias in backed_up_aliases() if alias in existed)
 
 
 def _may_be_from_earlier_site(

@@ -9,8 +9,8 @@ There are three such layouts, which can share one location:
 Releases 0.7 to 0.9 put a *record* after each file's last page, where SQLite ignores it. The record
 names the *run* that wrote the file. A bucket has a copy of the record in a small *sidecar* file.
 
-The other files are *loose*, and are paired by their names and times. If that is ambiguous, each of
-them forms an incomplete backup, at which a restore stops.
+The other files are *loose*, and are paired by their names and times. Files that cannot be paired
+form incomplete backups, at which a restore stops.
 """
 
 from __future__ import annotations
@@ -362,47 +362,23 @@ def _group_dated_files(files: _Files) -> Iterator[_Files]:
         else:
             yield group
     for series in _split(loose, lambda file: series_of(file.run_in_name)):
-        series.sort(key=lambda file: (file.time_ms, _position(file)))
-        for burst in _cut(series, lambda last, file: file.time_ms - last.time_ms > PAIRING_MS):
-            yield from _pair_burst(burst)
+        yield from _pair_by_time(series)
+
+
+def _pair_by_time(files: _Files) -> list[_Files]:
+    """Start a new backup after a long pause, and wherever the order of the databases restarts."""
+    groups: list[_Files] = []
+    for file in sorted(files, key=lambda file: (file.time_ms, _position(file))):
+        group = groups[-1] if groups else None
+        is_next = group and _position(file) > _position(group[-1])
+        if group and is_next and file.time_ms - group[0].time_ms <= PAIRING_MS:
+            group.append(file)
+        else:
+            groups.append([file])
+    return groups
 
 
 def _position(file: _File) -> tuple[bool, int]:
     """Return the sort key for the order in which releases before 0.8 back up the databases."""
     aliases = [*backed_up_aliases(), file.alias]
     return file.alias == KEYS_ALIAS, aliases.index(file.alias)
-
-
-def _cut(files: _Files, is_boundary: Callable[[_File, _File], bool]) -> list[_Files]:
-    parts: list[_Files] = []
-    for file in files:
-        if not parts or is_boundary(parts[-1][-1], file):
-            parts.append([])
-        parts[-1].append(file)
-    return parts
-
-
-def _pair_burst(files: _Files) -> Iterator[_Files]:
-    """Group loose files between which there is no long pause."""
-    # A retry added the missing databases in any order, and repeated the shard keys.
-    aliases = [file.alias for file in files if file.alias != KEYS_ALIAS]
-    if len(aliases) == len(set(aliases)):
-        yield files
-        return
-    passes = _cut(files, lambda last, file: _position(file) <= _position(last))
-    for number, group in enumerate(passes):
-        if _is_ambiguous(group, passes[max(number - 1, 0) : number + 2]):
-            yield from ([file] for file in group)
-        else:
-            yield group
-
-
-def _is_ambiguous(group: _Files, neighbors: list[_Files]) -> bool:
-    """Return whether a file of the group might complete a neighboring backup instead."""
-    start_ms = group[0].time_ms
-    end_ms = group[-1].time_ms
-    return any(
-        max(start_ms - other[-1].time_ms, other[0].time_ms - end_ms) < end_ms - start_ms
-        for other in neighbors
-        if len(other) < len(group)
-    )

@@ -77,21 +77,25 @@ def _choose(source: Source, aliases: Sequence[str]) -> Mapping[str, BackupFile]:
     try:
         selector = RunSelector(catalog, aliases)
     except OperationAborted:
-        # Restoring one directory of a bucket must not need the permission to list files.
-        if source.run or not Path(source.file).name or not _has_files(catalog, aliases):
+        if source.run or not _is_one_backup(catalog, source.file, aliases):
             raise
-        with suppress(LocationError):
-            for backup in catalog.in_directory("", aliases, names=()):
-                if not backup.missing(aliases):
-                    return backup.files
-        return {}
+        return _files_in_manifest(catalog)
     return selector.select(source.run, may_mix_runs=source.newest_files) if selector.runs else {}
 
 
-def _has_files(catalog: Catalog, aliases: Sequence[str]) -> bool:
-    with suppress(LocationError):
-        return catalog.is_remote and all(catalog.has_file(alias + SUFFIX) for alias in aliases)
+def _is_one_backup(catalog: Catalog, directory: str, aliases: Sequence[str]) -> bool:
+    """Return whether this is a backup in a bucket, which needs no permission to list files."""
+    if catalog.is_remote and Path(directory).name:
+        with suppress(LocationError):
+            return all(catalog.has_file(alias + SUFFIX) for alias in aliases)
     return False
+
+
+def _files_in_manifest(catalog: Catalog) -> Mapping[str, BackupFile]:
+    with suppress(LocationError):  # Without that permission, a missing file is an error too.
+        for backup in catalog.in_directory("", aliases=(), names=()):
+            return backup.files
+    return {}
 
 
 def format_choice(error: ChoiceRequired, subcommand: str, source: Source, *kept: str) -> str:
@@ -110,20 +114,28 @@ def format_choice(error: ChoiceRequired, subcommand: str, source: Source, *kept:
 
 def format_command(subcommand: str, source: Source, *arguments: str) -> str:
     """Return an indented command line that reads the same directory of backups as `source`."""
-    settings = get_settings()
-    where = str(settings.backups)
+    where = str(get_settings().backups)
     is_default = (source.file, source.storage) in {(where, None), (".", where)}
-    acts_on_site = subcommand in {"backup", "backups"} or (
-        subcommand == "restore" and not {"--all", "--missing-rows"}.isdisjoint(arguments)
-    )
-    if is_default and (subcommand == "backup" or (acts_on_site and reader() is not OWN_TOOLS)):
-        # The other machines may not share a directory.
-        node = settings.node_id if source.storage is None and len(settings.nodes) > 1 else None
-        words = [word for word in arguments if word != "--all"]
-        if subcommand != "backups" and "--run" not in words:
-            words += ["--run", LATEST]
-        return "    " + command(subcommand, *words, node=node)
+    if is_default and _needs_no_directory(subcommand, arguments):
+        return "    " + _site_command(subcommand, source, arguments)
     words = [] if source.storage is not None and source.file == "." else [str(source.file)]
     if source.storage is not None:
         words += ["--storage", source.storage]
     return "    " + command("raftctl", subcommand, *words, *arguments, node=HERE)
+
+
+def _needs_no_directory(subcommand: str, arguments: Sequence[str]) -> bool:
+    if subcommand == "backup":
+        return True
+    restores_site = subcommand == "restore" and bool({"--all", "--missing-rows"} & set(arguments))
+    return reader() is not OWN_TOOLS and (subcommand == "backups" or restores_site)
+
+
+def _site_command(subcommand: str, source: Source, arguments: Sequence[str]) -> str:
+    settings = get_settings()
+    # The other machines may not share a directory.
+    node = settings.node_id if source.storage is None and len(settings.nodes) > 1 else None
+    words = [word for word in arguments if word != "--all"]
+    if subcommand != "backups" and "--run" not in words:
+        words += ["--run", LATEST]
+    return command(subcommand, *words, node=node)

@@ -49,7 +49,7 @@ def test_breaking_migration_and_lost_disks(cluster, tmp_path):
     # This waits until the archive has all writes.
     manage(cluster, "raftctl", "backup", str(tmp_path / "copy"), "--as-of=now", "--timeout=60")
 
-    for source in ("--as-of latest", "--run latest"):
+    for source in ("restore latest", "--run latest"):
         cluster.stop("n1")
         cluster.lose_disk("n1")
         if source == "--run latest":

@@ -67,6 +67,14 @@ def test_backups_of_earlier_releases_expire_in_turn(site, writer):
     assert site.labels() == ["new1", "new2"]
 
 
+def test_backups_of_earlier_releases_stay_until_a_new_one_is_complete(site):
+    for label in ("verified", "unverified"):
+        site.old_daily(label)
+        site.now += DAY
+    site.daily("new", failing=["other"], keep=1)
+    assert site.labels() == ["verified", "unverified"]
+
+
 def test_new_backup_is_kept_even_if_others_have_later_times(site):
     site.now += 1000 * DAY
     site.daily("fast clock")

@@ -160,13 +160,13 @@ class TestLooseFiles:
             ("dof:0 dof:0.001", "111"),
             ("f:0 dof:1 dof:2", "222"),
             ("dof:0 do:24 f:25", "112"),
-            ("dof:0 o:24 df:25", "212"),
+            ("dof:0 o:24 df:25", None),
             ("dof:0 of:24 d:25", None),
             ("dof:0 df:24 o:25", None),
             ("dof:0 df:24", None),
             ("dof:0 d:0.01", None),
             ("d:0 of:24", None),
-            ("of:0 d:1 of:3", None),
+            ("of:0 d:1 of:3", "122"),
         ],
     )
     def test_daily_backups_are_paired_by_time(self, site, history, restored):

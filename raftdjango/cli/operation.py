@@ -117,9 +117,9 @@ class Operation(Command):
     timeout_s: ClassVar[float] = 3.0
     """The default of `--timeout`."""
     accepts_database: ClassVar[bool] = True
-    """False if the subcommand always covers all databases, and therefore rejects `--database`."""
+    """False if the command always covers all databases, and therefore rejects `--database`."""
     default_databases: ClassVar[str] = ONE_BY_DEFAULT
-    """The sentence of the help that says what the subcommand applies to without `--database`."""
+    """The sentence of the help that says what the command applies to without `--database`."""
     works_on_replica: ClassVar[bool] = False
     skips_cache: ClassVar[bool] = False
     """Whether the operation ignores a database that is reserved for the cache, unless named."""

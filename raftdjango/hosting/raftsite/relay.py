@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     EventHandlers = Mapping[str, Callable[[Any], None]]
 
 APPROVED_EVENT = "approved"
-"""The event for a subcommand's question that the operator has just confirmed."""
+"""The event for a command's question that the operator has just confirmed."""
 ERROR_PREFIX = "CommandError: "
 USAGE_PREFIX = "usage: "
 
@@ -66,9 +66,9 @@ def run_raftctl(
     *,
     events: EventHandlers | None = None,
 ) -> Result:
-    """Run a subcommand once. If this computer disconnects, the subcommand runs to its end.
+    """Run a command once. If this computer disconnects, the command runs to its end.
 
-    `events` handles the subcommand's `notify()`. A handler may make calls on any machine.
+    `events` handles the command's `notify()`. A handler may make calls on any machine.
     """
     command = ["raftctl", arguments[0], "--skip-checks", *arguments[1:]]
     variables = {relay.VARIABLE: "1", **advice_variables(command)}

@@ -41,7 +41,8 @@ def _check_script(entry, words, in_container):
         assert entry.works_locally, "The command needs SSH."
         assert not options.machine or getattr(options, "undo", None)
     if entry.name == "manage":
-        _check_manage(entry.load().prepare_local(options))
+        assert not (in_container and options.detach)
+        _check_manage([word for word in options.command if word != "--"])
 
 
 def _check_manage(words):

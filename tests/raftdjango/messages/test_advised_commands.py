@@ -52,6 +52,7 @@ MAY_WRITE_OUT = {
 }
 NOT_COMMANDS = {
     "raftdjango deploy authority",  # The name of a certificate.
+    "manage.py raftctl COMMAND",
 }
 
 

@@ -308,9 +308,7 @@ class PageTests(OperatorTestCase):
             fields = {"verb": subcommand, "node": "n2", "sure": "yes", "alias": "files"}
             with site_is(site()):
                 answer = self.client.post(PAGE, fields, follow=True)
-            self.assertContains(
-                answer, f"is a replica, but raftctl {subcommand} must be run on a member"
-            )
+            self.assertContains(answer, f"is a replica, but {subcommand} must be run on a member")
 
     def test_error_partway_lists_the_completed_databases(self) -> None:
         results = [AdminResult("It copies."), OperationAborted("Not now.")]

@@ -63,4 +63,4 @@ def test_history_does_not_suggest_restoring_sent_tasks_or_locks(shop: Shop) -> N
     shop.flush()
 
     assert lines()[1:] == ["shard key acme in shard_1 1"]
-    assert lines("--table", "raft_outbox")[1:3] == ["raft_outbox 2", "raft_outbox 2"]
+    assert lines("--table", "raft_outbox")[1:3] == ["raftdjango_celery.Message 2"] * 2

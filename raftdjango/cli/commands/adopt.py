@@ -16,16 +16,18 @@ from raftdjango.messages.advice import command, instruction
 from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
 from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import UsageError
+from raftdjango.ops.restore.plan import NO_DATABASE
 from raftdjango.ops.restore.request import Source
+from raftdjango.ops.restore.tasks import prepare_tasks
 from raftdjango.ops.site_databases import omits_uploads
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace
+    from pathlib import Path
 
     from raftdjango.cli.context import Context
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.restore.request import RestoreRequest
-    from raftdjango.ops.restore.tasks import RestoredTasks
 
 
 class Adopt(Operation):
@@ -102,7 +104,7 @@ class Adopt(Operation):
         adopted = []
         for alias in filter(needs_adopting, aliases):
             database, original, old_log, removed_work = adopt_in_place(
-                alias, dialog.step("Checking the file"), self._should_hold
+                alias, dialog.step("Checking the file"), self._settle_tasks
             )
             adopted.append({"database": str(database), "original": str(original)})
             dialog.say(f"{database} has been adopted. The original file is kept as {original}.")
@@ -120,13 +122,15 @@ class Adopt(Operation):
                 f"adopted. To adopt a different file, {instruction('adopt', 'FILE')}."
             )
 
-    def _should_hold(self, tasks: RestoredTasks) -> bool:
+    def _settle_tasks(self, copy: Path) -> None:
         """Show the tasks of a backup that is adopted in place, and ask as a restore does."""
+        tasks = prepare_tasks(NO_DATABASE, copy, hold=False)
         holds_tasks = restoring.make_request(self.options, Source()).holds_tasks
         for paragraph in format_tasks(tasks.as_held() if holds_tasks else tasks):
             self.dialog.say(paragraph)
         printer = RestorePrinter(self.dialog, {}, all_databases=False, holds_tasks=holds_tasks)
-        return printer.should_hold([tasks])
+        if printer.should_hold([tasks]):
+            prepare_tasks(NO_DATABASE, copy, hold=True)
 
 
 def _make_request(options: Namespace) -> RestoreRequest:

@@ -565,15 +565,14 @@ def _format(arguments: list[Argument], options: Namespace) -> list[str]:
 
 
 def _describe_file(result: dict[str, Any]) -> str:
+    index = f" as of index {result['index']:,}" if result["index"] else ""
+    size = format_size(result["bytes"])
+    sentences = [f"{result['file']}: Saved and verified a backup{index} ({size})."]
     if earlier := result.get("as_of") or result.get("backup"):
-        point = earlier.get("asked") or earlier["time"]
-    else:
-        point = f"index {result['index']:,}" if result.get("index") else "now"
-    text = (
-        f"{result['file']}: Saved and verified a backup as of {point} "
-        f"({format_size(result['bytes'])})."
-    )
-    return f"{text} The existing file was overwritten." if result.get("replaced") else text
+        sentences.append(f"Its data is from {earlier.get('asked') or earlier['time']}.")
+    if result["replaced"]:
+        sentences.append("The existing file was overwritten.")
+    return " ".join(sentences)
 
 
 def _prepare_directory(directory: Path, files: dict[str, Path]) -> None:

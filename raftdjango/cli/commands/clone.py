@@ -228,11 +228,10 @@ def _upload(options: Namespace, context: Context) -> list[str]:
     """Upload the backup that the operator has named, and return the arguments that select it."""
     path = local_path(options.file)
     if options.run or not path.exists():
-        run = RUN.format(options)
+        on_machine = instruction("raftctl", "clone", options.file, node=options.machine)
         raise UsageError(
             f"{path} is not a single backup on this computer. If the backup is on the machine, "
-            "stop that machine, and "
-            f"{instruction('raftctl', 'clone', options.file, *run, node=options.machine)}."
+            f"stop that machine, and {on_machine} with your other options."
         )
     source = _parse_source(options)
     files = find_files(source) if path.is_dir() else {source.aliases[0]: path}

@@ -20,7 +20,6 @@ import os
 import shutil
 import sqlite3
 from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.conf import settings as django_settings
@@ -57,17 +56,14 @@ from raftdjango.ops.backups.older_layouts import read_record
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.inert import make_inert
 from raftdjango.ops.repair.recover import start_new_cluster
-from raftdjango.ops.restore.tasks import prepare_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from io import BufferedReader
+    from pathlib import Path
 
     from raftdjango.entries import Body
     from raftdjango.fileio.progress import ProgressCallback
-    from raftdjango.ops.restore.tasks import RestoredTasks
-
-    ShouldHold = Callable[[RestoredTasks], bool]
 
 BUSY_TIMEOUT_S = 2.0
 
@@ -97,11 +93,11 @@ def is_unadopted_own_file(alias: str, path: Path) -> bool:
 
 
 def adopt_in_place(
-    alias: str, progress: ProgressCallback, should_hold: ShouldHold = lambda tasks: True
+    alias: str, progress: ProgressCallback, settle_tasks: Callable[[Path], None] | None = None
 ) -> Adopted:
     """Adopt the database file for this alias.
 
-    If the file is a backup, its tasks may have run since, and `should_hold` decides about them.
+    If the file is a backup, its tasks may have run since, so `settle_tasks` may edit its copy.
     On failure, raise `OperationAborted` and leave the data in the file unchanged.
     """
     settings = get_settings()
@@ -126,11 +122,17 @@ def adopt_in_place(
         is_development = django_settings.DEBUG and not raw_settings().get("NODES")
         if not is_backup(database):
             return adopt_while_locked(alias, progress, is_copy=False)
-        return adopt_while_locked(alias, progress, is_copy=is_development, should_hold=should_hold)
+        return adopt_while_locked(
+            alias, progress, is_copy=is_development, settle_tasks=settle_tasks
+        )
 
 
 def adopt_while_locked(
-    alias: str, progress: ProgressCallback, *, is_copy: bool, should_hold: ShouldHold | None = None
+    alias: str,
+    progress: ProgressCallback,
+    *,
+    is_copy: bool,
+    settle_tasks: Callable[[Path], None] | None = None,
 ) -> Adopted:
     """Adopt the file of a cluster's only member. The caller must have locked the node's files.
 
@@ -151,8 +153,8 @@ def adopt_while_locked(
         prepare_file(database, work_dir / "prepared", alias, progress, is_open=True)
         connections[alias].close()
         removed_work = make_inert(work_dir / "prepared") if is_copy else []
-        if should_hold and not is_copy:
-            _settle_tasks(work_dir / "prepared", should_hold)
+        if settle_tasks and not is_copy:
+            settle_tasks(work_dir / "prepared")
         make_cluster_database(work_dir / "new", work_dir / "prepared", live, group)
         _lock_exclusively(live, database, version)
         original = _back_up_original(file, database)
@@ -162,12 +164,6 @@ def adopt_while_locked(
         live.close()
         sync_directory(database.resolve().parent)
     return Adopted(database, original, old_log, removed_work)
-
-
-def _settle_tasks(prepared: Path, should_hold: ShouldHold) -> None:
-    no_database = Path(":memory:")
-    if should_hold(prepare_tasks(no_database, prepared, hold=False)):
-        prepare_tasks(no_database, prepared, hold=True)
 
 
 def is_backup(database: Path) -> bool:

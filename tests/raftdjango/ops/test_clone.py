@@ -83,7 +83,9 @@ def copy_disk(cluster, original: str, name: str, nodes=NODES, node_id: str = "")
 
 def run_clone(cluster, name: str, dialog: Dialog | None = None, **options) -> str:
     dialog = dialog or Dialog()
-    run_command(cluster[name], lambda: Clone(GROUP, dialog, **options).run())
+    command = Clone(GROUP, dialog, **options)
+    Clone.check(command.options)
+    run_command(cluster[name], command.run)
     return "\n".join(dialog.messages)
 
 
@@ -284,7 +286,7 @@ def test_corrupt_database_and_usage_errors_change_nothing(cluster):
     for options in (
         {"first": "n9"},
         {"file": str(machine.database)},
-        {"as_of": "51"},
+        {"as_of": ["51"]},
         {"archive": "directory"},
     ):
         with pytest.raises(UsageError):

@@ -32,7 +32,7 @@ def run_command(machine: Machine, function, *arguments, **options):
             ),
         }
         for name, module in list(sys.modules.items()):
-            if name.startswith("raftdjango.ops."):
+            if name.startswith(("raftdjango.ops.", "raftdjango.cli.")):
                 for attribute in stand_ins.keys() & vars(module).keys():
                     stack.enter_context(mock.patch.object(module, attribute, stand_ins[attribute]))
         return process.run(lambda: Call(function, *arguments, **options)).result()

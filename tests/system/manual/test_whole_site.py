@@ -11,9 +11,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from django.core.management import CommandError
 
 from raftdjango.archive import open_archive
+from raftdjango.cli.commands import backup as backup_command
 from raftdjango.hosting.raftsite import import_files
 from tests.raftdjango.hosting.raftsite import machines
 from tests.support.harness import ROOT, Cluster
@@ -109,7 +109,9 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
         site.raftctl("n1", "backup", str(backup), "--all")
         site.raftctl("n1", "autobackup")
         run(site, DOWNLOAD.format(directory=str(download)) + CHECK_ALERTS)
-        assert names_in(backup) == names_in(daily) == names_in(download) == ["default", "files"]
+        (daily_backup,) = daily.glob("[0-9]*")
+        for directory in (backup, daily_backup, download):
+            assert names_in(directory) == ["default", "files", "manifest"]
         warning = site.manage("n1", "raftctl", "backup", str(tmp_path / "rows")).stderr
         assert "The uploaded files are not included" in warning
         assert "backup DIRECTORY --all" in warning
@@ -191,18 +193,27 @@ def test_restore_points_before_and_after_the_extra_databases_were_added(tmp_path
 def test_a_downloaded_backup_is_imported_over_ssh(tmp_path: Path, monkeypatch) -> None:
     for name in ("backed_up_aliases", "replicated_aliases"):
         monkeypatch.setattr(import_files, name, lambda: ["default", "files"])
+    monkeypatch.setattr(backup_command, "storage_databases", lambda: {"default": "default"})
     backup = tmp_path / "backup"
-    with new_site(tmp_path / "site") as site, ExitStack() as cleanup:
-        site.start_and_migrate()
-        run(site, f"{ADD_USER}; {UPLOAD}")
+    (tmp_path / "daily").mkdir()
+    with ExitStack() as cleanup:
         (host,) = machines.start_hosts(tmp_path, monkeypatch, cleanup, count=1)
-        host.server.environment |= site.environment("n1") | {
-            "PATH": host.server.environment["PATH"]
-        }
         host.on_manage(f'cd "{ROOT}"; exec "{sys.executable}" -m django "$@"')
-        machines.run("backup", backup)
-        run(site, DELETE)
-        with pytest.raises(CommandError, match=r"Nothing was changed\. .* Pass --yes"):
-            machines.run("import", backup, "--replace")
-        machines.run("import", backup, "--replace", "--yes")
-        run(site, CHECK)
+        path = {"PATH": host.server.environment["PATH"]}
+        with new_site(tmp_path / "site", BACKUPS=str(tmp_path / "daily")) as site:
+            site.start_and_migrate()
+            run(site, f"{ADD_USER}; {UPLOAD}")
+            host.server.environment |= site.environment("n1") | path
+            site.raftctl("n1", "autobackup")
+            run(site, DELETE)
+            machines.run("backup", backup, "--run=latest", "--uploads", tmp_path / "media")
+            assert (tmp_path / "media/default/a.txt").read_text() == "uploaded"
+            assert "Pass --yes" in machines.error_of("import", backup, "--replace")
+            machines.run("import", backup, "--replace", "--yes")
+            run(site, CHECK)
+
+        with new_site(tmp_path / "staging") as site:
+            host.server.environment |= site.environment("n1") | path
+            machines.run("clone", backup, "--yes")
+            site.start()
+            run(site, CHECK)

@@ -1,3 +1,5 @@
+import hashlib
+import json
 import re
 
 import pytest
@@ -10,16 +12,42 @@ from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.wire.relay import MESSAGE_PREFIX
 from tests.raftdjango.cli.script import raftdjango
-from tests.raftdjango.hosting.raftsite.machines import error_of, run
+from tests.raftdjango.hosting.raftsite.machines import OLD, error_of, run
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("ssh")
 
 BACKUP = f"""
-printf data > "$5/default.sqlite3"
-echo '{MESSAGE_PREFIX}["report", {{"default": {{"file": "default.sqlite3", "bytes": %d}}}}]'
+printf data > "$4/default.sqlite3"
+file='"file": "default.sqlite3", "index": 7, "replaced": false'
+echo '{MESSAGE_PREFIX}["report", {{"default": {{'"$file"', "bytes": %d}}}}]'
 echo The latest writes may be missing. >&2
 """
+"""What a machine with release 0.9 does. It writes no manifest."""
+MANIFEST = json.dumps(
+    {
+        "format": 1,
+        "name": "20270101T000000000000-manual-00000000",
+        "databases": ["default"],
+        "files": {"default": {"time_ms": 1, "sha256": "%s", "migrations": []}},
+    }
+)
+WITH_MANIFEST = BACKUP % 4 + f"echo '{MANIFEST}' > $4/manifest.json"
+
+
+def test_the_manifest_is_downloaded_too(hosts, tmp_path):
+    hosts[0].on_manage(WITH_MANIFEST % hashlib.sha256(b"data").hexdigest())
+    result = json.loads(run("backup", tmp_path / "saved", "--json").stdout)
+    assert result["default"]["file"] == str(tmp_path / "saved/default.sqlite3")
+    assert (tmp_path / "saved/manifest.json").exists()
+
+
+def test_the_previous_release_gets_only_options_that_it_has(hosts, tmp_path):
+    hosts[0].install(OLD, version="0.9.0")
+    hosts[0].on_manage(BACKUP % 4 + 'shift 4; echo "$@" >&2')
+    result = run("backup", "--as-of", "2", "hours", "ago", tmp_path / "saved")
+    assert "--all --as-of 2 hours ago --json --timeout=30" in result.stderr
+    assert (tmp_path / "saved/default.sqlite3").exists()
 
 
 def test_a_backup_is_private_and_shows_warnings(hosts, tmp_path):
@@ -38,8 +66,9 @@ def test_a_backup_is_private_and_shows_warnings(hosts, tmp_path):
     [
         (BACKUP % 5, "4 bytes instead of 5"),
         (BACKUP % 4 + "exit 1", "The backup failed"),
+        (WITH_MANIFEST % "wrong", "does not match its checksum"),
     ],
-    ids=["truncated", "failed"],
+    ids=["truncated", "failed", "corrupt"],
 )
 def test_a_failed_backup_leaves_nothing(hosts, tmp_path, script, error):
     hosts[0].on_manage(script)

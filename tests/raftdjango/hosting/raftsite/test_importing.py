@@ -1,5 +1,6 @@
 import json
 import re
+import shutil
 import sqlite3
 from contextlib import closing
 
@@ -9,9 +10,11 @@ from django.core import signing
 from django.core.management import call_command
 from django.db import connection
 
+from raftdjango.fileio.locations import DirectoryLocation
 from raftdjango.hosting.cutover import records
 from raftdjango.hosting.raftsite import import_files, importing, restore_steps
 from raftdjango.management.terminal import Terminal
+from raftdjango.ops.backups.manifest import save_backup
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite import restore_script
@@ -22,8 +25,10 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.needs("ssh")
 
 MIGRATIONS = [["shop", "0001"], ["shop", "0002"]]
-RESTORE = "restore default.sqlite3 --yes"
-NEW_SITE_STEPS = ["raftnodes", f"{RESTORE} --before-deploy", "deploy"]
+RESTORE = "restore default.sqlite3"
+NEW_SITE_STEPS = ["raftnodes", f"{RESTORE} is_before_start", "deploy"]
+UPLOADED_FILES = """ls "$(echo "$4" | sed 's/.*"file": "//; s/".*//')" """
+FLAGS = """echo "$4" | grep -oE '(holds_tasks|is_before_start)": true' | cut -d'"' -f1"""
 FOR_NEW_SITE = ("--yes", "--new-secret-key", "--skip=n2")
 
 
@@ -47,7 +52,7 @@ def install(hosts, outcome="restored", **options):
     migrations = json.dumps({"applied": {"default": MIGRATIONS}, "in_code": MIGRATIONS})
     first_line = (
         f"[ $1 = shell ] && echo '{migrations}' && exit\n"
-        '[ $2 = restore-site ] && echo "restore $(ls $5) $6 $7"'
+        f"[ $2 = restore ] && echo restore $({UPLOADED_FILES}) $({FLAGS})"
     )
     restore_script.install(hosts, outcome, first_line=first_line, **options)
 
@@ -200,8 +205,8 @@ def test_the_site_keeps_its_own_retired_releases(backup, monkeypatch):
             call_command("shell", command=script)
         return json.dumps({"applied": {"default": MIGRATIONS}, "in_code": MIGRATIONS})
 
-    def restore(session, machines, chosen, arguments, dialog, **options):
-        with closing(sqlite3.connect(f"{arguments[0]}/default.sqlite3")) as database:
+    def restore(session, machines, chosen, restore, dialog, **options):
+        with closing(sqlite3.connect(f"{restore.source.file}/default.sqlite3")) as database:
             restored.extend(database.execute("SELECT id FROM raft_retired_release"))
 
     restored = []
@@ -265,7 +270,7 @@ def test_a_partly_replaced_backup_is_imported_on_request(backup):
 
 def test_tasks_are_held_on_request(backup):
     result = run("import", backup, "--replace", "--hold-tasks", "--yes", "--skip=n2")
-    assert steps(result) == ["restore default.sqlite3 --hold-tasks --yes"]
+    assert steps(result) == [f"{RESTORE} holds_tasks"]
 
 
 def test_the_main_database_cannot_be_omitted(hosts, backup):
@@ -273,3 +278,26 @@ def test_the_main_database_cannot_be_omitted(hosts, backup):
     assert "does not exist" in error_of("import", backup)
     assert "default cannot be excluded" in error_of("import", backup, "--exclude=default")
     assert not hosts[0].server.commands
+
+
+def test_a_file_that_differs_from_its_manifest_is_rejected(backup, tmp_path):
+    def write(alias, path):
+        shutil.copy(backup / "default.sqlite3", path)
+        return 1
+
+    execute(backup, "ALTER TABLE django_migrations ADD COLUMN applied")
+    save_backup(DirectoryLocation(tmp_path), "new", ["default"], write, name="new")
+    words = [tmp_path / "new", "--yes", "--replace", "--skip=n2"]
+    assert steps(run("import", *words)) == [RESTORE]
+    execute(tmp_path / "new", "CREATE TABLE edited (id)")
+    assert_rejected("does not match its checksum", *words)
+
+
+def test_adopt_sends_the_file_from_this_computer(hosts, backup):
+    file = backup / "default.sqlite3"
+    assert "raftctl adopt /srv/old.sqlite3" in error_of("adopt", "/srv/old.sqlite3")
+    assert re.search(
+        r'transfers/.*default.sqlite3.*"is_adoption": true', run("adopt", file, "--yes").stdout
+    )
+    file.with_name("default.sqlite3-wal").write_text("The latest writes.")
+    assert "is still in default.sqlite3-wal" in error_of("adopt", file, "--yes")

@@ -10,13 +10,13 @@ import pytest
 
 from raftdjango.admin import site_backup
 from raftdjango.admin.site_backup import SiteBackup
+from raftdjango.cli import restoring
 from raftdjango.conf import database_path
 from raftdjango.messages.advice import OWN_TOOLS, SERVER
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.restore import preview
-from raftdjango.ops.subcommands.restoring import Restore
 from tests.raftdjango.admin.statuses import status
 from tests.raftdjango.management.commands.calling import raftctl
 from tests.support.advice import write_for
@@ -28,7 +28,7 @@ from tests.support.advice import write_for
         (SERVER, "run 'raftdjango import --site shop.qa DIRECTORY --replace --hold-tasks' on your"),
         (
             OWN_TOOLS,
-            "all machines, and run 'manage.py raftctl restore DIRECTORY --all --hold-tasks'",
+            "all machines, and run 'manage.py raftctl import DIRECTORY --replace --hold-tasks'",
         ),
     ],
 )
@@ -55,7 +55,7 @@ def test_the_download_of_one_of_several_databases_advises_a_full_backup() -> Non
 
 
 def test_migrate_advice_after_adopt_names_the_database() -> None:
-    with mock.patch.object(Restore, "run"):
+    with mock.patch.object(restoring, "restore_here"):
         assert "'manage.py migrate'" in raftctl("adopt", "a.sqlite3")
         assert "migrate --database other'" in raftctl("adopt", "a.sqlite3", "--database=other")
 

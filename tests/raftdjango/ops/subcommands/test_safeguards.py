@@ -190,6 +190,25 @@ def test_root_may_not_create_files_that_the_raftnode_cannot_open(site, command):
     assert not site.files("_plain-peers")
 
 
+@pytest.mark.parametrize("file", ["saved", "db.sqlite3"], ids=["another file", "in place"])
+def test_adopt_repeats_the_tasks_of_a_backup_only_after_an_answer(site, file):
+    site.add_settings("DEBUG = False")
+    site.raftctl("backup saved")
+    with closing(sqlite3.connect(site.root / "saved")) as backup, backup:
+        backup.execute("CREATE TABLE raft_outbox (id integer PRIMARY KEY, task, task_id, error)")
+        backup.execute("INSERT INTO raft_outbox VALUES (1, 'shop.charge', 'a', '')")
+    if file != "saved":
+        site.break_database(file, "missing")
+        (site.root / "saved").rename(site.root / file)
+
+    question = site.raftctl(f"adopt {file} --yes", status=1)
+    assert "shop.charge" in question
+    assert "--hold-tasks" in question
+    site.raftctl(f"adopt {file} --yes --hold-tasks")
+    [(error,)] = rows(site.root / "db.sqlite3", "SELECT error FROM raft_outbox")
+    assert "was held" in error
+
+
 @pytest.fixture
 def two_databases(site):
     """The site, with the same data in a second database."""

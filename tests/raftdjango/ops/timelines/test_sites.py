@@ -77,7 +77,7 @@ def test_branches_are_not_matched_by_number_if_one_database_forked_more_often(
 ):
     forked = site("a", "09:00").use("09:10")
     forked.fork(*forks[0]).use("10:00").fork(*forks[1]).use("11:00")
-    with pytest.raises(OperationAborted, match="using --database and --timeline"):
+    with pytest.raises(OperationAborted, match=r"--database ALIAS.*adding --timeline"):
         restored()
     file = tmp_path / "backup"
     timeline = forked.names["other"]
@@ -94,7 +94,7 @@ def test_branches_are_not_matched_by_number_between_separate_forks(site, tmp_pat
     assert restored(as_of="2025-06-02 09:05") == old_names
     assert restored() == forked.names
     between = "2025-06-02 10:30"
-    with pytest.raises(OperationAborted, match="using --database and --timeline"):
+    with pytest.raises(OperationAborted, match=r"--database ALIAS.*adding --timeline"):
         restored(as_of=between)
     assert restored(old_names["default"]) == forked.names | {"default": old_names["default"]}
     file = tmp_path / "backup"
@@ -150,7 +150,7 @@ def test_branches_are_not_matched_by_number_if_a_cloned_disk_kept_writing(site, 
         database.become(old_names[alias])
     forked.use("11:00")
     for names in (old_names, forked.names):
-        with pytest.raises(OperationAborted, match="using --database and --timeline"):
+        with pytest.raises(OperationAborted, match=r"--database ALIAS.*adding --timeline"):
             restored(names["default"])
     for alias, name in forked.names.items():
         file = tmp_path / f"{alias}.sqlite3"
@@ -179,7 +179,7 @@ class TestCurrentDiskReturns:
         assert restored(self.names["default"]) == self.names
 
     def test_the_fork_is_not_replaced_with_another_branch_if_it_is_named(self, forks):
-        with pytest.raises(OperationAborted, match="using --database and --timeline"):
+        with pytest.raises(OperationAborted, match=r"--database ALIAS.*adding --timeline"):
             restored(forks["default"].name)
 
     @pytest.mark.parametrize("alias", ALIASES)
@@ -500,13 +500,9 @@ def warned(*arguments):
     return errors.getvalue()
 
 
-@pytest.mark.parametrize("subcommand", ["history", "backup"])
-def test_single_database_subcommand_suggests_the_command_for_all(site, tmp_path, subcommand):
+def test_the_backup_of_one_database_suggests_the_command_for_all(site, tmp_path):
     site("a", "09:00").use("09:10")
-    arguments = [
-        subcommand,
-        *[tmp_path / "one", "--as-of", "2025-06-02 09:15"] * (subcommand == "backup"),
-    ]
+    arguments = ["backup", tmp_path / "one", "--as-of", "2025-06-02 09:15"]
     assert warned(*arguments, "--database", "other") == warned(*arguments, "-v0") == ""
     command = re.fullmatch(
         r".* only to database default, .* manage.py raftctl (.*)\n", warned(*arguments)

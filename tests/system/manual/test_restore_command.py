@@ -228,7 +228,7 @@ def test_the_index_of_an_idle_database_does_not_roll_back_other_rows(start_site,
         site.python(CHANGE)
         site.archived_index("files")
         site.inject(LONG_IDLE_PERIODS)
-        output = confirmed("restore", index, "--database=files", status=1)
+        output = confirmed("restore", "--as-of", index, "--database=files", "--all", status=1)
         confirmed("restore", re.search(r'to "(.*)", so that index', output)[1])
         assert site.contents() == FILLED
 

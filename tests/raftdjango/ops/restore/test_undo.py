@@ -13,11 +13,10 @@ import pytest
 
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
-from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import plan, undo
 from raftdjango.ops.restore.preview import preview
-from raftdjango.ops.subcommands import restoring
+from raftdjango.ops.restore.request import RestoreRequest, Source
 from raftdjango.sql.integrity import find_corruption
 from tests.raftdjango.ops.archives import Shop, contents_of
 from tests.raftdjango.ops.restore.local_database import create_undo_point
@@ -102,6 +101,7 @@ def test_database_check_starts_early_only_without_an_archive(
     monkeypatch.setattr(plan, "database_path", lambda alias: tmp_path / "source")
     pending = mock.Mock(**{"prepare.side_effect": OperationAborted("It is damaged.")})
     monkeypatch.setattr(plan, "begin_restore", lambda alias, timeout_s: nullcontext(pending))
-    with pytest.raises(OperationAborted):
-        restoring.Restore("default", Dialog(), file="backup", timeout=1).run()
+    request = RestoreRequest(source=Source(file="backup"))
+    with pytest.raises(OperationAborted, match="damaged"), plan.plan_restore(request, mock.Mock()):
+        pass
     assert pending.check.begin.called != has_archive

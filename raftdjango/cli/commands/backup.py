@@ -394,7 +394,13 @@ class Backup(Operation):
         session = context.session
         machine = session.choose(session.machines())
         if self._source.run or self._source.excluded_aliases:
-            session.check_is_upgraded(machine, self.name)
+            try:
+                session.check_is_upgraded(machine, self.name)
+            except OperationAborted:
+                raise OperationAborted(
+                    f"--run and --exclude need this release of raftdjango on {machine.node}. Omit "
+                    f"them, or {COMPUTER.instruction('deploy')} first."
+                ) from None
         return machine
 
     def _words(self, path: str, *others: str) -> list[str]:

@@ -135,6 +135,7 @@ class Restore(Operation):
     def check(cls, options: Namespace) -> None:
         if not options.request:
             _check_source_options(options)
+            _check_update_options(options)
             _check_combinations(vars(options))
 
     @classmethod
@@ -192,12 +193,14 @@ def _check_source_options(options: Namespace) -> None:
         raise UsageError("--storage requires a file name or --run.")
 
 
-def _check_combinations(values: dict[str, Any]) -> None:
+def _check_update_options(options: Namespace) -> None:
     # An incomplete command must never fall back to restoring the whole database.
-    if (values["updated_by"] is not None or values["columns"]) and not (
-        values["updated_by"] and values["columns"]
-    ):
+    is_given = options.updated_by is not None or options.columns
+    if is_given and not (options.updated_by and options.columns):
         raise UsageError("--updated-by and --columns are both required, as history shows.")
+
+
+def _check_combinations(values: dict[str, Any]) -> None:
     for name, needed in _REQUIREMENTS.items():
         if values[name] and not any(map(values.get, needed)):
             raise UsageError(f"{_flag(name)} requires {' or '.join(map(_flag, needed))}.")
@@ -312,21 +315,26 @@ def _check_needs_archive(options: Namespace, source: Source) -> None:
 
 def _covers_site(options: Namespace, source: Source) -> bool:
     """Return whether a full restore replaces all databases."""
-    is_index = parse_index(source.as_of or "") is not None
-    if options.all and options.database and not is_index:
-        raise UsageError("--all cannot be combined with --database, except with a log index.")
+    if options.database:
+        return _covers_site_despite_database(options, source)
     if options.all or options.undo:
         return True
     if source.file is not None:
-        return False
-    if options.database:
-        if options.source and is_index:
-            _reject_ambiguity(options, source)
         return False
     if options.source or not (options.as_of or options.is_raftctl):
         return True
     _reject_ambiguity(options, source)
     return not options.is_raftctl  # With one database, only the shape of the JSON differs.
+
+
+def _covers_site_despite_database(options: Namespace, source: Source) -> bool:
+    """Return whether `--database` only names the database that a log index belongs to."""
+    is_index = parse_index(source.as_of or "") is not None
+    if options.all and not is_index:
+        raise UsageError("--all cannot be combined with --database, except with a log index.")
+    if options.source and is_index:
+        _reject_ambiguity(options, source)
+    return bool(options.all)
 
 
 def _reject_ambiguity(options: Namespace, source: Source) -> None:

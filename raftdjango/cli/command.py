@@ -9,8 +9,8 @@ if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace
     from collections.abc import Sequence
 
+    from raftdjango.cli.arguments import Argument
     from raftdjango.cli.context import Context
-    from raftdjango.ops.arguments import Argument
     from raftdjango.ops.dialog import Dialog
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from typing import Any
 
+from raftdjango.cli.arguments import Argument
 from raftdjango.hosting.deploy.request import DeployRequest
-from raftdjango.ops.arguments import Argument
 
 
 def deploy_arguments(*names: str) -> list[Argument]:

@@ -69,7 +69,7 @@ OPS_LAYERS = [
     "backups repair timelines",
     "archive_claim inert",
     "certificates conversion health media packages text",
-    "arguments cron dialog local_node parallel repeated_options site_databases site_record",
+    "cron dialog local_node parallel site_databases site_record",
     "user_files",
     "errors",
 ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.cli import restoring
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import STOPS_SERVICES, Operation
 from raftdjango.cli.text.restore import RestorePrinter, format_tasks
@@ -14,7 +15,6 @@ from raftdjango.hosting.raftsite.relay import Result
 from raftdjango.hosting.raftsite.restoring import restore_site
 from raftdjango.messages.advice import command, instruction
 from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.restore.plan import NO_DATABASE
 from raftdjango.ops.restore.request import Source

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.checks.email_settings import DEVELOPMENT_BACKENDS
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.operation import Operation
 from raftdjango.client import kept_connections
 from raftdjango.conf import get_settings
 from raftdjango.ops.alerts import monitor
 from raftdjango.ops.alerts.heartbeat import heartbeat_url, send_heartbeat
 from raftdjango.ops.alerts.mail import admin_addresses, send_to_admins
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from django.utils.autoreload import get_child_arguments
 
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.operation import Operation
 from raftdjango.conf import get_settings
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.autobackup.daily import DailyBackup, check_accepts_file
 from raftdjango.ops.autobackup.scheduler import run_forever
 from raftdjango.ops.autobackup.weekly import rehearse_if_due

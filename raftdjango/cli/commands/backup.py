@@ -19,6 +19,16 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.cli.arguments import (
+    ARCHIVE,
+    EXCLUDE,
+    NEWEST_FILES,
+    RUN,
+    TIME_EXAMPLES,
+    TIMELINE,
+    Argument,
+    reject_repeated_options,
+)
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import Operation
 from raftdjango.cli.text.restore import SourcePrinter
@@ -40,15 +50,6 @@ from raftdjango.hosting.deploy.remote import transfers
 from raftdjango.hosting.raftsite import private_files
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.adoption.adopt import copy_file
-from raftdjango.ops.arguments import (
-    ARCHIVE,
-    EXCLUDE,
-    NEWEST_FILES,
-    RUN,
-    TIME_EXAMPLES,
-    TIMELINE,
-    Argument,
-)
 from raftdjango.ops.backups import manifest, older_layouts, storage
 from raftdjango.ops.backups.backup import back_up, backup_order, check_target, writing_backup
 from raftdjango.ops.backups.catalog import ChoiceRequired, check_directory
@@ -58,7 +59,6 @@ from raftdjango.ops.backups.staleness import catch_up_for_backup
 from raftdjango.ops.backups.upload_files import write_uploads
 from raftdjango.ops.errors import OperationAborted, OutOfSpace, UsageError
 from raftdjango.ops.health.audit_trail import record_backup
-from raftdjango.ops.repeated_options import reject_repeated_options
 from raftdjango.ops.restore.backup_files import format_choice
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader

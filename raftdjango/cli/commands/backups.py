@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import NOTHING_CHANGED, Operation
 from raftdjango.cli.text.archive_range import show_archive_range, show_other_timelines
 from raftdjango.conf import backed_up_aliases, get_settings
 from raftdjango.messages.advice import command
 from raftdjango.messages.wording import format_duration
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.autobackup.retention import find_permanent
 from raftdjango.ops.backups.catalog import Catalog, default_location, format_backup_time
 from raftdjango.ops.backups.manifest import local_cluster_id, now_ms, short_id

@@ -7,16 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.applier import remove_database
-from raftdjango.cli.command import local_path
-from raftdjango.cli.operation import STOPS_SERVICES, Operation
-from raftdjango.cli.text.restore import RestorePrinter, print_uploads
-from raftdjango.conf import get_settings, replicated_aliases
-from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.hosting.raftsite.import_files import find_files
-from raftdjango.hosting.raftsite.importing import upload_all
-from raftdjango.messages.advice import HERE, OWN_TOOLS, command, instruction
-from raftdjango.ops import clone
-from raftdjango.ops.arguments import (
+from raftdjango.cli.arguments import (
     ARCHIVE,
     EXCLUDE,
     JSON,
@@ -26,12 +17,21 @@ from raftdjango.ops.arguments import (
     TIMELINE,
     YES,
     Argument,
+    reject_repeated_options,
 )
+from raftdjango.cli.command import local_path
+from raftdjango.cli.operation import STOPS_SERVICES, Operation
+from raftdjango.cli.text.restore import RestorePrinter, print_uploads
+from raftdjango.conf import get_settings, replicated_aliases
+from raftdjango.data_dir.replica_marker import is_replica
+from raftdjango.hosting.raftsite.import_files import find_files
+from raftdjango.hosting.raftsite.importing import upload_all
+from raftdjango.messages.advice import HERE, OWN_TOOLS, command, instruction
+from raftdjango.ops import clone
 from raftdjango.ops.backups.catalog import ChoiceRequired
 from raftdjango.ops.backups.storage import find_storage
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.repair.recover import node_stopped
-from raftdjango.ops.repeated_options import reject_repeated_options
 from raftdjango.ops.restore.backup_files import format_choice, with_default_location
 from raftdjango.ops.restore.plan import NewClusterPlan, plan_new_cluster
 from raftdjango.ops.restore.procedure import start_new_cluster

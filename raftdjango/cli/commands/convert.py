@@ -16,9 +16,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import handle_default_options
 
 from raftdjango.cli import project
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import Command
 from raftdjango.init.manage_py import run_until_command
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.conversion.convert import copy_to_sqlite, inspect_source
 from raftdjango.ops.errors import OperationAborted, UsageError
 

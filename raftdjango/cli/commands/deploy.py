@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import SUPPRESS
 from typing import TYPE_CHECKING
 
+from raftdjango.cli.arguments import JSON, YES
 from raftdjango.cli.command import Command, local_path
 from raftdjango.cli.deploy_options import (
     DEPLOY_INTERRUPTED,
@@ -15,7 +16,6 @@ from raftdjango.cli.deploy_options import (
 )
 from raftdjango.management.removed import Removed
 from raftdjango.messages.upgrades import REMOVAL_ADVICE
-from raftdjango.ops.arguments import JSON, YES
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace
@@ -75,7 +75,7 @@ class Deploy(Command):
     def run_on_site(cls, options: Namespace, context: Context) -> None:
         """Deploy the checkout."""
         from raftdjango.hosting.deploy.deployment import deploy
-        from raftdjango.hosting.raftsite.secrets_offer import offer_to_save_secrets
+        from raftdjango.hosting.raftsite.saved_secrets import offer_to_save_secrets
 
         result = deploy(options.request, context.terminal, on_started=offer_to_save_secrets)
         context.terminal.report(result)

@@ -7,10 +7,10 @@ import os
 import sys
 from typing import TYPE_CHECKING
 
+from raftdjango.cli.arguments import JSON, TOPICS
 from raftdjango.cli.catalog import format_overview
 from raftdjango.cli.command import Command
 from raftdjango.manual.topics import Manual, UnknownTopic
-from raftdjango.ops.arguments import JSON, TOPICS
 from raftdjango.ops.errors import UsageError
 
 if TYPE_CHECKING:

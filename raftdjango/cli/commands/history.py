@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from django.apps import apps
 
 from raftdjango.archive import ArchiveError
+from raftdjango.cli.arguments import ARCHIVE, TIME_EXAMPLES, TIMELINE, Argument, positive_int
 from raftdjango.cli.operation import (
     ALL_BY_DEFAULT,
     INCOMPATIBLE_WITH_ALL,
@@ -20,7 +21,6 @@ from raftdjango.cli.text.history import HistoryPrinter
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings
 from raftdjango.messages.advice import command
-from raftdjango.ops.arguments import ARCHIVE, TIME_EXAMPLES, TIMELINE, Argument, positive_int
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.history.selection import History
 from raftdjango.ops.missing_rows.plan import table_name

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.cli import restoring
+from raftdjango.cli.arguments import NEW_SECRET_KEY, REPLACE, Argument
 from raftdjango.cli.command import Command, local_path
 from raftdjango.hosting.container import user
-from raftdjango.ops.arguments import NEW_SECRET_KEY, REPLACE, Argument
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:

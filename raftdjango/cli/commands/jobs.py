@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypedDict
 from django.db import DatabaseError
 from django.utils import timezone
 
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.operation import Operation
 from raftdjango.client import retirement
 from raftdjango.conf import RELEASE_VARIABLE
@@ -17,7 +18,6 @@ from raftdjango.locks import lock_database_alias
 from raftdjango.machine.wall_clock import wall_time
 from raftdjango.messages.advice import command, instruction
 from raftdjango.models import JobRun
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.cron.job_process import follow_program
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, is_locked, lock_name
 from raftdjango.ops.cron.schedule import Schedule

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from django.conf import settings
 from django.db import connections
 
+from raftdjango.cli.arguments import EXCLUDE, YES, Argument
 from raftdjango.cli.command import Command, local_path
 from raftdjango.cli.commands.clone import ClonePrinter, plan_copy
 from raftdjango.cli.commands.reset import (
@@ -19,7 +20,6 @@ from raftdjango.conf import replicated_aliases
 from raftdjango.manual import help_command
 from raftdjango.messages.advice import instruction
 from raftdjango.ops import clone
-from raftdjango.ops.arguments import EXCLUDE, YES, Argument
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore.procedure import start_new_cluster

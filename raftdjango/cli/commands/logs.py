@@ -12,10 +12,10 @@ from collections import deque
 from concurrent.futures import wait
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.cli.arguments import TIME_EXAMPLES, Argument, positive_int
 from raftdjango.cli.command import Command
 from raftdjango.hosting.deploy.remote import access_log, inspection
 from raftdjango.hosting.raftsite.session import NO_MACHINE
-from raftdjango.ops.arguments import TIME_EXAMPLES, Argument, positive_int
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.text.times import local_time, parse_time

@@ -6,8 +6,8 @@ import sys
 from argparse import REMAINDER
 from typing import TYPE_CHECKING
 
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import Command
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import UsageError
 
 if TYPE_CHECKING:

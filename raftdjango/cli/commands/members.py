@@ -12,6 +12,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.operation import (
     ALL_BY_DEFAULT,
     INCOMPATIBLE_WITH_ALL,
@@ -38,7 +39,6 @@ from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.status.reports import silence_timeout_s
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.overview import get_overview

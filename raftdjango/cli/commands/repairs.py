@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from raftdjango.cli.arguments import YES, Argument
 from raftdjango.cli.operation import (
     ALL_BY_DEFAULT,
     ALL_DATABASES,
@@ -21,7 +22,6 @@ from raftdjango.conf import database_arguments, get_settings, group_of, is_cache
 from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.messages.advice import CONTAINER, HERE, instruction, reader
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
-from raftdjango.ops.arguments import YES, Argument
 from raftdjango.ops.clone import recreate_empty
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event

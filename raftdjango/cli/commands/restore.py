@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.cli import restoring
+from raftdjango.cli.arguments import Argument, reject_repeated_options
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import Operation
 from raftdjango.conf import backed_up_aliases, main_alias
@@ -23,12 +24,10 @@ from raftdjango.hosting.raftsite.restoring import restore_site
 from raftdjango.messages.advice import COMPUTER, command
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops import arguments
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.backups.catalog import ChoiceRequired
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.release_fit import find_release_problems
 from raftdjango.ops.history.reverting import IndexRange
-from raftdjango.ops.repeated_options import reject_repeated_options
 from raftdjango.ops.restore import outcome
 from raftdjango.ops.restore.backup_files import format_choice
 from raftdjango.ops.restore.request import RestoreRequest, Source

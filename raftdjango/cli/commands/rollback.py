@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.cli import restoring
+from raftdjango.cli.arguments import JSON, Argument
 from raftdjango.cli.command import Command
 from raftdjango.cli.deploy_options import (
     add_migration_arguments,
@@ -13,7 +14,6 @@ from raftdjango.cli.deploy_options import (
     deploy_arguments,
     make_request,
 )
-from raftdjango.ops.arguments import JSON, Argument
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class Rollback(Command):
     def run_on_site(cls, options: Namespace, context: Context) -> None:
         from raftdjango.hosting.deploy.deployment import deploy
         from raftdjango.hosting.deploy.strategy import RestoreChosen
-        from raftdjango.hosting.raftsite.secrets_offer import offer_to_save_secrets
+        from raftdjango.hosting.raftsite.saved_secrets import offer_to_save_secrets
 
         request = options.request
         terminal = context.terminal

@@ -11,10 +11,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import Command
 from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.hosting.container import verdict
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import UsageError
 
 if TYPE_CHECKING:

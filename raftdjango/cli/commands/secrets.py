@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import Command, local_path
-from raftdjango.hosting.raftsite.downloads import fetch_secrets
-from raftdjango.ops.arguments import Argument
+from raftdjango.hosting.raftsite.saved_secrets import save_secrets
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -34,4 +34,6 @@ class Secrets(Command):
 
     @classmethod
     def run_on_site(cls, options: Namespace, context: Context) -> None:
-        fetch_secrets(context.session, options.file)
+        session = context.session
+        installed = session.ask_all(lambda machine: session.variables[machine.node])
+        save_secrets(session.config, session.console, installed, options.file)

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
+from raftdjango.cli.arguments import YES, Argument
 from raftdjango.cli.command import Command
 from raftdjango.hosting.container import operating as container
 from raftdjango.hosting.deploy.remote import lifecycle, pausing, probes
@@ -16,7 +17,6 @@ from raftdjango.hosting.deploy.rollout_context import wait_until
 from raftdjango.hosting.raftsite.operating import LockedSite, node_names
 from raftdjango.hosting.raftsite.site_services import SiteServices
 from raftdjango.messages.advice import COMPUTER, CONTAINER
-from raftdjango.ops.arguments import YES, Argument
 from raftdjango.ops.errors import OperationAborted, UsageError
 
 if TYPE_CHECKING:

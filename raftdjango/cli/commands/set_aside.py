@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 from django.db import connections
 
 from raftcore.quorum import majority
+from raftdjango.cli.arguments import YES, Argument
 from raftdjango.cli.operation import INCOMPATIBLE_WITH_ALL, STOPS_SERVICES, Operation
 from raftdjango.conf import get_settings, group_of
 from raftdjango.data_dir.identity import cluster_ids
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_user
 from raftdjango.node.problems import sentence
-from raftdjango.ops.arguments import YES, Argument
 from raftdjango.ops.clone import probe_cluster_id
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.repair.recover import files_locked, stop_and_repeat

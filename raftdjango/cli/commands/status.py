@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.operation import (
     ALL_BY_DEFAULT,
     INCOMPATIBLE_WITH_ALL,
@@ -28,7 +29,6 @@ from raftdjango.hosting.deploy.remote.system import parse_json, quote_output
 from raftdjango.hosting.raftsite.relay import advice_variables
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.node.problems import Problem, ProblemKind
-from raftdjango.ops.arguments import Argument
 from raftdjango.ops.errors import EXIT_FAILED, OperationAborted, UsageError
 from raftdjango.ops.health import verdict
 from raftdjango.ops.health.checks import (

@@ -6,6 +6,7 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import Operation
 from raftdjango.hosting.systemd import static_inputs
@@ -17,7 +18,6 @@ from raftdjango.hosting.systemd.project import (
 )
 from raftdjango.hosting.systemd.proxy_units import CONFIG_SUFFIX
 from raftdjango.machine.allocator import skip_final_collection
-from raftdjango.ops.arguments import Argument
 from raftdjango.settings.deploy import DEFAULTS
 
 if TYPE_CHECKING:

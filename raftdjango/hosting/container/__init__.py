@@ -27,7 +27,7 @@ preview.py      tells from the platform's variables whether this container is a 
 records.py      stores what the containers of a site tell each other
 pause.py        stops the web servers and workers of all containers during a restore
 operating.py    `raftdjango stop`, `start` and `restart` in a container, and the stop for a repair
-restoring.py    the `raftctl` subcommand behind `raftdjango restore` and `import` in a container
+restoring.py    pauses the containers for `raftdjango restore` and `import`
 
 The supervising process must keep the raftnode running even if the project's code is broken, so a
 short-lived child process does everything that needs this code:

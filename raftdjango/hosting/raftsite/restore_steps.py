@@ -14,7 +14,7 @@ from raftdjango.hosting.deploy.remote.releases import RETRY_ADVICE
 from raftdjango.hosting.deploy.remote.resuming import Outcome
 from raftdjango.hosting.raftsite import restore_fit
 from raftdjango.hosting.raftsite.relay import run_raftctl
-from raftdjango.hosting.raftsite.secrets_offer import offer_to_save_secrets
+from raftdjango.hosting.raftsite.saved_secrets import offer_to_save_secrets
 from raftdjango.hosting.raftsite.site_services import SiteServices
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted, UsageError

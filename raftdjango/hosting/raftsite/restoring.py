@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import inspection, server
 from raftdjango.hosting.raftsite import restore_steps
-from raftdjango.hosting.raftsite.downloads import default_secrets_path
 from raftdjango.hosting.raftsite.importing import upload_all
+from raftdjango.hosting.raftsite.saved_secrets import default_secrets_path
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import explain_time, format_time, is_system_log_time

@@ -15,7 +15,6 @@ from django.core import signing
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.messages.advice import COMPUTER
-from raftdjango.ops.arguments import NEW_SECRET_KEY
 from raftdjango.sql.schema import has_table
 
 if TYPE_CHECKING:
@@ -75,7 +74,7 @@ def confirm_for_running_site(
 
 def _confirm(problem: str, remedy: str, console: Console) -> None:
     console.warn(f"{problem} {CONSEQUENCE} To keep the key of a live site, {remedy}")
-    console.require("Import the data without its SECRET_KEY?", flag=NEW_SECRET_KEY.name)
+    console.require("Import the data without its SECRET_KEY?", flag="--new-secret-key")
 
 
 def _is_signed_by_any(sessions: Collection[str], values: Iterable[str]) -> bool:

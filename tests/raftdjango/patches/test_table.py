@@ -47,6 +47,7 @@ OF_OTHERS = {
 SETS_BY_VARIABLE = {
     "cache/cachalot.py": "the classes in our own compiler module",
     "celery/pauses.py": "attributes of a task",
+    "cli/arguments.py": "the parsed options of a command",
     "fileio/s3_checksums.py": "the client configuration of a storage for backups",
     "management/migration_transaction.py": "Migration.apply and unapply, which are in the table",
     "middleware/decorators.py": "our own marker on a view",
@@ -54,7 +55,6 @@ SETS_BY_VARIABLE = {
     "middleware/retry.py": "a record of our own on a request",
     "node/link/direct.py": "the methods of our own subclasses",
     "ops/conversion/migrating.py": "the settings of its own process",
-    "ops/repeated_options.py": "the parsed options of a command",
     "ops/restore/periodic_tasks.py": "the fields of a model instance",
     "patches/shards.py": "a record of our own on a query",
     "patches/table.py": "the patches",

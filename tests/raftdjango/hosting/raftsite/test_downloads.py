@@ -7,7 +7,7 @@ import pytest
 from raftdjango.cli import context
 from raftdjango.hosting.deploy import environment
 from raftdjango.hosting.deploy.console import Console
-from raftdjango.hosting.raftsite import downloads
+from raftdjango.hosting.raftsite import saved_secrets
 from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.wire.relay import MESSAGE_PREFIX
@@ -108,9 +108,9 @@ def test_default_locations_are_private_and_keep_earlier_secrets(hosts, tmp_path,
     assert raftdjango("secrets", "--node=n1").status == 0
     config = context.read_config()
     for key in ("second", "second", "third"):
-        downloads.save_secrets(config, Console(Dialog()), {"n1": {"SECRET_KEY": key}})
+        saved_secrets.save_secrets(config, Console(Dialog()), {"n1": {"SECRET_KEY": key}})
 
-    current = downloads.default_secrets_path(config)
+    current = saved_secrets.default_secrets_path(config)
     directory = current.parent
     keys = [environment.read_saved(str(path), ()) for path in directory.glob("*.env")]
     assert sorted(item["SECRET_KEY"] for item in keys) == ["second", "third", "top-secret"]
@@ -119,4 +119,4 @@ def test_default_locations_are_private_and_keep_earlier_secrets(hosts, tmp_path,
     assert (directory / ".gitignore").read_text() == "*\n"
     assert not any(path.stat().st_mode & 0o077 for path in [directory, *directory.rglob("*")])
     with pytest.raises(OperationAborted, match="already exists"):
-        downloads.save_secrets(config, Console(Dialog()), {}, directory / ".gitignore")
+        saved_secrets.save_secrets(config, Console(Dialog()), {}, directory / ".gitignore")

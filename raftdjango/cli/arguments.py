@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentTypeError
+from argparse import Action, ArgumentError, ArgumentTypeError
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from argparse import Action, ArgumentParser, Namespace, _ArgumentGroup
+    from argparse import ArgumentParser, Namespace, _ArgumentGroup
 
 
 class Argument:
-    """A subcommand's argument. Accepts the same parameters as `ArgumentParser.add_argument()`."""
+    """A command's argument. Accepts the same parameters as `ArgumentParser.add_argument()`."""
 
     def __init__(self, name: str, **options: Any) -> None:
         self.name = name
@@ -40,6 +40,30 @@ TOPICS = Argument(
 )
 
 
+class _StoreOnce(Action):
+    def __call__(
+        self,
+        parser: ArgumentParser,
+        namespace: Namespace,
+        values: Any,
+        option_string: str | None = None,
+    ) -> None:
+        earlier = getattr(namespace, self.dest, self.default)
+        if option_string and earlier not in (self.default, values):
+            raise ArgumentError(
+                self, "The option was given twice with different values. Give it only once."
+            )
+        setattr(namespace, self.dest, values)
+
+
+def reject_repeated_options(parser: ArgumentParser) -> None:
+    """Make conflicting values an error, for the options that are added to a parser from now on.
+
+    By default, argparse lets a repeated option silently override its earlier value.
+    """
+    parser.register("action", None, _StoreOnce)
+
+
 def positive_int(text: str) -> int:
     """Parse a number that must be at least 1."""
     value = int(text)
@@ -48,8 +72,6 @@ def positive_int(text: str) -> int:
     return value
 
 
-COMMON_OPTIONS = ("--skip-checks", "--timeout=30")
-"""The options with which the console script runs a subcommand of `raftctl`."""
 YES = Argument("--yes", action="store_true", help="Do not prompt for confirmation.")
 TIME_EXAMPLES = '14:02, "2026-12-26 14:02:59", 2026-12-26T14:02+01:00 or "10 minutes ago"'
 ARCHIVE = Argument(

@@ -1,4 +1,8 @@
-"""Saves the site's secrets in a private file on this computer."""
+"""Save a site's secrets on this computer, because they would otherwise be lost with its machines.
+
+An outdated file is dangerous too, because rebuilding the site from it brings back a revoked key. A
+deploy therefore offers to update the file.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ if TYPE_CHECKING:
 
     from raftdjango.hosting.deploy.config import Config
     from raftdjango.hosting.deploy.console import Console
-    from raftdjango.hosting.raftsite.session import Session
+    from raftdjango.hosting.deploy.deployment import DeployedVariables
 
 LAST_PATH_FILE = "last-secrets-path"
 """Names the file that the operator last chose for the secrets, so that a deploy can update it."""
@@ -27,12 +31,6 @@ LAST_PATH_FILE = "last-secrets-path"
 def default_secrets_path(config: Config) -> Path:
     """Return the file in which `save_secrets()` saves the secrets by default."""
     return private_files.site_directory(config) / "secrets.env"
-
-
-def fetch_secrets(session: Session, destination: Path | None) -> None:
-    """Read the variables from the machines, and save them."""
-    installed = session.ask_all(lambda machine: session.variables[machine.node])
-    save_secrets(session.config, session.console, installed, destination)
 
 
 def save_secrets(
@@ -110,3 +108,40 @@ def _update_secrets(config: Config, console: Console, path: Path, content: bytes
         unsynced.open_file(temporary_path, "wb") as file,
     ):
         file.write(content)
+
+
+def offer_to_save_secrets(config: Config, console: Console, variables: DeployedVariables) -> None:
+    """Offer to update each file that this computer has saved, or else to save the first file."""
+    saved = find_saved_secrets(config)
+    if variables.changed_names:
+        console.warn(f"These variables have changed: {', '.join(variables.changed_names)}.")
+    if saved:
+        current = format_secrets(config, variables.by_node)
+        for path in [path for path in saved if saved[path] != current]:
+            question = f"The secrets that you saved in {path} are outdated. Save them again?"
+            if not _save_if_wanted(config, console, variables, question, path):
+                command = COMPUTER.command("secrets", path)
+                console.warn(f"To update your saved copy of the secrets, run: {command}")
+    elif variables.is_first_start or variables.changed_names:
+        question = (
+            "You need the site's current secrets to rebuild it after losing all machines. Save "
+            f"them in {default_secrets_path(config)}?"
+        )
+        if not _save_if_wanted(config, console, variables, question, None):
+            command = COMPUTER.command("secrets")
+            console.warn(f"To save the site's secrets on your computer, run: {command}")
+
+
+def _save_if_wanted(
+    config: Config, console: Console, variables: DeployedVariables, question: str, path: Path | None
+) -> bool:
+    """Return whether the secrets have been saved. A failure does not fail the deploy."""
+    if path:
+        console.show_verbatim([str(path)])
+    try:
+        if console.offer(question):
+            save_secrets(config, console, variables.by_node, path)
+            return True
+    except (OperationAborted, OSError) as error:
+        console.warn(f"The site is running, but its secrets could not be saved: {error}")
+    return False

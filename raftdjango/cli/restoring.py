@@ -6,9 +6,9 @@ from collections import defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.cli import arguments
 from raftdjango.cli.deploy_options import deploy_arguments
 from raftdjango.hosting.deploy.request import DeployRequest
-from raftdjango.ops import arguments
 from raftdjango.ops.errors import OperationAborted, UsageError
 
 if TYPE_CHECKING:

@@ -142,16 +142,11 @@ class ShowHistory(Operation):
         for words in (since, until):
             # In `history --since 13:00 14:02`, argparse assigns both times to `--since`, but the
             # last word is meant as the positional argument.
-            if (
-                len(words) > 1
-                and not around
-                and _is_valid_time(words[-1:])
-                and not _is_valid_time(words)
-            ):
+            if not around and _ends_with_second_time(words):
                 around.append(words.pop())
-        if not (around or since or until):
-            since = [DEFAULT_SINCE]
         times = {"around": around, "since": since, "until": until}
+        if not any(times.values()):
+            times["since"] = [DEFAULT_SINCE]
         return {name: " ".join(words) if words else None for name, words in times.items()}
 
     def _check_usage(self, aliases: list[str], times: Mapping[str, str | None]) -> None:
@@ -182,6 +177,10 @@ class ShowHistory(Operation):
             else f"The history of {', '.join(failed)} is not shown. {error}"
             for error, failed in aliases_by_error.items()
         ]
+
+
+def _ends_with_second_time(words: list[str]) -> bool:
+    return len(words) > 1 and _is_valid_time(words[-1:]) and not _is_valid_time(words)
 
 
 def _is_valid_time(words: list[str]) -> bool:

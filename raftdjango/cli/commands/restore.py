@@ -14,7 +14,7 @@ from argparse import SUPPRESS
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.cli import restoring
+from raftdjango.cli import arguments, restoring
 from raftdjango.cli.arguments import Argument, reject_repeated_options
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import Operation
@@ -23,7 +23,6 @@ from raftdjango.hosting.raftsite.relay import Result
 from raftdjango.hosting.raftsite.restoring import restore_site
 from raftdjango.messages.advice import COMPUTER, command
 from raftdjango.node.problems import ProblemKind
-from raftdjango.ops import arguments
 from raftdjango.ops.backups.catalog import ChoiceRequired
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.release_fit import find_release_problems

@@ -56,7 +56,7 @@ class Command(OperatorCommand):
         parser = super().create_parser(
             prog_name, subcommand, add_help=False, allow_abbrev=False, **kwargs
         )
-        parser.parse_args = partial(_keep_unknown_words, parser)  # type: ignore[method-assign]
+        parser.parse_args = partial(_keep_unknown_words, parser)  # type: ignore[method-assign, assignment]
         return parser
 
     def run_from_argv(self, argv: list[str]) -> None:

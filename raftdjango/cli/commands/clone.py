@@ -123,9 +123,7 @@ class Clone(Operation):
                 raise UsageError(f"--{name} must not be empty.".replace("_", "-"))
         if options.as_of and (options.file or options.run or options.newest_files):
             raise UsageError("A clone has one source, so do not combine a backup with --as-of.")
-        for name, (description, needed) in _REQUIREMENTS.items():
-            if values[name] and not any(map(values.get, needed)):
-                raise UsageError(f"--{name} requires {description}.")
+        _check_requirements(values)
 
     @classmethod
     def run_on_site(cls, options: Namespace, context: Context) -> None:
@@ -203,6 +201,12 @@ class Clone(Operation):
                 usable[alias] = path
         reader = ClonedDiskReader(usable, directory, self.dialog)
         return plan_new_cluster(reader, list(usable), directory, printer, is_copy=True)
+
+
+def _check_requirements(values: dict[str, Any]) -> None:
+    for name, (description, needed) in _REQUIREMENTS.items():
+        if values[name] and not any(map(values.get, needed)):
+            raise UsageError(f"--{name} requires {description}.")
 
 
 def _parse_source(options: Namespace) -> Source:

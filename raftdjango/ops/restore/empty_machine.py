@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from raftdjango.client.local_database import has_project_tables, local_state
+from raftdjango.client.starter import starter_for
 from raftdjango.conf import database_path, get_settings, replicated_aliases
+from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import cluster_ids
 from raftdjango.data_dir.known_addresses import BEING_CLONED, clone_reason
+from raftdjango.data_dir.on_demand_files import is_locked
 from raftdjango.messages.advice import HERE, instruction
 from raftdjango.ops import clone
 from raftdjango.ops.errors import OperationAborted
@@ -24,6 +27,11 @@ def is_empty_machine() -> bool:
     )
     is_interrupted = bool(clone_reason(settings.data_dir, BEING_CLONED))
     return settings.node_id in settings.nodes and (is_interrupted or not has_data)
+
+
+def expects_raftnode(alias: str) -> bool:
+    """Return whether this machine's raftnode is running, or would be started on demand."""
+    return is_locked(get_settings().data_dir / layout.LOCK) or starter_for(alias) is not None
 
 
 def _database_has_data(alias: str) -> bool:

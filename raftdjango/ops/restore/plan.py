@@ -62,6 +62,8 @@ if TYPE_CHECKING:
 
 CLUSTER_FORMATION_TIMEOUT_S = 30.0
 """Minimum timeout for the cluster to form. It applies only if this machine has no tables yet."""
+FIRST_START_TIMEOUT_S = 3.0
+"""How long an empty machine waits for a raftnode that may have been started just now."""
 RAFTNODE_STARTING_MESSAGE = (
     "Nothing was changed, because this machine's raftnode is starting. Run the command again."
 )
@@ -329,8 +331,11 @@ def _is_before_first_start(request: RestoreRequest) -> bool:
 
     Raise `Unreachable` if the raftnode does not respond and the machine is not empty.
     """
+    timeout_s = request.timeout_s
+    if not empty_machine.expects_raftnode(request.alias) and empty_machine.is_empty_machine():
+        timeout_s = min(timeout_s, FIRST_START_TIMEOUT_S)
     try:
-        get_status(request.alias, timeout_s=request.timeout_s, may_start=True)
+        get_status(request.alias, timeout_s=timeout_s, may_start=True)
     except Unreachable:
         if empty_machine.is_empty_machine():
             return True

@@ -151,7 +151,7 @@ def test_interrupted_restore_from_a_directory_completes_when_rerun(tmp_path: Pat
     stock_database(directory / "default.sqlite3")
     restore = ("raftctl", "restore", str(directory), "--all", "--yes")
     with Cluster(tmp_path, 2) as cluster:
-        manage(cluster, "n1", "shell", "-c", INTERRUPT.format(directory=str(directory)), code=1)
+        manage(cluster, "n1", "shell", "-c", INTERRUPT.format(directory=str(directory)), code=130)
         assert "Run the same command again" in manage(cluster, "n1", "raftnode", code=1)
         assert "The site has been restored" in manage(cluster, "n1", *restore)
         assert "manage.py raftnode" in manage(cluster, "n1", *restore, code=2)

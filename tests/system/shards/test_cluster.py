@@ -178,6 +178,7 @@ def test_restore_all_validates_the_files_and_restores_every_database(
     worker = cluster.worker("n1")
     (home,) = worker.call("order", "kept")
     cluster.raftctl("n1", "backup", str(tmp_path), "--all")
+    (tmp_path / "manifest.json").unlink()  # Its checksums would reject the edited files.
     later = worker.call("order", "kept", "later")[1]
     (tmp_path / "files.sqlite3").rename(tmp_path / "away")
     assert_restore_fails("no matching file for these databases: files")

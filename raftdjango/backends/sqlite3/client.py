@@ -178,12 +178,15 @@ class Shell:
         elif statement.kind is StatementKind.TRANSACTION:
             self._control_transaction(statement)
         elif _has_sql(sql):
-            with self._connection.cursor() as cursor:
-                cursor.execute(sql)
-                if cursor.description and has_header and sys.stdout.isatty():
-                    _print_row(column[0] for column in cursor.description)
-                for row in cursor:
-                    _print_row(row)
+            self._run_statement(sql, has_header=has_header)
+
+    def _run_statement(self, sql: str, *, has_header: bool) -> None:
+        with self._connection.cursor() as cursor:
+            cursor.execute(sql)
+            if cursor.description and has_header and sys.stdout.isatty():
+                _print_row(column[0] for column in cursor.description)
+            for row in cursor:
+                _print_row(row)
 
     def _control_transaction(self, statement: ParsedStatement) -> None:
         """Call Django's methods, because the backend rejects these statements as raw SQL."""

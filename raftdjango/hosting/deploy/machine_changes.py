@@ -212,11 +212,12 @@ def _find_machines(text: bytes, nodes: Collection[str]) -> list[slice]:
             start = line_starts[item.lineno - 1] + item.col_offset
             stop = line_starts[item.end_lineno - 1] + item.end_col_offset
             spans.append(slice(shift + start, shift + stop))
-    return sorted(spans)
+    return sorted(spans, key=lambda span: span.start)
 
 
 def _is_keyed_by(dictionary: ast.Dict, nodes: Collection[str]) -> bool:
-    return any(isinstance(key, ast.Constant) and key.value in nodes for key in dictionary.keys)
+    keys = {key.value for key in dictionary.keys if isinstance(key, ast.Constant)}
+    return not keys.isdisjoint(nodes)
 
 
 def _parse(text: bytes) -> ast.Module | None:

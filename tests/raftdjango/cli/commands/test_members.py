@@ -61,7 +61,7 @@ def proposed(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
 def raftctl(status: dict[str, Any], *arguments: str) -> str:
     out = io.StringIO()
     with raftnode_says(status):
-        call_command("raftctl", *arguments, database="default", stdout=out, no_color=True)
+        call_command("raftctl", *arguments, "--database=default", stdout=out, no_color=True)
     return out.getvalue().strip()
 
 

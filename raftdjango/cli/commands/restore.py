@@ -213,6 +213,7 @@ def _flag(name: str) -> str:
 
 def parse_request(options: Namespace) -> RestoreRequest:
     """Return the request that the options stand for, or raise `UsageError`."""
+    check_exclusions(options.exclude)
     source = _parse_source(options)
     _check_needs_archive(options, source)
     # A single file has no uploads to offer.
@@ -240,7 +241,6 @@ def parse_request(options: Namespace) -> RestoreRequest:
         request = replace(request, all_databases=_covers_site(options, source))
     if options.exclude and not (request.all_databases or request.includes_uploads):
         raise UsageError("--exclude requires --all.")
-    check_exclusions(options.exclude)
     return request
 
 

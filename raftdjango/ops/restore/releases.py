@@ -5,10 +5,10 @@ code, because the site may have been rolled back to one of those releases. So th
 reinstated if the migrations of all restored databases match it. Otherwise, the backup's list stays
 as it is.
 
-`raftdjango restore` also retires a release that does not fit. That keeps a machine from writing if
-the command has skipped it, and it tells every other machine to stay in maintenance. `raftctl
-restore` never does, because `restore` followed by `migrate` must leave a working site, and only a
-deploy could reinstate the release.
+A restore from the operator's computer also retires a release that does not fit. That keeps a
+machine from writing if the command has skipped it, and it tells every other machine to stay in
+maintenance. A restore that is typed on a node never does, because `restore` followed by `migrate`
+must leave a working site, and only a deploy could reinstate the release.
 
 The decision is written into the prepared files, so that it takes effect together with the restore.
 """

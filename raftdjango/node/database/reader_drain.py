@@ -109,6 +109,10 @@ class ReaderDrain:
     def _hold_limit_s(self) -> float:
         return HOLD_S if self._log.fullness() < URGENT_FULLNESSES[0] else LONG_HOLD_S
 
+    def _next_urgent_fullness(self) -> float:
+        fullness = self._log.fullness()
+        return next((mark for mark in URGENT_FULLNESSES if mark > fullness), math.inf)
+
     def _hold(self, limit_s: float) -> CheckpointProgress | None:
         """Try to empty the log for a limited time. This runs in the applier thread."""
         deadline = time.monotonic() + limit_s
@@ -126,8 +130,7 @@ class ReaderDrain:
         have begun in the meantime. So all readers that are open at one moment must end within half
         of its limit, which shows in the checkpoint reaching the last frame of that moment.
         """
-        fullness = self._log.fullness()
-        urgent_fullness = next((mark for mark in URGENT_FULLNESSES if mark > fullness), math.inf)
+        urgent_fullness = self._next_urgent_fullness()
         marked_at = -math.inf
         marked_frames = math.inf
         while self._log.is_due():

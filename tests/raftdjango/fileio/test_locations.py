@@ -361,11 +361,19 @@ def test_upload_that_cannot_be_verified_is_kept(
 
 
 @pytest.mark.parametrize("storage_backend", [case("google")], indirect=True)
-def test_two_machines_share_the_work_of_all_databases(
+def test_the_slower_of_two_machines_leaves_the_others_backup_intact(
     storage_backend: Any, shop: Shop, monkeypatch: Any
 ) -> None:
-    once(monkeypatch, backups, "back_up", "after", lambda: back_up("--all", name="daily"))
-    results = back_up("--all", name="daily")
+    results: dict[str, Any] = {}
+    once(
+        monkeypatch,
+        backups,
+        "back_up",
+        "after",
+        lambda: results.update(back_up("--all", name="daily")),
+    )
+    with pytest.raises(CommandError, match="already exists in the storage"):
+        back_up("--all", name="daily")
     assert len(results) > 1
     assert files() == sorted([*(f"{alias}.sqlite3" for alias in results), "manifest.json"])
 

@@ -22,7 +22,7 @@ from raftdjango.data_dir.database_marker import is_database_recorded
 from raftdjango.data_dir.errors import RESET_ADVICE
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.fileio.forks import innermost_barrier
-from raftdjango.messages.advice import command, instruction
+from raftdjango.messages.advice import adopt_command, instruction
 from raftdjango.system_tables.schema import project_tables_and_views, read_state, stored_outcome
 from raftdjango.system_tables.site_tables import has_site_tables
 
@@ -115,7 +115,7 @@ def how_to_adopt(path: Path) -> str:
             f"Stop all processes that use the file, and then {adopt} to import it into the "
             f"cluster. The original is kept as {path.name}.before."
         )
-    adopt_renamed = command("adopt", *database, f"{path}.before")
+    adopt_renamed = adopt_command(*database, f"{path}.before")
     return (
         f"Stop all processes that use the file, and rename it, for example to {path.name}.before. "
         f"If {path.name}-wal exists, rename it to {path.name}.before-wal, because it contains the "

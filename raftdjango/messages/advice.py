@@ -158,6 +158,15 @@ def instruction(task: str, *arguments: object, node: str | None = None) -> str:
     return reader().instruction(task, *arguments, node=node)
 
 
+def adopt_command(*arguments: object) -> str:
+    """Return the command that adopts a file on this machine, as the manual spells it."""
+    if reader() is OWN_TOOLS:
+        return _join(["raftdjango", "adopt", LOCAL_OPTION, *map(str, arguments)])
+    if reader().can_deploy:  # There, `adopt` would look for the file on the operator's computer.
+        return command("raftctl", "adopt", *arguments, node=HERE)
+    return command("adopt", *arguments)
+
+
 def offline_instruction(task: str, *arguments: object, node: str | None = None) -> str:
     """Return `instruction()` for a repair that needs the machine's services to be stopped."""
     clause = instruction(task, *arguments, node=node)

@@ -74,7 +74,7 @@ def adopted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         for command in ("migrate", "raftnode"):
             rejected = cluster.manage("n1", command)
             assert rejected.returncode
-            assert f"manage.py raftctl adopt {before}" in rejected.stdout + rejected.stderr
+            assert f"raftdjango adopt --local {before}" in rejected.stdout + rejected.stderr
         file.rename(before)
         cluster.start()
         cluster.leader()

@@ -29,7 +29,7 @@ def test_database_of_a_cluster_is_not_adopted_again(database):
 def test_one_of_several_machines_does_not_form_its_own_cluster(database, settings):
     nodes = {name: f"https://{name}.invalid:7001" for name in ("n1", "n2", "n3")}
     settings.RAFTDJANGO = {**settings.RAFTDJANGO, "NODE_ID": "n1", "NODES": nodes}
-    assert_rejected(stock_database(database), "raftctl adopt")
+    assert_rejected(stock_database(database), "raftdjango adopt --local")
 
 
 @pytest.mark.parametrize("name", ["db.before-wal", "db.before-journal", "db.before"])

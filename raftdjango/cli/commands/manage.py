@@ -24,7 +24,7 @@ class Manage(Command):
         "raftdjango manage createsuperuser",
         "raftdjango manage --site staging dbshell",
         "raftdjango manage dumpdata shop > shop.json",
-        "raftdjango manage --detach backfill",
+        "raftdjango manage --detach clearsessions",
     )
     description = (
         "Runs a management command on one of the site's machines, and exits with its status. "

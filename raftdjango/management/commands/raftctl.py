@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import sqlite3
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -48,16 +47,27 @@ if TYPE_CHECKING:
     from raftdjango.cli.catalog import Entry
 
 
+class _DjangoOptions(CommandParser):
+    def parse_args(self, args: Any = None, namespace: Any = None) -> Any:
+        options, words = self.parse_known_args(args, namespace)
+        options.args = words
+        return options
+
+
 class Command(OperatorCommand):
     help = "Runs a raftdjango command on this machine's node. To list them, run: raftctl --help"
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         """Create a parser that takes Django's standard options, and leaves all other words."""
-        parser = super().create_parser(
-            prog_name, subcommand, add_help=False, allow_abbrev=False, **kwargs
+        standard = super().create_parser(prog_name, subcommand, add_help=False, **kwargs)
+        return _DjangoOptions(
+            prog=standard.prog,
+            description=self.help,
+            parents=[standard],
+            add_help=False,
+            allow_abbrev=False,
+            called_from_command_line=standard.called_from_command_line,
         )
-        parser.parse_args = partial(_keep_unknown_words, parser)  # type: ignore[method-assign, assignment]
-        return parser
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Run the command, which must back up and restore even if its release is retired."""
@@ -114,12 +124,6 @@ class Command(OperatorCommand):
             raise CommandError(message, returncode=EXIT_INTERRUPTED) from None
         finally:
             terminal.end_progress()
-
-
-def _keep_unknown_words(parser: CommandParser, args: Sequence[str] | None = None) -> Namespace:
-    options, words = parser.parse_known_args(args)
-    options.args = words
-    return options
 
 
 def parse(words: Sequence[str]) -> tuple[type[cli.Command], Namespace]:

@@ -224,7 +224,13 @@ class DirectoryLocation(Location):
 
     def _exists(self, name: str) -> bool:
         self._check_root()
-        return (self.root / name).exists()
+        # Since Python 3.14, `Path.exists()` hides all errors. A backup whose manifest cannot be
+        # read would then be deleted as unfinished.
+        try:
+            (self.root / name).stat()
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
 
     def _delete(self, name: str) -> None:
         durable.remove(self.root / name)

@@ -1,6 +1,9 @@
 """Retention counts days, and the listing shows which backups it will never delete."""
 
+import errno
 import json
+from contextlib import suppress
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -124,6 +127,33 @@ def test_corrupt_file_expires_but_one_that_cannot_be_opened_stays(site):
     site.daily("new", keep=1)
     assert unmounted.is_symlink()
     assert not corrupt.exists()
+
+
+@in_directory
+@pytest.mark.parametrize("code", [errno.EIO, errno.EACCES])
+def test_backup_that_cannot_be_read_for_a_while_is_neither_skipped_nor_deleted(site, code):
+    for label in ("first", "second"):
+        site.daily(label)
+        site.now += 2 * DAY
+    manifest = max(site.directory.iterdir()) / MANIFEST
+
+    def failing(function):
+        def call(path, *arguments, **options):
+            if path == manifest:
+                raise OSError(code, "The file server has failed")
+            return function(path, *arguments, **options)
+
+        return call
+
+    def exists(path):  # As in Python 3.14.
+        with suppress(OSError):
+            return bool(path.stat())
+        return False
+
+    with mock.patch.multiple(Path, open=failing(Path.open), stat=failing(Path.stat), exists=exists):
+        assert site.alternatives("unreadable")[0] == ["first"] * 3
+        site.daily("third")
+    assert site.labels() == ["first", "second", "third"]
 
 
 def never_expires(site):

@@ -177,11 +177,13 @@ def _warn_about_other_databases(
 
 
 def _check_source_options(options: Namespace) -> None:
-    for name in ("as_of", "run", "dismiss", "deleted_by", "database"):
-        # Ignoring an unset shell variable would restore something else.
+    # Ignoring an unset shell variable would restore something else.
+    if not all(map(str.strip, options.source)):
+        raise UsageError("The restore point or file must not be empty.")
+    for name in ("as_of", "run", "archive", "storage", "dismiss", "deleted_by", "database"):
         if (value := getattr(options, name)) is not None and not "".join(value).strip():
             raise UsageError(f"{_flag(name)} must not be empty.")
-    has_backup = "".join(options.source).strip() or options.run or options.newest_files
+    has_backup = options.source or options.run or options.newest_files
     if sum(map(bool, [has_backup, options.as_of, options.undo, options.dismiss])) != 1:
         raise UsageError(
             'Specify exactly one of the following: a restore point such as "10 minutes ago", a '
@@ -271,7 +273,8 @@ def _is_path(text: str, options: Namespace) -> bool:
     path = local_path(text)
     is_explicit = text.startswith(("/", "./", "../", "~"))
     if options.all or options.run or options.newest_files:
-        if not (is_explicit or os.path.exists(path)):  # noqa: PTH110
+        # Of several empty machines, only the first needs to have the directory.
+        if not (is_explicit or os.path.exists(path) or _explain_invalid_point(text)):  # noqa: PTH110
             raise UsageError(
                 f"{path} does not exist. With --all, --run or --newest-files, the argument is a "
                 "directory of backups. To use a restore point, omit those options."
@@ -287,19 +290,26 @@ def _is_path(text: str, options: Namespace) -> bool:
 
 def _is_file_name(text: str, *, is_raftctl: bool) -> bool:
     is_file = os.path.isfile(local_path(text))  # noqa: PTH113 - The directory may be private.
-    try:
-        if not is_system_log_time(text):  # Only a machine knows the time zone of its logs.
-            parse_target(text)
-    except OperationAborted as error:
+    if reason := _explain_invalid_point(text):
         if is_file or is_raftctl:
             return True
-        raise OperationAborted(f"{error} There is no file with that name either.") from None
+        raise OperationAborted(f"{reason} There is no file with that name either.")
     if is_file or (is_raftctl and _FILE_NAME.fullmatch(text)):
         raise UsageError(
             f"Nothing was changed, because {text} could be a file or a restore point. For the "
             f"file, write ./{text} instead. For the restore point, write --as-of {text} instead."
         )
     return False
+
+
+def _explain_invalid_point(text: str) -> str | None:
+    """Return why the text is not a restore point, or None if it is one."""
+    try:
+        if not is_system_log_time(text):  # Only a machine knows the time zone of its logs.
+            parse_target(text)
+    except OperationAborted as error:
+        return str(error)
+    return None
 
 
 def _check_needs_archive(options: Namespace, source: Source) -> None:

@@ -126,7 +126,10 @@ class Backup(Operation):
     default_databases = "PATH is then a file, or - for standard output."
     works_on_replica = True
     works_with_previous_release = True
-    interrupt_message = "The backup may be incomplete, so run the command again."
+    interrupt_message = (
+        "The backup may be incomplete, so run the command again. With --storage, use a new name, "
+        "because any file that has been uploaded remains in the storage."
+    )
 
     def __init__(self, alias: str, dialog: Dialog, /, **options: Any) -> None:
         super().__init__(alias, dialog, **options)
@@ -229,10 +232,10 @@ class Backup(Operation):
         options = self.options
         if options.storage:
             location = storage.find_private_storage(options.storage, f"{options.file}/{MANIFEST}")
-            for alias in self._aliases:
-                storage.check_name_unused(location, f"{options.file}/{alias}{SUFFIX}")
-            with self._announcing(Path(options.file), replaced=[]):
-                self._save_backup(location, Path(options.file).as_posix())
+            path = Path(options.file)
+            names = [alias + SUFFIX for alias in self._aliases]
+            with storage.claiming(location, path.as_posix(), names), self._announcing(path, []):
+                self._save_backup(location, path.as_posix())
             return {}
         directory = local_path(options.file)
         files = {alias: directory / (alias + SUFFIX) for alias in self._aliases}

@@ -12,8 +12,10 @@ from __future__ import annotations
 import hashlib
 import io
 import mimetypes
+import posixpath
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
+from uuid import uuid4
 
 from django.conf import settings
 from django.core.files.storage import FileSystemStorage
@@ -31,7 +33,7 @@ from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.errors import OperationAborted, OutOfSpace
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
     from pathlib import Path
 
     from raftdjango.fileio.locations import StorageLocation
@@ -49,6 +51,7 @@ READ_ATTEMPTS_MAX = 3
 If another machine replaces the file during a download, the download can fail or return a mixture
 of both files.
 """
+CLAIM_PREFIX = ".writing-"
 
 
 class NameAlreadyExists(OperationAborted):
@@ -138,6 +141,35 @@ def check_name_unused(location: StorageLocation, name: str) -> None:
     with _translate_storage_errors(name):
         if location.exists(name):
             raise NameAlreadyExists(name)
+
+
+@contextmanager
+def claiming(location: StorageLocation, directory: str, names: Collection[str]) -> Iterator[None]:
+    """Reserve the names in a directory for this process, or raise `OperationAborted`.
+
+    A bucket lets one upload overwrite another, which would invalidate a manifest. Each writer saves
+    its own claim before it lists the directory, so of two writers, at least one sees the other.
+    """
+    for name in names:
+        check_name_unused(location, posixpath.join(directory, name))
+    claim = posixpath.join(directory, CLAIM_PREFIX + uuid4().hex)
+    with _translate_storage_errors(claim):
+        location.save(claim, io.BytesIO(b"A backup is being written to this directory.\n"))
+    try:
+        listed = []
+        with suppress(LocationError):  # A backup needs no permission to list files.
+            listed = location.list(directory)[1]
+        for name in set(listed) - {posixpath.basename(claim)}:
+            if name in names or name.startswith(CLAIM_PREFIX):
+                raise OperationAborted(
+                    f"No backup was made, because another command has begun a backup in "
+                    f"{directory} in {location.label}. Run the command on only one machine, or "
+                    "choose a new directory."
+                )
+        yield
+    finally:
+        with suppress(LocationError):  # A bucket may deny deletions to protect the backups.
+            location.delete(claim)
 
 
 def seal(path: Path, subject: str) -> None:

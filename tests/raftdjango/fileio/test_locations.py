@@ -361,19 +361,19 @@ def test_upload_that_cannot_be_verified_is_kept(
 
 
 @pytest.mark.parametrize("storage_backend", [case("google")], indirect=True)
-def test_the_slower_of_two_machines_leaves_the_others_backup_intact(
+def test_only_one_of_two_machines_writes_to_a_directory(
     storage_backend: Any, shop: Shop, monkeypatch: Any
 ) -> None:
-    results: dict[str, Any] = {}
-    once(
-        monkeypatch,
-        backups,
-        "back_up",
-        "after",
-        lambda: results.update(back_up("--all", name="daily")),
-    )
-    with pytest.raises(CommandError, match="already exists in the storage"):
-        back_up("--all", name="daily")
+    rejections = []
+
+    def race() -> None:
+        with pytest.raises(CommandError, match="another command has begun") as error:
+            back_up("--all", name="daily")
+        rejections.append(error)
+
+    once(monkeypatch, backups, "back_up", "after", race)
+    results = back_up("--all", name="daily")
+    assert rejections
     assert len(results) > 1
     assert files() == sorted([*(f"{alias}.sqlite3" for alias in results), "manifest.json"])
 
@@ -384,7 +384,7 @@ def test_the_keys_of_shards_are_read_after_the_other_backups(
 ) -> None:
     def order() -> Iterator[str]:
         yield "default"
-        assert files() == ["default.sqlite3"]
+        assert [name for name in files() if name.endswith(".sqlite3")] == ["default.sqlite3"]
         yield "other"
 
     monkeypatch.setattr(backups, "backup_order", order)

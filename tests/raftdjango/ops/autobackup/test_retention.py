@@ -174,6 +174,16 @@ def test_other_clusters_backups_stay_and_are_marked(site):
     assert site.restore(run=name) == ["lost"] * 3
 
 
+def test_other_clusters_files_stay_even_without_a_manifest(site):
+    site.daily("foreign")
+    [directory] = site.directory.iterdir()
+    (directory / MANIFEST).unlink()
+    site.now += 2 * DAY
+    site.cluster_id = b"\xbb" * 16
+    site.daily("own")
+    assert len(list(directory.iterdir())) == len(ALIASES)
+
+
 def test_backups_from_before_an_empty_start_are_marked(site):
     site.daily("lost")
     site.migrated = "2025-06-03"

@@ -31,7 +31,8 @@ def is_selected(entry: Entry, target: Namespace, manage_py: Path) -> bool:
         return False
     if os.environ.get(advice.LOCAL_VARIABLE):
         return True
-    return not (target.settings or target.machine or has_any_site(manage_py.parent))
+    expects_ssh = target.settings or target.machine or target.trust_new_hosts
+    return not (expects_ssh or has_any_site(manage_py.parent))
 
 
 def check_no_site(target: Namespace) -> None:

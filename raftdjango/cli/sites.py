@@ -22,12 +22,23 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 PRODUCTION_CALL = re.compile(rb"^[ \t]*configure_production\(", re.MULTILINE)
+DEPLOY_SETTING = re.compile(
+    rb"""^[^#\n]*(?:\bconfigure_production\b|["']DEPLOY["']|\bDEPLOY=)""", re.MULTILINE
+)
+"""Matches any spelling that can make a module deployable, at the price of some false matches."""
 STAR_IMPORT = re.compile(rb"^from ([\w.]+) import \*", re.MULTILINE)
 
 
 def has_any_site(directory: Path) -> bool:
-    """Return whether the project has the settings of production, or of any other deployed site."""
-    return bool(read_sites(directory)) or any(_find_deployable_modules(directory))
+    """Return whether the project may have the settings of production, or of any other site.
+
+    If a site were overlooked, a command that omits `--site` would use the development database.
+    """
+    return bool(read_sites(directory)) or any(
+        # The pattern is slow, so it is not applied to most files.
+        (b"DEPLOY" in source or b"configure_production" in source) and DEPLOY_SETTING.search(source)
+        for _, source in _read_modules(directory)
+    )
 
 
 def select_settings(manage_py: Path, site: str | None) -> str:
@@ -78,14 +89,18 @@ def _site_names(module: str, source: bytes) -> set[str]:
 
 def _find_deployable_modules(directory: Path) -> Iterator[tuple[str, bytes]]:
     """Yield the name and source code of each module that calls `configure_production()`."""
+    for path, source in _read_modules(directory):
+        if PRODUCTION_CALL.search(source):
+            parts = path.relative_to(directory).with_suffix("").parts
+            if parts[0] == "src" and not (directory / "src" / "__init__.py").exists():
+                parts = parts[1:]
+            yield ".".join(parts).removesuffix(".__init__"), source
+
+
+def _read_modules(directory: Path) -> Iterator[tuple[Path, bytes]]:
     for path in python_files(directory):
         with suppress(OSError):
-            source = path.read_bytes()
-            if PRODUCTION_CALL.search(source):
-                parts = path.relative_to(directory).with_suffix("").parts
-                if parts[0] == "src" and not (directory / "src" / "__init__.py").exists():
-                    parts = parts[1:]
-                yield ".".join(parts).removesuffix(".__init__"), source
+            yield path, path.read_bytes()
 
 
 def _explain_unknown(directory: Path, site: str, choices: list[str]) -> str:

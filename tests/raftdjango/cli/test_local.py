@@ -34,11 +34,17 @@ def is_local(line):
         ("raftdjango.toml", '[sites.production]\nsettings = "live"'),
         ("raftdjango.toml", '[sites.staging]\nsettings = "live"'),
         ("live.py", "configure_production(globals())"),
+        ("live.py", "raftdjango.settings.configure_production(globals())"),
+        ("live.py", "from raftdjango.settings import configure_production as configure"),
+        ("live.py", 'RAFTDJANGO["DEPLOY"] = {"NAME": "shop"}'),
+        ("live.py", 'RAFTDJANGO.update(DEPLOY={"NAME": "shop"})'),
     ],
 )
 def test_local_is_implied_only_without_any_site(file, text):
+    Path("settings.py").write_text("# We will call configure_production() later.")
     assert is_local("status")
     assert not any(map(is_local, ["status --site staging", "status --node n2", "deploy"]))
+    assert not is_local("backup copy --trust-new-hosts")
     Path(file).write_text(text)
     assert not is_local("status")
     assert is_local("status --local")

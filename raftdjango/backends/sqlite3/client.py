@@ -24,7 +24,7 @@ from raftdjango.sql.classify import WRITE_KINDS, ParsedStatement, StatementKind,
 from raftdjango.sql.tokenizer import tokenize
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -52,10 +52,12 @@ class DatabaseClient(client.DatabaseClient):
         shell = Shell(self.connection, is_read_only=is_read_only)
         try:
             with unchecked() if is_read_only else nullcontext():
-                if scripts or not sys.stdin.isatty():
-                    shell.run_script([*map(_as_statement, scripts)] if scripts else sys.stdin)
-                else:
+                if scripts:
+                    shell.run_script([*map(_as_statement, scripts)])
+                elif sys.stdin.isatty():
                     shell.interact()
+                else:
+                    shell.run_script(_read_lines(sys.stdin))
         finally:
             shell.roll_back()
 
@@ -73,6 +75,13 @@ def _as_statement(parameter: str) -> str:
             f"SQL statements or {READ_ONLY_OPTION}."
         )
     return parameter if parameter.startswith(".") else f"{parameter}\n;"
+
+
+def _read_lines(file: Iterable[str]) -> Iterator[str]:
+    """Drop a file's byte order mark, and read CRLF as `sqlite3` does, even inside a string."""
+    for number, line in enumerate(file):
+        text = line if number else line.removeprefix("\ufeff")
+        yield text.replace("\r\n", "\n")
 
 
 def _describe(error: BaseException) -> str:

@@ -154,3 +154,10 @@ def test_read_only_shell_needs_neither_a_raftnode_nor_the_sqlite3_program(tmp_pa
         )
     assert (done.returncode, done.stdout) == (1, "kept\n")
     assert "read-only" in done.stderr
+
+
+@pytest.mark.parametrize("first_line", [".tables", "SELECT 1;", "-- A comment"])
+def test_a_script_from_a_windows_editor_stores_the_same_values(first_line):
+    script = "\n".join([first_line, "BEGIN;", add("a\nb"), "COMMIT;", ".quit", ""])
+    pipe("\ufeff" + script.replace("\n", "\r\n"))
+    assert committed_names() == ["a\nb"]

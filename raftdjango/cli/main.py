@@ -125,6 +125,11 @@ def _run_unlisted(name: str) -> None:
         from raftdjango.management.removed import describe_replaced
 
         raise UsageError(describe_replaced("raftdjango raftsite COMMAND", "raftdjango COMMAND"))
+    if name.startswith("-"):
+        raise UsageError(
+            f"Put the command first, and {name} after it. To list the commands, run "
+            "'raftdjango --help'."
+        )
     if sys.argv[1] not in OPERATOR_COMMANDS:
         raise UsageError(explain_unknown(name))
     from raftdjango.cli.operator_commands import run_operator_command

@@ -8,8 +8,9 @@ import sys
 from typing import TYPE_CHECKING
 
 from raftdjango.cli.arguments import JSON, TOPICS
-from raftdjango.cli.catalog import format_overview
+from raftdjango.cli.catalog import COMMANDS, format_overview
 from raftdjango.cli.command import Command
+from raftdjango.cli.parser import Parser
 from raftdjango.manual.topics import Manual, UnknownTopic
 from raftdjango.ops.errors import UsageError
 
@@ -37,7 +38,11 @@ class Help(Command):
 
     @classmethod
     def run_here(cls, options: Namespace, dialog: Dialog) -> None:
-        text = _find_text(options.topics)
+        match options.topics:
+            case [name] if name in COMMANDS:
+                text = Parser(COMMANDS[name]).format_help().rstrip()
+            case topics:
+                text = _find_text(topics)
         dialog.say(text)
         dialog.report({"text": text})
 

@@ -8,7 +8,7 @@ from argparse import _SubParsersAction
 from itertools import dropwhile
 
 import pytest
-from django.core.management import CommandError, load_command_class
+from django.core.management import CommandError, call_command, load_command_class
 
 from raftdjango import __version__
 from raftdjango.cli.catalog import COMMANDS
@@ -145,6 +145,12 @@ def test_help_starts_with_valid_examples(run, name):
         parse_line(example)
 
 
+def test_raftctl_explains_a_command_too(run, capsys):
+    expected = run("help restore").stdout
+    call_command("raftctl", "help", "restore")
+    assert capsys.readouterr().out == expected
+
+
 def test_help_of_a_nodes_command_needs_no_project():
     command = [sys.executable, "-m", "raftdjango", "set-aside", "--help"]
     text = subprocess.check_output(command, env={}, cwd=ROOT, text=True)
@@ -200,6 +206,7 @@ def test_the_checks_of_the_manual_notice_a_wrong_argument(line):
         ("log", "Did you mean 'logs'?"),
         ("shell", "Did you mean 'manage shell'?"),
         ("clearsessions", "put 'manage' in front"),
+        ("--local status", "Put the command first, and --local after it."),
         ("logs --folow", "Did you mean --follow?"),
         ("releases --json", "unexpected argument '--json'"),
         ("manage", "Specify the management command"),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings
 from raftdjango.fileio.locations import LocationError
-from raftdjango.messages.advice import HERE, OWN_TOOLS, command, reader
+from raftdjango.messages.advice import HERE, OWN_TOOLS, command, is_for_console_script, reader
 from raftdjango.ops.backups.catalog import LATEST, Catalog, RunSelector, default_location
 from raftdjango.ops.backups.manifest import SUFFIX
 from raftdjango.ops.backups.older_layouts import read_record
@@ -128,7 +128,8 @@ def _needs_no_directory(subcommand: str, arguments: Sequence[str]) -> bool:
     if subcommand == "backup":
         return True
     restores_site = subcommand == "restore" and bool({"--all", "--missing-rows"} & set(arguments))
-    return reader() is not OWN_TOOLS and (subcommand == "backups" or restores_site)
+    uses_script = reader() is not OWN_TOOLS or is_for_console_script()
+    return uses_script and (subcommand == "backups" or restores_site)
 
 
 def _site_command(subcommand: str, source: Source, arguments: Sequence[str]) -> str:

@@ -10,6 +10,7 @@ import pytest
 from django.core.management import CommandError
 from django.test import override_settings
 
+from raftdjango.messages.advice import LOCAL_OPTION, SITE_OPTION_VARIABLE
 from raftdjango.ops.backups.catalog import check_directory, describe_file
 from raftdjango.ops.backups.manifest import MANIFEST
 from raftdjango.ops.errors import OperationAborted
@@ -44,6 +45,11 @@ def test_backups_are_listed(two_days):
     assert shlex.split(lines[4])[-2:] == ["--run", SECOND]
     runs = json.loads(two_days.raftctl("backups", "--json"))["runs"]
     assert runs[1]["files"] == {alias: f"{SECOND}/{alias}.sqlite3" for alias in ALIASES}
+
+
+def test_the_console_script_advises_its_own_restore(two_days, monkeypatch):
+    monkeypatch.setenv(SITE_OPTION_VARIABLE, LOCAL_OPTION)
+    assert f"    raftdjango restore --local --run {SECOND}\n" in two_days.raftctl("backups")
 
 
 def test_backup_is_selected_by_its_date_in_the_projects_time_zone(two_days):

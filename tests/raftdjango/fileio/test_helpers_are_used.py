@@ -33,6 +33,8 @@ EXCEPTIONS = {
     "raftdjango/init/requirements/wheels.py:_pack": "Writes to memory.",
     "raftdjango/hosting/deploy/remote/bundle.py:pack": "Writes to memory.",
     "raftdjango/hosting/deploy/source.py:write_archive": "Writes to a temporary directory.",
+    "raftdjango/hosting/deploy/machine_changes.py": "Writes to memory or a temporary directory.",
+    "raftdjango/hosting/deploy/remote/building.py:unpack": "Syncs the directory afterward.",
     "raftdjango/hosting/deploy/remote/server.py": "Creates a lock file in /run.",
     "raftdjango/hosting/deploy/remote/building.py:upload": "Each build uploads the archive again.",
     "raftdjango/hosting/deploy/remote/releases.py:delete": "A release without a record is ignored.",

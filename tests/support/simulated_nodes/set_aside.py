@@ -20,6 +20,7 @@ def set_aside(machine: Machine, options: str, dialog: Dialog | None = None) -> s
     for argument in command.SetAside.arguments:
         argument.add_to(parser)
     parsed = parser.parse_args(options.split())
+    command.SetAside.check(parsed)
     alias = parsed.database or next(iter(machine.databases))
     with mock.patch.object(command, "connections"):
         run_command(machine, command.SetAside(alias, dialog, **vars(parsed)).run_in_terminal)

@@ -57,6 +57,7 @@ INTERNAL_VARIABLES = {
     "SERVICE",
     "SITE_OPTION",
     "TEST_DATABASES",
+    "TYPED_IN",
     "UP_TO_DATE_FILE",
 }
 """The `RAFTDJANGO_*` variables that only raftdjango itself sets."""

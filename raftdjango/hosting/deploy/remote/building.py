@@ -92,7 +92,8 @@ def unpack(site: Site, release: Release) -> None:
             cwd=directory,
             stdin=archive,
         )
-    _archive_path(site).rename(releases.archive_path(site, release["id"]))
+    kept = _archive_path(site).rename(releases.archive_path(site, release["id"]))
+    durable.sync_directory(kept.parent)
 
 
 def current_packages(site: Site) -> str:

@@ -7,11 +7,12 @@ small models. Time is simulated and the machines take turns, so every run is det
 import ast
 import base64
 import io
+import itertools
 import json
 import shutil
 import tarfile
 from concurrent.futures import Future
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from copy import deepcopy
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
@@ -1100,3 +1101,35 @@ def rejection(fleet, **request):
         fleet.deploy(3, **request)
     assert kinds == {"query"}
     return str(raised.value)
+
+
+def starts(fleet):
+    return {node: list(host.starts) for node, host in fleet.hosts.items()}
+
+
+def deploy_until(fleet, kind, count, *, is_available, **project):
+    """Deploy, and stop at the given step. Return whether the deploy had that many steps.
+
+    Ctrl-C takes effect between the calls that change a machine. A power failure can follow any
+    single change.
+    """
+    steps = itertools.count()
+
+    def on_step(step_kind):
+        if is_available:
+            fleet.assert_available()
+        if step_kind == kind and next(steps) == count:
+            raise Interrupted
+
+    fleet.on_step = on_step
+    try:
+        with suppress(OperationAborted):
+            fleet.deploy(**project)
+    except Interrupted:
+        if kind == "change":
+            fleet.current.power_off()
+            fleet.current.boot()
+        return True
+    finally:
+        fleet.on_step = lambda kind: None
+    return False

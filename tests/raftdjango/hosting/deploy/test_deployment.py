@@ -2,7 +2,7 @@
 
 import itertools
 import random
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest import mock
 
@@ -20,8 +20,9 @@ from tests.raftdjango.hosting.deploy.fleet import (
     MEDIA,
     RAFTNODE,
     WEB,
-    Interrupted,
     SavedFleet,
+    deploy_until,
+    starts,
 )
 from tests.support.sweeps import sweep_seeds, with_strides
 
@@ -30,10 +31,6 @@ pytestmark = pytest.mark.extended
 
 def variables(host):
     return parse_env_file(host.site.env_file.read_text(), "")
-
-
-def starts(fleet):
-    return {node: list(host.starts) for node, host in fleet.hosts.items()}
 
 
 @pytest.mark.parametrize("size", [3, 5])
@@ -604,34 +601,6 @@ def prepare(fleet, scenario):
     if scenario == "grow":
         fleet.add_host("n4")
         fleet.add_host("n5")
-
-
-def deploy_until(fleet, kind, count, *, is_available, **project):
-    """Deploy, and stop at the given step. Return whether the deploy had that many steps.
-
-    Ctrl-C takes effect between the calls that change a machine. A power failure can follow any
-    single change.
-    """
-    steps = itertools.count()
-
-    def on_step(step_kind):
-        if is_available:
-            fleet.assert_available()
-        if step_kind == kind and next(steps) == count:
-            raise Interrupted
-
-    fleet.on_step = on_step
-    try:
-        with suppress(OperationAborted):
-            fleet.deploy(**project)
-    except Interrupted:
-        if kind == "change":
-            fleet.current.power_off()
-            fleet.current.boot()
-        return True
-    finally:
-        fleet.on_step = lambda kind: None
-    return False
 
 
 @pytest.mark.parametrize(

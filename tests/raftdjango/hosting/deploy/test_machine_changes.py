@@ -9,9 +9,8 @@ from raftdjango.hosting.deploy import source
 from raftdjango.hosting.deploy.machine_changes import copy_machines
 from raftdjango.hosting.deploy.remote import releases
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.hosting.deploy.fleet import WEB
+from tests.raftdjango.hosting.deploy.fleet import WEB, deploy_until, starts
 from tests.raftdjango.hosting.deploy.operator import Operator
-from tests.raftdjango.hosting.deploy.test_deployment import deploy_until, starts
 
 pytestmark = pytest.mark.extended
 

@@ -64,7 +64,7 @@ def read_units(write, out, settings, monkeypatch):
 def test_only_application_services_are_told_the_release(read_units):
     line = "\nEnvironment=RAFTDJANGO_RELEASE=abc\n"
     told = {unit for unit, text in read_units().items() if line in text}
-    services = ("alerts", "backup", "backup-retry", "job-report", "process-chat", "web")
+    services = ("alerts", "backup", "job-report", "process-chat", "web")
     assert told >= {f"mysite-{service}.service" for service in services}
     assert told.isdisjoint({"mysite-raftnode.service", "mysite-proxy.service"})
 

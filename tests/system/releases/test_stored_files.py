@@ -158,7 +158,7 @@ def test_subscription_and_archive_continue_after_upgrade(release, cluster):
     archive = cluster.directory / "archive"
     wait_until(lambda: archived_index(archive) >= index, "the new entries in the archive")
     for moment, then in [(metadata["earlier_index"], metadata["earlier_rows"]), (index, rows)]:
-        cluster.raftctl("n3", "restore", "--as-of", str(moment), "--yes")
+        cluster.raftctl("n3", "restore", "--as-of", str(moment), "--yes", "--run-tasks")
         assert worker.call("read_all") == then
 
 
@@ -172,7 +172,7 @@ def test_new_cluster_restores_the_archive_and_the_backup_of_an_earlier_release(r
         worker = cluster.worker("n1")
 
         def assert_restores(rows, *arguments):
-            cluster.raftctl("n1", "restore", *map(str, arguments), "--yes")
+            cluster.raftctl("n1", "restore", *map(str, arguments), "--yes", "--run-tasks")
             assert worker.call("read_all") == rows
             assert_takes_writes(cluster, {"n1": worker}, rows)
 

@@ -88,10 +88,11 @@ sys.stdin = io.StringIO({!r})
 sys.stdin.isatty = lambda: True
 """
     site.write("INSERT INTO shop_item (name) VALUES ('nib')")
-    output = site.raftctl("restore db.sqlite3.before", setup=setup.format("yes\nno\n"), status=1)
+    declining = setup.format("yes\nyes\nno\n")
+    output = site.raftctl("restore db.sqlite3.before", setup=declining, status=1)
     assert "This restore cannot be undone. No space." in output
     assert site.names() == {"pen", "ink", "nib"}
-    site.raftctl("restore db.sqlite3.before", setup=setup.format("yes\nyes\n"))
+    site.raftctl("restore db.sqlite3.before", setup=setup.format("yes\n" * 3))
     assert site.names() == {"pen", "ink"}
 
     site.write("INSERT INTO shop_item (name) VALUES ('nib')")
@@ -133,11 +134,12 @@ def test_missing_rows_empty_the_cache_only_with_consent(site):
         script = "from django.core.cache import cache; print('code is', cache.get('code'))"
         return "code is 1" in site.shell(script)
 
-    terminal = "import io; sys.stdin = io.StringIO('no\\nyes\\n'); sys.stdin.isatty = lambda: True"
+    terminal = "import io; sys.stdin = io.StringIO('2\\nyes\\n'); sys.stdin.isatty = lambda: True"
     command = "restore db.sqlite3.before --missing-rows shop_item"
     site.shell("from django.core.cache import cache; cache.set('code', 1)")
     site.write("DELETE FROM shop_code", "DELETE FROM shop_item")
-    assert "Pass --yes" in site.raftctl(command, status=1)
+    assert "--keep-cache" in site.raftctl(f"{command} --yes", status=1)
+    assert has_code()
 
     output = site.raftctl(command, setup=terminal)
     assert "indexes that your code maintains were not rebuilt" in output
@@ -145,7 +147,7 @@ def test_missing_rows_empty_the_cache_only_with_consent(site):
     assert has_code()
 
     site.write("DELETE FROM shop_code", "DELETE FROM shop_item")
-    assert "such as one-time codes" in site.raftctl(f"{command} --yes")
+    site.raftctl(f"{command} --yes --empty-cache")
     assert not has_code()
 
 

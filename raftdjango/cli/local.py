@@ -27,11 +27,11 @@ def is_selected(entry: Entry, target: Namespace, manage_py: Path) -> bool:
     if target.local or entry.runs is Runs.LOCAL:
         check_no_site(target)
         return True
-    if target.site:
+    if target.site or target.settings:  # The settings may be those of another site.
         return False
     if os.environ.get(advice.LOCAL_VARIABLE):
         return True
-    expects_ssh = target.settings or target.machine or target.trust_new_hosts
+    expects_ssh = target.machine or target.trust_new_hosts
     return not (expects_ssh or has_any_site(manage_py.parent))
 
 

@@ -51,6 +51,13 @@ def test_local_is_implied_only_without_any_site(file, text):
     assert is_local("systemd units")
 
 
+def test_a_container_never_takes_another_sites_settings_for_its_own(monkeypatch):
+    monkeypatch.setenv("RAFTDJANGO_LOCAL", "1")
+    assert is_local("restore latest")
+    assert not is_local("restore latest --settings mysite.staging")
+    assert is_local("restore latest --settings mysite.other --local")
+
+
 def test_a_container_is_not_guessed(monkeypatch):
     Path("live.py").write_text("configure_production(globals())")
     monkeypatch.setenv("container", "podman")

@@ -29,7 +29,7 @@ def is_selected(entry: Entry, target: Namespace, manage_py: Path) -> bool:
         return True
     if target.site or target.settings:  # The settings may be those of another site.
         return False
-    if os.environ.get(advice.LOCAL_VARIABLE):
+    if advice.is_local_by_default():
         return True
     expects_ssh = target.machine or target.trust_new_hosts
     return not (expects_ssh or has_any_site(manage_py.parent))
@@ -56,8 +56,7 @@ def run(entry: Entry, words: list[str], manage_py: Path, options: Namespace) -> 
         os.environ["DJANGO_SETTINGS_MODULE"] = options.settings
     if advice.is_read_by_operator(arguments):
         # This makes the messages advise the console script.
-        is_default = os.environ.get(advice.LOCAL_VARIABLE)
-        option = advice.site_option() if is_default else advice.LOCAL_OPTION
+        option = advice.site_option() if advice.is_local_by_default() else advice.LOCAL_OPTION
         os.environ[advice.SITE_OPTION_VARIABLE] = option
     user.become_user()
     os.chdir(manage_py.parent)

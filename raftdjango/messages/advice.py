@@ -140,7 +140,7 @@ _WITHOUT_COMMAND = {
 def reader() -> Reader:
     """Return who reads the messages of this process."""
     option = os.environ.get(SITE_OPTION_VARIABLE)
-    is_local = bool(os.environ.get(LOCAL_VARIABLE))
+    is_local = is_local_by_default()
     if is_deployed_machine():
         return SERVER if option is None or is_local else COMPUTER
     if is_local and not option:
@@ -255,6 +255,11 @@ def _escape_character(character: str) -> str:
     if character.isprintable() and character not in "\\'":
         return character
     return "".join(f"\\x{byte:02x}" for byte in os.fsencode(character))
+
+
+def is_local_by_default() -> bool:
+    """Return whether the environment tells the console script to act on this machine's node."""
+    return os.environ.get(LOCAL_VARIABLE, "") not in {"", "0"}
 
 
 def is_deployed_machine() -> bool:

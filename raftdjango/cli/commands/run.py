@@ -50,7 +50,7 @@ def _run(options: Namespace) -> None:
     if not IS_UNIX:
         raise UsageError(f"This operating system is not supported. {UNIX_REQUIRED}")
     # This must precede the imports, because messages choose their commands when they are loaded.
-    os.environ.setdefault("RAFTDJANGO_LOCAL", "1")
+    os.environ["RAFTDJANGO_LOCAL"] = "1"
     from django.db import connections
 
     from raftdjango.cli.project import load_in_container

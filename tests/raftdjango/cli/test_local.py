@@ -13,6 +13,7 @@ from raftdjango.cli.catalog import COMMANDS
 from raftdjango.cli.command import Origin
 from raftdjango.cli.commands.secrets import Secrets
 from raftdjango.cli.commands.systemd import Systemd
+from raftdjango.messages import advice
 from raftdjango.ops.errors import UsageError
 from tests.raftdjango.cli.script import parse, start_locally
 
@@ -56,6 +57,14 @@ def test_a_container_never_takes_another_sites_settings_for_its_own(monkeypatch)
     assert is_local("restore latest")
     assert not is_local("restore latest --settings mysite.staging")
     assert is_local("restore latest --settings mysite.other --local")
+
+
+@pytest.mark.parametrize("value", ["", "0"])
+def test_the_variable_can_be_turned_off(monkeypatch, value):
+    Path("live.py").write_text("configure_production(globals())")
+    monkeypatch.setenv("RAFTDJANGO_LOCAL", value)
+    assert not is_local("status")
+    assert advice.reader() is not advice.CONTAINER
 
 
 def test_a_container_is_not_guessed(monkeypatch):

@@ -65,13 +65,13 @@ def _put_command_first(words: list[str]) -> list[str]:
 def _run(entry: Entry, words: list[str]) -> None:
     if entry.is_light:
         options = Parser(entry).parse(words)
-    elif not IS_UNIX:
-        _explain_without_unix(entry, words)
+    elif "-h" in words or "--help" in words:
+        _show_help(entry)
         return
+    elif not IS_UNIX:
+        raise OperationAborted("This command requires Linux or macOS. On Windows, use WSL.")
     else:
-        options, own_words = split_target(entry, words)
-        if {"-h", "--help"}.intersection(own_words):
-            _check_without_project(entry, words)
+        options, _ = split_target(entry, words)
     if entry.runs is Runs.ALONE:
         entry.load().run_alone(options)
     else:
@@ -86,7 +86,9 @@ def _run_in_project(entry: Entry, words: list[str], target: Namespace) -> None:
         is_local = local.is_selected(entry, target, manage_py)
         module = None if is_local else project.select_module(entry, target, manage_py)
     except UsageError:
-        _check_without_project(entry, words)  # A mistake in the command line comes first.
+        if not entry.is_light:  # A mistake in the command line comes first.
+            _set_up_without_project()
+            Parser(entry).parse(words)
         raise
     if is_local:
         local.run(entry, words, manage_py, target)
@@ -97,10 +99,23 @@ def _run_in_project(entry: Entry, words: list[str], target: Namespace) -> None:
     Invocation(entry, Parser(entry).parse(words)).run_from_argv(["raftdjango", entry.name])
 
 
-def _check_without_project(entry: Entry, words: list[str]) -> None:
-    """Show the help or raise `UsageError`, if the words call for it. No project loads afterward."""
-    if entry.is_light:
-        return  # The words have been parsed.
+def _show_help(entry: Entry) -> None:
+    """Show the help of a command that is not light."""
+    if not IS_UNIX:  # Windows cannot import the command, so the manual stands in for its help.
+        _run(COMMANDS["help"], [f"ref/cli/{entry.name}"])
+        return
+    from django.apps import apps
+
+    if sys.version_info >= (3, 15) and not apps.ready:
+        # The help uses hardly any of a command's imports, which take ten times as long as the rest.
+        sys.set_lazy_imports("all")
+    else:
+        _set_up_without_project()
+    Parser(entry).print_help()
+
+
+def _set_up_without_project() -> None:
+    """Make every command importable. No project can be loaded afterward."""
     import django
     from django.apps import apps
     from django.conf import settings
@@ -108,14 +123,6 @@ def _check_without_project(entry: Entry, words: list[str]) -> None:
     if not apps.ready:
         settings.configure(INSTALLED_APPS=["raftdjango"])
         django.setup()
-    Parser(entry).parse(words)
-
-
-def _explain_without_unix(entry: Entry, words: list[str]) -> None:
-    """Show the manual as the help of a command that Windows cannot import."""
-    if {"-h", "--help"}.isdisjoint(words):
-        raise OperationAborted("This command requires Linux or macOS. On Windows, use WSL.")
-    _run(COMMANDS["help"], [f"ref/cli/{entry.name}"])
 
 
 def _run_unlisted(name: str) -> None:

@@ -32,6 +32,13 @@ for name in main.COMMANDS:
     except SystemExit as error:
         assert not error.code
 """
+HELP_WITHOUT_PROJECT = """
+import sys
+from raftdjango.cli import main
+for name in sys.argv[1:]:
+    main._dispatch([name, "--help"])
+assert sys.version_info < (3, 15) or "raftdjango.backends.sqlite3.base" not in sys.modules
+"""
 
 
 @pytest.fixture
@@ -149,6 +156,14 @@ def test_raftctl_explains_a_command_too(run, capsys):
     expected = run("help restore").stdout
     call_command("raftctl", "help", "restore")
     assert capsys.readouterr().out == expected
+
+
+def test_help_is_the_same_without_a_project(run, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    names = [name for name, entry in COMMANDS.items() if not entry.is_light]
+    command = [sys.executable, "-c", HELP_WITHOUT_PROJECT, *names]
+    text = subprocess.check_output(command, env={}, cwd=ROOT, text=True)
+    assert text == "".join(run(f"{name} --help").stdout for name in names)
 
 
 def test_help_of_a_nodes_command_needs_no_project():

@@ -12,7 +12,6 @@ from django.conf import settings
 from django.core.management.base import CommandError
 
 from raftdjango.cli.catalog import Runs
-from raftdjango.cli.command import local_path
 from raftdjango.fileio.output import flush_each_line
 from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.hosting.deploy.config import read_config
@@ -41,8 +40,6 @@ class Context:
         self.terminal = terminal
         self.console = Console(terminal)
         """Writes to the terminal without showing the machines' secrets."""
-        self.directory = local_path(".")
-        """The directory in which the user typed the command."""
         self.cleanup = ExitStack()
         self._command = command
         self._options = options
@@ -107,9 +104,13 @@ class Context:
 
     def finish(self, result: Result) -> None:
         """Print a machine's result for `--json`, and raise its error."""
-        if result.report is not None:
-            self.terminal.report(self._redact(result.report))
+        self.report(result.report)
         result.check()
+
+    def report(self, value: Any) -> None:
+        """Print a value for `--json` without the machines' secrets, unless it is None."""
+        if value is not None:
+            self.terminal.report(self._redact(value))
 
     def _redact(self, value: Any) -> Any:
         match value:

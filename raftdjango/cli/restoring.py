@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.cli import arguments
+from raftdjango.cli.command import local_path
 from raftdjango.cli.deploy_options import deploy_arguments
 from raftdjango.hosting.deploy.request import DeployRequest
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -41,6 +41,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_answers(parser)
     for argument in (
         *deploy_arguments("--skip", "--env-file", "--env", "--same-site", "--drop-data"),
+        arguments.NEW_SECRET_KEY,
         arguments.NEWEST_FILES,
         arguments.EXCLUDE,
     ):
@@ -66,12 +67,11 @@ def make_request(options: Namespace, source: Source, **fields: Any) -> RestoreRe
     )
 
 
-def deploy_request(context: Context, options: Namespace) -> DeployRequest:
+def deploy_request(options: Namespace) -> DeployRequest:
     """Return how to log in to the machines, and how to deploy the site if it is new."""
-    env_file = options.env_file
     return DeployRequest(
         copied_variables=options.copied,
-        env_file=env_file and str(context.directory / Path(env_file).expanduser()),
+        env_file=options.env_file and str(local_path(options.env_file)),
         skipped_nodes=options.skipped,
         same_site=options.same_site,
         allow_downtime=True,  # Only a site that has never started is deployed.
@@ -89,6 +89,18 @@ def reject_ssh_options(options: Namespace) -> None:
             "--drop-data needs SSH. Omit it. If a migration would drop restored data, a "
             "container then names the variable that allows the migration."
         )
+
+
+def restore_from_computer(
+    request: RestoreRequest, deploy: DeployRequest, options: Namespace, context: Context
+) -> None:
+    """Carry out a request on a deployed site, and report the result for `--json`."""
+    from raftdjango.hosting.raftsite.restoring import restore_site
+
+    result = restore_site(
+        context.session, request, deploy, context.terminal, new_secret_key=options.new_secret_key
+    )
+    context.report(result)
 
 
 def restore_here(request: RestoreRequest, dialog: Dialog) -> None:

@@ -5,14 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.cli import restoring
-from raftdjango.cli.arguments import Argument
+from raftdjango.cli.arguments import NEW_SECRET_KEY, Argument
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import STOPS_SERVICES, Operation
 from raftdjango.cli.text.restore import RestorePrinter, format_tasks
 from raftdjango.conf import database_path, replicated_aliases
 from raftdjango.hosting.deploy.request import DeployRequest
-from raftdjango.hosting.raftsite.relay import Result
-from raftdjango.hosting.raftsite.restoring import restore_site
 from raftdjango.messages.advice import command, instruction
 from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
 from raftdjango.ops.errors import UsageError
@@ -22,7 +20,7 @@ from raftdjango.ops.restore.tasks import prepare_tasks
 from raftdjango.ops.site_databases import omits_uploads
 
 if TYPE_CHECKING:
-    from argparse import ArgumentParser, Namespace
+    from argparse import NEW_SECRET_KEY, ArgumentParser, Namespace
     from pathlib import Path
 
     from raftdjango.cli.context import Context
@@ -47,6 +45,7 @@ class Adopt(Operation):
             help="SQLite file to adopt. Defaults to the files in DATABASES.",
         ),
         Argument("--storage", metavar="ALIAS", help="Read FILE from this storage in STORAGES."),
+        NEW_SECRET_KEY,
     )
     timeout_s = 30.0
     default_databases = "Defaults to all databases or, with a file, to the main database."
@@ -79,8 +78,7 @@ class Adopt(Operation):
                 f"machine, {instruction('raftctl', 'adopt', options.file, node='NODE')}."
             )
         deploy = DeployRequest(trust_new_hosts=options.trust_new_hosts)
-        result = restore_site(context.session, request, deploy, context.terminal)
-        context.finish(Result(0, "", result))
+        restoring.restore_from_computer(request, deploy, options, context)
         _advise_migrating(options, context.terminal)
 
     @property

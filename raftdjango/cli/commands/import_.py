@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.cli import restoring
-from raftdjango.cli.arguments import NEW_SECRET_KEY, REPLACE, Argument
+from raftdjango.cli.arguments import REPLACE, Argument
 from raftdjango.cli.command import Command, local_path
 from raftdjango.hosting.container import user
 from raftdjango.ops.errors import OperationAborted
@@ -38,7 +38,6 @@ class Import(Command):
     arguments = (
         Argument("directory", metavar="DIRECTORY", help="Directory that contains the backup."),
         REPLACE,
-        NEW_SECRET_KEY,
     )
     accepts_node = False
     interrupt_message = restoring.INTERRUPT_MESSAGE
@@ -52,7 +51,7 @@ class Import(Command):
     def run_on_site(cls, options: Namespace, context: Context) -> None:
         from raftdjango.hosting.raftsite.importing import import_backup
 
-        deploy = restoring.deploy_request(context, options)
+        deploy = restoring.deploy_request(options)
         import_backup(context.session, _make_request(options), options, deploy, context.terminal)
 
     @classmethod

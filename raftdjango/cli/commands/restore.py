@@ -19,8 +19,6 @@ from raftdjango.cli.arguments import Argument, reject_repeated_options
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import Operation
 from raftdjango.conf import backed_up_aliases, main_alias
-from raftdjango.hosting.raftsite.relay import Result
-from raftdjango.hosting.raftsite.restoring import restore_site
 from raftdjango.messages.advice import COMPUTER, command
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.backups.catalog import ChoiceRequired
@@ -141,9 +139,9 @@ class Restore(Operation):
         request = parse_request(options)
         _check_can_upload(request.source)
         _warn_about_other_databases(request, options, context.terminal)
-        deploy = restoring.deploy_request(context, options)
-        result = restore_site(context.session, request, deploy, context.terminal)
-        context.finish(Result(0, "", result))
+        restoring.restore_from_computer(
+            request, restoring.deploy_request(options), options, context
+        )
 
     def run_in_terminal(self) -> None:
         options = self.options

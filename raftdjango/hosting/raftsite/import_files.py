@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, TypeVar
 
 from raftdjango.conf import backed_up_aliases, replicated_aliases
+from raftdjango.fileio import unsynced
+from raftdjango.fileio.progress import no_progress
+from raftdjango.fileio.temporary import temporary_directory
 from raftdjango.messages.advice import OWN_TOOLS
 from raftdjango.ops.backups.catalog import check_directory
+from raftdjango.ops.backups.file_kinds import check_file_type, unpack
 from raftdjango.ops.backups.manifest import SUFFIX
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.site_databases import check_exclusions, excludable_aliases
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from raftdjango.ops.restore.request import Source
 
@@ -63,6 +68,20 @@ def check_has_no_log(path: Path) -> None:
             f"Some of the data of {path} is still in {log.name}. Close any program that uses the "
             "database, or import a backup of it."
         )
+
+
+@contextmanager
+def uncompressed(path: Path) -> Iterator[Path]:
+    """Yield a database file, or a temporary copy if the file is compressed."""
+    if not check_file_type(path):
+        yield path
+        return
+    # A private directory, because the copy has the site's data.
+    with TemporaryDirectory(dir=temporary_directory()) as directory:
+        copy = Path(directory, path.name)
+        with unsynced.open_file(copy, "wb") as file:
+            file.writelines(unpack(path, no_progress))
+        yield copy
 
 
 def list_migrations(database: sqlite3.Connection) -> set[tuple[str, str]]:

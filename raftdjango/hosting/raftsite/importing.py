@@ -13,6 +13,7 @@ In both cases, the machine asks before it overwrites rows, and records how to un
 from __future__ import annotations
 
 import base64
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -27,6 +28,7 @@ from raftdjango.hosting.raftsite.import_files import (
     list_migrations,
     read,
     read_from_all,
+    uncompressed,
 )
 from raftdjango.ops.backups.catalog import describe_file, format_backup
 from raftdjango.ops.backups.older_layouts import size_without_record
@@ -38,9 +40,9 @@ from raftdjango.system_tables.site_tables import CUTOVER_TABLE, RETIRED_TABLE
 
 if TYPE_CHECKING:
     from argparse import Namespace
+    from collections.abc import Mapping
     from pathlib import Path
 
-    from raftdjango.hosting.deploy.console import Console
     from raftdjango.hosting.deploy.deployment import DeployRequest
     from raftdjango.hosting.deploy.machine import Machine
     from raftdjango.hosting.raftsite.session import Session
@@ -97,13 +99,9 @@ def import_backup(
                 session, machines, chosen, restore, dialog, request=deploy
             )
             return
-    _warn_about_schedules(files, session.console)
     copied = environment.read_saved(deploy.env_file, ())
     copied |= environment.copy_variables(deploy.copied_variables)
-    sessions = read_from_all(files, secret_key.read_sessions)
-    if not options.new_secret_key:
-        installed = _installed_values(session)
-        secret_key.confirm_for_new_site(sessions, copied, installed, session.console)
+    review(session, files, new_secret_key=options.new_secret_key, copied=copied)
 
     def load(machine: Machine) -> None:
         uploaded = _for_uploaded(restore, upload_all(machine, files, dialog))
@@ -112,14 +110,31 @@ def import_backup(
     restore_steps.start_with_data(session, deploy, dialog, load, command_name="import")
 
 
-def _installed_values(session: Session) -> set[str]:
-    return {value for variables in session.variables.values() for value in variables.values()}
+def review(
+    session: Session,
+    files: dict[str, Path],
+    *,
+    new_secret_key: bool,
+    copied: Mapping[str, str] | None = None,
+) -> None:
+    """Warn and ask before files from this computer replace any of the site's databases.
 
-
-def _warn_about_schedules(files: dict[str, Path], console: Console) -> None:
-    """Warn instead of disabling the schedules, because an import may also move a real site."""
-    if not is_production() and (names := read_from_all(files, enabled_schedules)):
-        console.warn(format_schedule_warning(names))
+    Such files may come from another site. For a new site, `copied` has the variables of its deploy.
+    """
+    with ExitStack() as cleanup:
+        files = {alias: cleanup.enter_context(uncompressed(path)) for alias, path in files.items()}
+        schedules = read_from_all(files, enabled_schedules)
+        sessions = read_from_all(files, secret_key.read_sessions)
+    # The schedules stay enabled, because the operator may also be moving a real site.
+    if schedules and not is_production():
+        session.console.warn(format_schedule_warning(schedules))
+    if new_secret_key:
+        return
+    installed = {value for variables in session.variables.values() for value in variables.values()}
+    if copied is None:
+        secret_key.confirm_for_running_site(sessions, installed, session.console)
+    else:
+        secret_key.confirm_for_new_site(sessions, copied, installed, session.console)
 
 
 def _check_may_replace(session: Session, options: Namespace, deploy: DeployRequest) -> None:
@@ -137,10 +152,7 @@ def _prepare(
     """Check the files against the running site, upload them, and return their directory."""
     with errors_of(chosen.node):
         _check_migrations(chosen, files)
-    _warn_about_schedules(files, session.console)
-    sessions = read_from_all(files, secret_key.read_sessions)
-    if not options.new_secret_key:
-        secret_key.confirm_for_running_site(sessions, _installed_values(session), session.console)
+    review(session, files, new_secret_key=options.new_secret_key)
     directory = upload_all(chosen, files, dialog)
     with errors_of(chosen.node):
         _keep_cutover_records(chosen, files, directory)

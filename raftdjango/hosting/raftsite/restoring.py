@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from raftdjango.hosting.deploy.console import errors_of, on_each
 from raftdjango.hosting.deploy.remote import inspection, server
 from raftdjango.hosting.raftsite import restore_steps
-from raftdjango.hosting.raftsite.importing import upload_all
+from raftdjango.hosting.raftsite.importing import review, upload_all
 from raftdjango.hosting.raftsite.saved_secrets import default_secrets_path
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted
@@ -34,14 +34,19 @@ if TYPE_CHECKING:
 
 
 def restore_site(
-    session: Session, restore: RestoreRequest, deploy: DeployRequest, dialog: Dialog
+    session: Session,
+    restore: RestoreRequest,
+    deploy: DeployRequest,
+    dialog: Dialog,
+    *,
+    new_secret_key: bool,
 ) -> object:
     """Preview a restore, ask for confirmation, carry it out, and return the result for `--json`."""
     if point := restore.source.as_of:
         source = replace(restore.source, as_of=_make_absolute(point, dialog))
         restore = replace(restore, source=source)
     if restore.needs_pause:
-        return _restore_databases(session, restore, deploy, dialog)
+        return _restore_databases(session, restore, deploy, dialog, new_secret_key=new_secret_key)
     return _run_on_one_machine(session, restore, deploy, dialog)
 
 
@@ -56,14 +61,19 @@ def restore_before_rollback(
         )
 
 
+def _local_file(restore: RestoreRequest) -> Path | None:
+    source = restore.source
+    return Path(source.file) if source.file and source.storage is None else None
+
+
 def _upload(machine: Machine, restore: RestoreRequest, dialog: Dialog) -> RestoreRequest:
     """If the source is a file on this computer, return a request for its copy on the machine."""
-    source = restore.source
-    if source.file is None or source.storage is not None:
+    path = _local_file(restore)
+    if path is None:
         return restore
-    path = Path(source.file)
     directory = upload_all(machine, {restore.alias: path}, dialog)
-    return replace(restore, source=replace(source, file=f"{directory}/{path.name}"), is_import=True)
+    source = replace(restore.source, file=f"{directory}/{path.name}")
+    return replace(restore, source=source, is_import=True)
 
 
 def _make_absolute(point: str, dialog: Dialog) -> str:
@@ -98,11 +108,18 @@ def _run_on_one_machine(
 
 
 def _restore_databases(
-    session: Session, restore: RestoreRequest, deploy: DeployRequest, dialog: Dialog
+    session: Session,
+    restore: RestoreRequest,
+    deploy: DeployRequest,
+    dialog: Dialog,
+    *,
+    new_secret_key: bool,
 ) -> object:
     with restore_steps.locked_machines(session, deploy) as machines:
         if restore_steps.has_started(machines):
             restore_steps.check_copies_no_variables(deploy)
+            if path := _local_file(restore):
+                review(session, {restore.alias: path}, new_secret_key=new_secret_key)
             chosen = session.choose(restore_steps.selected(session, machines))
             return restore_steps.restore_running_site(
                 session, machines, chosen, _upload(chosen, restore, dialog), dialog, request=deploy

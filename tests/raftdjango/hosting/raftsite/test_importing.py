@@ -1,3 +1,4 @@
+import gzip
 import json
 import re
 import shutil
@@ -134,6 +135,11 @@ def add_session(backup, key):
     execute(backup, "INSERT INTO django_session VALUES (?, '2030-01-01')", [data])
 
 
+def add_schedule(backup):
+    table = "django_celery_beat_periodictask"
+    execute(backup, f"CREATE TABLE {table} AS SELECT 'charge' name, 'shop.charge' task, 1 enabled")
+
+
 def answer_no(monkeypatch):
     """Give the command a terminal, on which only the question about the key is declined."""
     monkeypatch.setattr(Terminal, "can_ask", True)
@@ -187,8 +193,7 @@ def test_a_script_needs_an_option_to_import_data_without_its_key(hosts, backup, 
 def test_only_production_gets_schedules_without_a_warning(hosts, backup, monkeypatch, is_new):
     if is_new:
         (hosts[0].root / "units/shop-web.service").unlink()
-    table = "django_celery_beat_periodictask"
-    execute(backup, f"CREATE TABLE {table} AS SELECT 'charge' name, 'shop.charge' task, 1 enabled")
+    add_schedule(backup)
     arguments = ["import", backup, "--replace", *FOR_NEW_SITE]
     assert "charge" not in raftdjango(*arguments).stderr
 
@@ -196,6 +201,31 @@ def test_only_production_gets_schedules_without_a_warning(hosts, backup, monkeyp
     result = raftdjango(*arguments)
     assert result.status == 0
     assert re.search(r"site starts:\W+charge", result.stderr)
+
+
+@pytest.mark.parametrize("is_compressed", [False, True])
+@pytest.mark.parametrize("name", ["restore", "adopt"])
+def test_a_single_file_is_reviewed_like_an_import(hosts, backup, monkeypatch, name, is_compressed):
+    monkeypatch.setattr(importing, "is_production", lambda: False)
+    add_session(backup, "the-live-key")
+    add_schedule(backup)
+    file = backup / "default.sqlite3"
+    if is_compressed:
+        file.write_bytes(gzip.compress(file.read_bytes()))
+
+    result = raftdjango(name, file, "--yes")
+    assert (result.status, steps(result)) == (1, [])
+    assert re.search(r"(?s)site starts:\W+charge.*Pass --new-secret-key", result.stderr)
+    assert [host.actions() for host in hosts] == [[], []]
+
+    assert steps(run(name, file, "--yes", "--new-secret-key"))
+
+
+@pytest.mark.parametrize("option", ["--dry-run", "--missing-rows=shop.Order"])
+def test_a_file_that_replaces_no_database_needs_no_key(hosts, backup, option):
+    add_session(backup, "the-live-key")
+    hosts[0].on_manage("exit 0")
+    run("restore", backup / "default.sqlite3", option)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -121,7 +121,9 @@ def format_command(subcommand: str, source: Source, *arguments: str) -> str:
     words = [] if source.storage is not None and source.file == "." else [str(source.file)]
     if source.storage is not None:
         words += ["--storage", source.storage]
-    return "    " + command("raftctl", subcommand, *words, *arguments, node=HERE)
+    # On a deployed site, only `raftctl` takes a path to be on the machine.
+    task = ["raftctl", subcommand] if reader().can_deploy else [subcommand]
+    return "    " + command(*task, *words, *arguments, node=HERE)
 
 
 def _needs_no_directory(subcommand: str, arguments: Sequence[str]) -> bool:

@@ -10,7 +10,8 @@ import pytest
 from django.core.management import CommandError
 from django.test import override_settings
 
-from raftdjango.messages.advice import LOCAL_OPTION, SITE_OPTION_VARIABLE
+from raftdjango.cli.command import Origin
+from raftdjango.messages.advice import LOCAL_OPTION, LOCAL_VARIABLE, SITE_OPTION_VARIABLE
 from raftdjango.ops.backups.catalog import check_directory, describe_file
 from raftdjango.ops.backups.manifest import MANIFEST
 from raftdjango.ops.errors import OperationAborted
@@ -50,6 +51,38 @@ def test_backups_are_listed(two_days):
 def test_the_console_script_advises_its_own_restore(two_days, monkeypatch):
     monkeypatch.setenv(SITE_OPTION_VARIABLE, LOCAL_OPTION)
     assert f"    raftdjango restore --local --run {SECOND}\n" in two_days.raftctl("backups")
+
+
+@pytest.mark.parametrize(
+    ("environment", "spelling"),
+    [
+        ({}, "manage.py raftctl restore"),
+        ({SITE_OPTION_VARIABLE: LOCAL_OPTION}, "raftdjango restore --local"),
+        ({SITE_OPTION_VARIABLE: "", LOCAL_VARIABLE: "1"}, "raftdjango restore"),
+        ({SITE_OPTION_VARIABLE: ""}, "raftdjango manage --node NODE raftctl restore"),
+    ],
+    ids=["raftctl", "local", "container", "computer"],
+)
+def test_another_directory_is_restored_in_the_operators_spelling(
+    two_days, monkeypatch, environment, spelling
+):
+    directory = shutil.copytree(two_days.directory, two_days.root / "my copy")
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    advice = two_days.raftctl("backups", directory).splitlines()[-1].strip()
+    assert advice.startswith(f"{spelling} ")
+
+    def read(request, listener):
+        assert request.all_databases
+        assert request.source.file == str(directory)
+        raise OperationAborted(str(two_days.restore(**vars(request.source))))
+
+    monkeypatch.setattr("raftdjango.ops.restore.procedure.plan_restore", read)
+    monkeypatch.setattr(Origin, "directory", None)
+    if "raftctl" not in spelling:
+        monkeypatch.setenv(Origin.VARIABLE, str(two_days.root))
+    with pytest.raises(CommandError, match="second"):
+        two_days.raftctl("restore", *shlex.split(advice.removeprefix(spelling)), "--dry-run")
 
 
 def test_backup_is_selected_by_its_date_in_the_projects_time_zone(two_days):

@@ -10,10 +10,14 @@ from raftdjango.cli.operation import NOTHING_CHANGED, Operation
 from raftdjango.cli.text.archive_range import show_archive_range, show_other_timelines
 from raftdjango.conf import backed_up_aliases, get_settings
 from raftdjango.messages.advice import command
-from raftdjango.messages.wording import format_duration
 from raftdjango.ops.autobackup.retention import find_permanent
-from raftdjango.ops.backups.catalog import Catalog, default_location, format_backup_time
-from raftdjango.ops.backups.manifest import local_cluster_id, now_ms, short_id
+from raftdjango.ops.backups.catalog import (
+    Catalog,
+    default_location,
+    format_backup_age,
+    format_backup_time,
+)
+from raftdjango.ops.backups.manifest import local_cluster_id, short_id
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.restore.backup_files import format_command
 from raftdjango.ops.restore.request import Source
@@ -150,9 +154,7 @@ def _table_row(backup: Backup, *, is_permanent: bool) -> list[str]:
         contents += f" (in {backup.directory})"
     if is_permanent:
         contents += "; never expires"
-    age = format_duration((now_ms() - backup.time_ms) / 1000)
-    if not backup.is_time_known:
-        age = f"at least {age}"
+    age = format_backup_age(backup.time_ms, is_known=backup.is_time_known)
     return [format_backup_time(backup.time_ms), age, backup.name, contents]
 
 

@@ -165,12 +165,28 @@ def back_up_site(
     # Abandoned files go first, because the new backup may need their space.
     with suppress(OperationAborted, LocationError):  # The next backup tries again.
         retention.delete_abandoned(location, retention.expiring_clusters(cluster_id))
+    name = manifest.new_name("daily", cluster_id)
+    indexes = {}
     failures = []
+
+    def write(alias: str, path: Path) -> int:
+        if warning := catch_up_for_backup(alias, timeout_s=TIMEOUT_S):
+            warn(warning)
+        time_ms = manifest.now_ms()
+        indexes[alias] = back_up(database_path(alias), path, no_progress)
+        _check_restorable(alias, path)
+        return time_ms
+
     try:
-        backup = _save(location, manifest.new_name("daily", cluster_id), warn)
+        backup = manifest.save_backup(location, name, backup_order(), write, name=name)
     except manifest.BackupIncomplete as error:
         backup = error.backup
         failures.append(str(error))
+    except OperationAborted:
+        _delete_if_unfinished(location, name)
+        raise
+    for alias, file in backup.files.items():
+        record_backup(alias, indexes[alias], f"{file.name} in {location.label}", asked_by=ASKED_BY)
     try:
         if keep:
             clusters = retention.expiring_clusters(cluster_id)
@@ -182,34 +198,10 @@ def back_up_site(
     return backup
 
 
-def _save(location: BackupLocation, name: str, warn: Callable[[str], None]) -> Backup:
-    indexes = {}
-
-    def write(alias: str, path: Path) -> int:
-        if warning := catch_up_for_backup(alias, timeout_s=TIMEOUT_S):
-            warn(warning)
-        time_ms = manifest.now_ms()
-        indexes[alias] = back_up(database_path(alias), path, no_progress)
-        _check_restorable(alias, path)
-        return time_ms
-
-    def record(backup: Backup) -> None:
-        for alias, file in backup.files.items():
-            target = f"{file.name} in {location.label}"
-            record_backup(alias, indexes[alias], target, asked_by=ASKED_BY)
-
-    try:
-        backup = manifest.save_backup(location, name, backup_order(), write, name=name)
-    except manifest.BackupIncomplete as error:
-        record(error.backup)
-        raise
-    except OperationAborted:
-        with suppress(LocationError):
-            if manifest.read_manifest(location, "", name) is None:
-                manifest.delete_directory(location, name, backed_up_aliases())
-        raise
-    record(backup)
-    return backup
+def _delete_if_unfinished(location: BackupLocation, name: str) -> None:
+    with suppress(LocationError):
+        if manifest.read_manifest(location, "", name) is None:
+            manifest.delete_directory(location, name, backed_up_aliases())
 
 
 def _check_restorable(alias: str, path: Path) -> None:

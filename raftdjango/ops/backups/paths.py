@@ -1,4 +1,4 @@
-"""The paths that the backup and restore commands share."""
+"""The scratch directory that the backup and restore commands share."""
 
 from __future__ import annotations
 
@@ -13,11 +13,6 @@ from raftdjango.ops.backups.full_disk import reporting_full_disk
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
-
-
-def database_backup_path(directory: Path, alias: str) -> Path:
-    """Return the path at which `backup --all` saves a database."""
-    return directory / f"{alias}.sqlite3"
 
 
 @contextmanager

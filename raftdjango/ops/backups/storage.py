@@ -258,7 +258,7 @@ def _verify_upload(
     """Return whether the stored file is identical to the local file at `path`.
 
     If the stored file is a corrupt copy of the local file, delete it and raise `OperationAborted`.
-    Pass `is_shared=True` if other machines may also write to `name`.
+    Pass `is_name_shared=True` if other machines may also write to `name`.
     """
     expected_digest = digest_of(path, no_progress)
     size = path.stat().st_size

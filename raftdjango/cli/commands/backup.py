@@ -1,18 +1,16 @@
 """`raftdjango backup`: save the site's current or earlier data where the operator asks.
 
 The whole site becomes a directory like a daily backup (see `ops/backups/manifest.py`), and a single
-database becomes one file. For the developer's computer, a machine writes the backup to a temporary
-directory, which the computer then downloads.
+database becomes one file. The developer's computer has a machine do that work, and then downloads
+the result (see `hosting/raftsite/downloading.py`).
 """
 
 from __future__ import annotations
 
-import base64
 import os
 import re
 import shlex
 import shutil
-import tempfile
 from collections import defaultdict
 from contextlib import contextmanager
 from functools import partial
@@ -34,7 +32,7 @@ from raftdjango.cli.operation import Operation
 from raftdjango.cli.text.restore import SourcePrinter
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, main_alias, storage_databases
-from raftdjango.fileio import durable, unsynced
+from raftdjango.fileio import durable
 from raftdjango.fileio.locations import (
     SAFE_LOCATION_ADVICE,
     DirectoryLocation,
@@ -45,14 +43,13 @@ from raftdjango.fileio.modes import copy_permissions
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.scratch import locked_directory, remove_leftovers
 from raftdjango.fileio.space import FULL_ERRNOS
-from raftdjango.hosting.deploy.console import errors_of
-from raftdjango.hosting.deploy.remote import transfers
 from raftdjango.hosting.raftsite import private_files
+from raftdjango.hosting.raftsite.downloading import download_backup
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.adoption.adopt import copy_file
 from raftdjango.ops.backups import manifest, older_layouts, storage
 from raftdjango.ops.backups.backup import back_up, backup_order, check_target, writing_backup
-from raftdjango.ops.backups.catalog import ChoiceRequired, check_directory
+from raftdjango.ops.backups.catalog import ChoiceRequired
 from raftdjango.ops.backups.manifest import MANIFEST, SUFFIX
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.staleness import catch_up_for_backup
@@ -178,11 +175,14 @@ class Backup(Operation):
         if options.storage:
             self._check_storage()
         try:
-            files = self._save_database() if self._is_one_database else self._save_site()
+            if self._is_one_database:
+                self._save_database()
+            else:
+                self._save_site()
         except ChoiceRequired as error:
             kept = ["FILE", "--database", self.alias] if self._is_one_database else ["DIRECTORY"]
             raise OperationAborted(format_choice(error, self.name, self._source, *kept)) from None
-        self._write_uploads(files)
+        self._write_uploads()
 
     def _check_storage(self) -> None:
         alias = self.options.storage
@@ -227,8 +227,8 @@ class Backup(Operation):
         if not self.dialog.is_stdout_reserved:
             self.dialog.say(_describe_file(result))
 
-    def _save_site(self) -> dict[str, Path]:
-        """Save all databases in a directory, and return those files that are local."""
+    def _save_site(self) -> None:
+        """Save all databases in a directory."""
         options = self.options
         if options.storage:
             location = storage.find_private_storage(options.storage, f"{options.file}/{MANIFEST}")
@@ -236,7 +236,7 @@ class Backup(Operation):
             names = [alias + SUFFIX for alias in self._aliases]
             with storage.claiming(location, path.as_posix(), names), self._announcing(path, []):
                 self._save_backup(location, path.as_posix())
-            return {}
+            return
         directory = local_path(options.file)
         files = {alias: directory / (alias + SUFFIX) for alias in self._aliases}
         _prepare_directory(directory, files)
@@ -246,7 +246,6 @@ class Backup(Operation):
                 self._replace_backup(directory, files)
             else:
                 self._save_backup(DirectoryLocation(directory), "")
-        return files
 
     def _save_backup(self, location: manifest.BackupLocation, directory: str) -> None:
         source = self._source
@@ -297,16 +296,15 @@ class Backup(Operation):
             raise
         announce(list(self._results))
 
-    def _save_database(self) -> dict[str, Path]:
-        """Save one database as a file, and return that file if it is local."""
+    def _save_database(self) -> None:
+        """Save one database as a file."""
         write = partial(self._write, SourceReader(self._source, Scope.DATABASE), self.alias)
         name = self.options.file
-        files = {}
         if self.dialog.is_stdout_reserved:
             with _sending_to_stdout() as path:
                 write(path)
             self._announce(self.alias, "standard output")
-            return {}
+            return
         if self.options.storage:
             location = storage.find_private_storage(self.options.storage, name)
             storage.check_name_unused(location, name)
@@ -314,13 +312,12 @@ class Backup(Operation):
                 write(directory / "backup")
                 self._upload(location, name, directory / "backup")
         else:
-            path = files[self.alias] = local_path(name)
+            path = local_path(name)
             storage.check_private_path(path)
             exists = path.exists()
             write(path)
             self._announce(self.alias, str(path), was_replaced=exists)
         self.dialog.report(self._results[self.alias])
-        return files
 
     def _upload(self, location: StorageLocation, name: str, path: Path) -> None:
         """Upload a file, or accept the same database's backup that another machine has uploaded."""
@@ -348,8 +345,7 @@ class Backup(Operation):
         else:
             self._announce(self.alias, name)
 
-    # On the developer's computer. It sends only the options that were typed, and downloads whatever
-    # the machine has written, so this also works before the machines have been upgraded.
+    # On the developer's computer
 
     @classmethod
     def run_on_site(cls, options: Namespace, context: Context) -> None:
@@ -367,16 +363,17 @@ class Backup(Operation):
             context.finish(context.send(machine, [*words, "--json"] if options.json else words))
             return
         destination = self._choose_destination(context)
-        prefix = f".{destination.name}.partial-"
-        with tempfile.TemporaryDirectory(prefix=prefix, dir=destination.parent) as temporary:
-            new = Path(temporary, "incomplete")
-            durable.make_directory(new)
-            self._fetch(context, new)
-            durable.rename(
-                new / (self.alias + SUFFIX) if self._is_one_database else new, destination
-            )
+        machine = self._choose_machine(context)
+        self._results = download_backup(
+            machine,
+            lambda path: context.send(machine, self._words(path, "--json")),
+            destination,
+            self.dialog,
+            only_alias=self.alias if self._is_one_database else None,
+        )
         session.console.show_verbatim([str(destination)])
-        self._write_uploads(self._announce_download(destination))
+        self._announce_download(destination)
+        self._write_uploads()
         private_files.warn_unless_ignored(session.console, destination)
         if options.uploads:
             private_files.warn_unless_ignored(session.console, options.uploads)
@@ -407,46 +404,17 @@ class Backup(Operation):
         return machine
 
     def _words(self, path: str, *others: str) -> list[str]:
+        """Return the arguments for a machine. They omit unused options, which 0.9 may not have."""
         scope = f"--database={self.alias}" if self._is_one_database else "--all"
         source = _format(list(_SOURCE_ARGUMENTS), self.options)
         return [path, scope, *source, *others, f"--timeout={self.options.timeout:g}"]
 
-    def _fetch(self, context: Context, directory: Path) -> None:
-        """Have a machine make the backup, and download its files to a directory."""
-        machine = self._choose_machine(context)
-        with errors_of(machine.node):
-            remote = machine.call(transfers.create)
-            machine.call(transfers.give_to_site, remote)
-        machine.say("Making a backup.")
-        path = f"{remote}/{self.alias}{SUFFIX}" if self._is_one_database else remote
-        result = context.send(machine, self._words(path, "--json"))
-        if result.status or not result.report:
-            raise OperationAborted(
-                f"{result.error}\nThe backup failed, and nothing was saved. Fix the cause, or "
-                "choose another machine with --node.".lstrip()
-            )
-        self._results = {self.alias: result.report} if self._is_one_database else result.report
-        sizes = {Path(item["file"]).name: item["bytes"] for item in self._results.values()}
-        with errors_of(machine.node):
-            if size := machine.call(transfers.size, f"{remote}/{MANIFEST}"):
-                sizes[MANIFEST] = size
-            for name, size in sizes.items():
-                _download(machine, f"{remote}/{name}", directory / name, size, self.dialog)
-            machine.call(transfers.delete, remote)
-        if MANIFEST in sizes:
-            check_directory(directory, self._results)
-
-    def _announce_download(self, destination: Path) -> dict[str, Path]:
-        """Say what has been downloaded, and return the file of each database."""
-        files = {}
-        for alias, result in self._results.items():
-            name = Path(result["file"]).name
-            files[alias] = destination if self._is_one_database else destination / name
-            result["file"] = str(files[alias])
+    def _announce_download(self, destination: Path) -> None:
+        for result in self._results.values():
             self.dialog.say(_describe_file(result))
         if self._is_one_database:
             self.dialog.report(self._results[self.alias])
-            return files
+            return
         self.dialog.report(self._results)
         exclusions = EXCLUDE.format(self.options)
         self.dialog.say(
@@ -455,7 +423,6 @@ class Backup(Operation):
             "To replace the site's data with it, run:\n"
             f"    {COMPUTER.command('import', destination, '--replace', *exclusions)}"
         )
-        return files
 
     # The uploads as files
 
@@ -482,10 +449,11 @@ class Backup(Operation):
         if os.path.lexists(directory) or not is_inside_backup:
             private_files.check_is_new(directory)
 
-    def _write_uploads(self, databases: dict[str, Path]) -> None:
+    def _write_uploads(self) -> None:
         directory = self.options.uploads
         if directory is None:
             return
+        databases = {alias: Path(result["file"]) for alias, result in self._results.items()}
         written = 0
         skipped = 0
         self.dialog.begin("Writing the uploads")
@@ -624,20 +592,3 @@ def _sending_to_stdout() -> Iterator[Path]:
             raise OutOfSpace(
                 "The disk that receives standard output is full. Free some space, and try again."
             ) from error
-
-
-def _download(machine: Machine, source: str, path: Path, size: int, dialog: Dialog) -> None:
-    machine.say(f"Downloading {path.name} ({format_size(size)}).")
-    progress = dialog.step(f"Downloading {path.name}")
-    with (
-        durable.replacing(path, path.with_suffix(".partial")) as temporary_path,
-        unsynced.open_file(temporary_path, "wb") as file,
-    ):
-        while chunk := machine.call(transfers.read, source, file.tell()):
-            file.write(base64.b64decode(chunk))
-            progress(file.tell(), size)
-        if file.tell() != size:
-            raise OperationAborted(
-                f"The download of {path.name} has {file.tell():,} bytes instead of {size:,}, so "
-                "nothing was saved. Run the command again."
-            )

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.cli import restoring
-from raftdjango.cli.arguments import REPLACE, Argument
+from raftdjango.cli.arguments import Argument
 from raftdjango.cli.command import Command, local_path
 from raftdjango.hosting.container import user
 from raftdjango.ops.errors import OperationAborted
@@ -37,7 +37,11 @@ class Import(Command):
     )
     arguments = (
         Argument("directory", metavar="DIRECTORY", help="Directory that contains the backup."),
-        REPLACE,
+        Argument(
+            "--replace",
+            action="store_true",
+            help="Replace the data of a site that has already been started.",
+        ),
     )
     accepts_node = False
     interrupt_message = restoring.INTERRUPT_MESSAGE
@@ -65,8 +69,12 @@ class Import(Command):
     @classmethod
     def run_here(cls, options: Namespace, dialog: Dialog) -> None:
         from raftdjango.hosting.deploy.console import Console
-        from raftdjango.hosting.raftsite import secret_key
-        from raftdjango.hosting.raftsite.import_files import find_files, read_from_all
+        from raftdjango.hosting.raftsite.import_files import (
+            confirm_key_for_running_site,
+            find_files,
+            read_from_all,
+            read_sessions,
+        )
 
         restoring.reject_ssh_options(options)
         request = _make_request(options)
@@ -74,8 +82,8 @@ class Import(Command):
         _check_may_replace(replace=options.replace)
         _warn_about_schedules(files, dialog)
         if not options.new_secret_key:
-            sessions = read_from_all(files, secret_key.read_sessions)
-            secret_key.confirm_for_running_site(sessions, _local_keys(), Console(dialog), _remedy())
+            sessions = read_from_all(files, read_sessions)
+            confirm_key_for_running_site(sessions, _local_keys(), Console(dialog), _remedy())
         restoring.restore_here(request, dialog)
 
 

@@ -68,13 +68,13 @@ class Manage(Command):
 
     @classmethod
     def run_on_site(cls, options: Namespace, context: Context) -> None:
-        from raftdjango.hosting.raftsite import manage
+        from raftdjango.hosting.raftsite import relay
 
         session = context.session
         machine = session.choose(session.machines())
         if options.detach:
-            manage.start_detached(session, machine, _wrapped_words(options))
-        elif status := manage.run_on(session, machine, _wrapped_words(options)):
+            relay.start_detached(session, machine, _wrapped_words(options))
+        elif status := relay.run_attached(session, machine, _wrapped_words(options)):
             sys.exit(status)
 
 

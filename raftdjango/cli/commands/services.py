@@ -14,8 +14,7 @@ from raftdjango.cli.command import Command
 from raftdjango.hosting.container import operating as container
 from raftdjango.hosting.deploy.remote import lifecycle, pausing, probes
 from raftdjango.hosting.deploy.rollout_context import wait_until
-from raftdjango.hosting.raftsite.operating import LockedSite, node_names
-from raftdjango.hosting.raftsite.site_services import SiteServices
+from raftdjango.hosting.raftsite.operating import LockedSite, SiteServices, node_names
 from raftdjango.messages.advice import COMPUTER, CONTAINER
 from raftdjango.ops.errors import OperationAborted, UsageError
 

@@ -1,30 +1,53 @@
-"""Find and check the files of a backup that is about to be imported."""
+"""Find and check the files of a backup that is about to be imported.
+
+The data may have been signed or encrypted with another `SECRET_KEY` than the site's. A backup does
+not contain its key, but its sessions show whether a key is the right one. A project may read the
+key from any variable, so all of the site's variables are tried. If the backup has no sessions, the
+operator is asked only if a new site is about to get a generated key.
+"""
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, TypeVar
 
+from django.conf import settings
+from django.core import signing
+from django.core.exceptions import ImproperlyConfigured
+
 from raftdjango.conf import backed_up_aliases, replicated_aliases
 from raftdjango.fileio import unsynced
 from raftdjango.fileio.progress import no_progress
 from raftdjango.fileio.temporary import temporary_directory
-from raftdjango.messages.advice import OWN_TOOLS
+from raftdjango.messages.advice import COMPUTER, OWN_TOOLS
 from raftdjango.ops.backups.catalog import check_directory
 from raftdjango.ops.backups.file_kinds import check_file_type, unpack
 from raftdjango.ops.backups.manifest import SUFFIX
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.site_databases import check_exclusions, excludable_aliases
+from raftdjango.sql.schema import has_table
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
+    from raftdjango.hosting.deploy.console import Console
     from raftdjango.ops.restore.request import Source
 
+
 T = TypeVar("T")
+
+KEY_VARIABLES = ("SECRET_KEY", "DJANGO_SECRET_KEY")
+SESSION_SALT = "django.contrib.sessions.SessionStore"
+SESSIONS_TRIED = 20
+CONSEQUENCE = (
+    "With another key, all users will be logged out, signed links will stop working, and values "
+    "that were encrypted with the key will be unreadable. That is usually harmless if the data "
+    "comes from development, or if this site is only a copy."
+)
 
 
 def find_files(source: Source) -> dict[str, Path]:
@@ -105,3 +128,72 @@ def read(path: Path, query: Callable[[sqlite3.Connection], T]) -> T:
         raise OperationAborted(
             f"{path} cannot be read as a SQLite database ({error}). Make another backup."
         ) from None
+
+
+# -- The data's SECRET_KEY -------------------------------------------------------------------------
+
+
+def read_sessions(database: sqlite3.Connection) -> list[str]:
+    """Return the signed data of a database's most recent sessions."""
+    if not has_table(database, "django_session"):
+        return []
+    query = "SELECT session_data FROM django_session ORDER BY expire_date DESC LIMIT ?"
+    return [str(data) for (data,) in database.execute(query, [SESSIONS_TRIED])]
+
+
+def confirm_key_for_new_site(
+    sessions: Collection[str],
+    copied: Mapping[str, str],
+    installed: Iterable[str],
+    console: Console,
+) -> None:
+    """Ask unless the site will have the key. `installed` has the values on the machines."""
+    if sessions:
+        has_key = _is_signed_by_any(sessions, [*copied.values(), *installed])
+    else:
+        has_key = any(map(copied.get, KEY_VARIABLES)) or _configured_key() in copied.values()
+    if not has_key:
+        _confirm(
+            "You have not passed the SECRET_KEY that this data was used with.",
+            "export it and add: --env SECRET_KEY",
+            console,
+        )
+
+
+def confirm_key_for_running_site(
+    sessions: Collection[str], installed: Iterable[str], console: Console, remedy: str = ""
+) -> None:
+    """Ask if the sessions show that the site has another key."""
+    if sessions and not _is_signed_by_any(sessions, installed):
+        _confirm(
+            "The sessions in this data were not signed with the site's SECRET_KEY.",
+            remedy or f"export it and run: {COMPUTER.command('deploy', '--env', 'SECRET_KEY')}",
+            console,
+        )
+
+
+def _confirm(problem: str, remedy: str, console: Console) -> None:
+    console.warn(f"{problem} {CONSEQUENCE} To keep the key of a live site, {remedy}")
+    console.require("Import the data without its SECRET_KEY?", flag="--new-secret-key")
+
+
+def _is_signed_by_any(sessions: Collection[str], values: Iterable[str]) -> bool:
+    # A key in the settings reaches the machines, unless it came from this computer's environment.
+    in_settings = {_configured_key(), *settings.SECRET_KEY_FALLBACKS} - set(os.environ.values())
+    keys = filter(None, {*values, *in_settings})
+    return any(_is_signed_by(session, key) for key in keys for session in sessions)
+
+
+def _is_signed_by(session: str, key: str | bytes) -> bool:
+    try:
+        signing.Signer(key=key, salt=SESSION_SALT, fallback_keys=[]).unsign(session)
+    except signing.BadSignature:
+        return False
+    return True
+
+
+def _configured_key() -> str | None:
+    try:
+        return str(settings.SECRET_KEY)
+    except ImproperlyConfigured:  # The key is empty, because only the machines have it.
+        return None

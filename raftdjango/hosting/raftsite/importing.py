@@ -21,13 +21,16 @@ from raftdjango.hosting.deploy import environment
 from raftdjango.hosting.deploy.console import errors_of
 from raftdjango.hosting.deploy.remote import commands, transfers
 from raftdjango.hosting.deploy.remote.system import parse_json, quote_output
-from raftdjango.hosting.raftsite import restore_steps, secret_key
+from raftdjango.hosting.raftsite import restore_steps
 from raftdjango.hosting.raftsite.import_files import (
     check_has_no_log,
+    confirm_key_for_new_site,
+    confirm_key_for_running_site,
     find_files,
     list_migrations,
     read,
     read_from_all,
+    read_sessions,
     uncompressed,
 )
 from raftdjango.ops.backups.catalog import describe_file, format_backup
@@ -124,7 +127,7 @@ def review(
     with ExitStack() as cleanup:
         files = {alias: cleanup.enter_context(uncompressed(path)) for alias, path in files.items()}
         schedules = read_from_all(files, enabled_schedules)
-        sessions = read_from_all(files, secret_key.read_sessions)
+        sessions = read_from_all(files, read_sessions)
     # The schedules stay enabled, because the operator may also be moving a real site.
     if schedules and not is_production():
         session.console.warn(format_schedule_warning(schedules))
@@ -132,9 +135,9 @@ def review(
         return
     installed = {value for variables in session.variables.values() for value in variables.values()}
     if copied is None:
-        secret_key.confirm_for_running_site(sessions, installed, session.console)
+        confirm_key_for_running_site(sessions, installed, session.console)
     else:
-        secret_key.confirm_for_new_site(sessions, copied, installed, session.console)
+        confirm_key_for_new_site(sessions, copied, installed, session.console)
 
 
 def _check_may_replace(session: Session, options: Namespace, deploy: DeployRequest) -> None:

@@ -12,9 +12,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.hosting.raftsite.operating import LockedSite
+from raftdjango.hosting.raftsite.operating import LockedSite, SiteServices
 from raftdjango.hosting.raftsite.relay import APPROVED_EVENT
-from raftdjango.hosting.raftsite.site_services import SiteServices
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted, UsageError
 

@@ -1,4 +1,9 @@
-"""The steps that an import and a restore share: locking, deploying, and pausing the site."""
+"""The steps that an import and a restore share: locking, deploying, pausing and resuming the site.
+
+If the code does not fit the restored data, the missing migrations are applied by a cutover to the
+installed release, under the restore's locks. Nothing is ever reversed or rolled back without a
+separate command.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +11,23 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.hosting.deploy import cutover, environment, preflight
+from raftdjango.hosting.deploy import cutover, environment, migration_plan, preflight, strategy
 from raftdjango.hosting.deploy.console import on_each
 from raftdjango.hosting.deploy.deployment import deploy
-from raftdjango.hosting.deploy.remote import inspection, resuming, visitors
+from raftdjango.hosting.deploy.live_data import DataChanges
+from raftdjango.hosting.deploy.remote import (
+    inspection,
+    installed,
+    project_process,
+    releases,
+    resuming,
+    visitors,
+)
 from raftdjango.hosting.deploy.remote.releases import RETRY_ADVICE
 from raftdjango.hosting.deploy.remote.resuming import Outcome
-from raftdjango.hosting.raftsite import restore_fit
+from raftdjango.hosting.raftsite.operating import SiteServices, node_names
 from raftdjango.hosting.raftsite.relay import run_raftctl
 from raftdjango.hosting.raftsite.saved_secrets import offer_to_save_secrets
-from raftdjango.hosting.raftsite.site_services import SiteServices
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.restore.pauses import COMMITTING_EVENT, CONFIRMED_EVENT
@@ -25,13 +37,23 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from raftdjango.hosting.deploy.machine import Machine
+    from raftdjango.hosting.deploy.migration_plan import MigrationPlan
     from raftdjango.hosting.deploy.request import DeployRequest
     from raftdjango.hosting.raftsite.relay import EventHandlers
     from raftdjango.hosting.raftsite.session import Session
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.restore.request import RestoreRequest
 
+
 CATCH_UP_WAIT_S = 120
+MIGRATION_QUESTION = (
+    "Apply these migrations now, and start the site? Otherwise, it stays in maintenance, so that "
+    "you can roll back or deploy a fix."
+)
+DROPS_NOT_CONFIRMED = (
+    "Nothing was migrated, because these migrations would drop restored data. To allow that "
+    "without a question, add --drop-data to the deploy below, or to a future restore."
+)
 
 
 @contextmanager
@@ -197,22 +219,6 @@ def restore_running_site(
     return report.get("result")
 
 
-def _make_code_fit(session: Session, site: PausedSite, request: DeployRequest) -> None:
-    held = site.machines_with(Outcome.UNFIT)
-    session.console.say("The installed release does not fit the restored data.")
-    # A machine that has resumed runs another release, so only a deploy may migrate.
-    # Migrating would also start a stopped machine.
-    may_migrate = not (site.machines_with(Outcome.RESTORED) or site.stopped)
-    if not (may_migrate and restore_fit.migrate_if_agreed(session, held, request)):
-        included = {machine.node for machine in site.services.machines}
-        skipped = [node for node in session.config.nodes if node not in included]
-        raise OperationAborted(
-            f"The site stays in maintenance on {', '.join(machine.node for machine in held)}, and "
-            "its workers and jobs remain stopped there.\n"
-            f"{restore_fit.describe_choices(session, held[0], skipped)}"
-        )
-
-
 class PausedSite:
     """The site during a restore. `remote/resuming.py` has each machine's part."""
 
@@ -320,3 +326,97 @@ def _describe_failure(outcomes: set[Outcome]) -> str | None:
         "attempt would only return to the partly restored site. To start the site with its "
         f"current data instead, run: {COMPUTER.command('deploy')}"
     )
+
+
+# -- Code that does not fit the restored data ------------------------------------------------------
+
+
+def _make_code_fit(session: Session, site: PausedSite, request: DeployRequest) -> None:
+    held = site.machines_with(Outcome.UNFIT)
+    session.console.say("The installed release does not fit the restored data.")
+    # A machine that has resumed runs another release, so only a deploy may migrate.
+    # Migrating would also start a stopped machine.
+    may_migrate = not (site.machines_with(Outcome.RESTORED) or site.stopped)
+    if not (may_migrate and _migrate_if_agreed(session, held, request)):
+        included = {machine.node for machine in site.services.machines}
+        skipped = [node for node in session.config.nodes if node not in included]
+        raise OperationAborted(
+            f"The site stays in maintenance on {node_names(held)}, and "
+            "its workers and jobs remain stopped there.\n"
+            f"{_describe_choices(session, held[0], skipped)}"
+        )
+
+
+def _migrate_if_agreed(session: Session, machines: list[Machine], request: DeployRequest) -> bool:
+    """Apply the missing migrations and start the machines. Return False if that was not tried."""
+    release_id, *others = {*on_each(machines, lambda it: it.call(installed.web_release)).values()}
+    if others or release_id is None:
+        return False
+    plan = _make_plan(session, machines[0], release_id)
+    if plan is None or not plan.steps or any(step["is_backward"] for step in plan.steps):
+        return False
+    for warning in plan.warnings:
+        session.console.warn(warning)
+    session.console.say("\n".join(plan.describe()))
+    try:
+        session.console.confirm(MIGRATION_QUESTION)
+    except OperationAborted:
+        return False
+    try:
+        strategy.confirm_drops(plan, request, session.console, is_cutover=True)
+    except OperationAborted:
+        session.console.warn(DROPS_NOT_CONFIRMED)
+        return False
+    _cut_over(session, machines, release_id, plan)
+    return True
+
+
+def _cut_over(
+    session: Session, machines: list[Machine], release_id: str, plan: MigrationPlan
+) -> None:
+    config = session.config
+    builds = on_each(machines, lambda machine: machine.call(releases.find_build, release_id))
+    cutover.Cutover(
+        job=cutover.make_job(machines, release_id, plan, cutover.migrate_commands(config)),
+        console=session.console,
+        machines=machines,
+        migrating_machine=machines[0],
+        release_by_node={node: build["release"] for node, build in builds.items() if build},
+        changes={machine.node: DataChanges() for machine in machines},
+        hold_s=config.hold_s,
+        finish_s=config.finish_s,
+    ).run()
+
+
+def _make_plan(session: Session, machine: Machine, release_id: str) -> MigrationPlan | None:
+    """Return None after an error, which the advised deploy or rollback would report."""
+    with suppress(OperationAborted), session.console.working("Planning the migrations"):
+        plan = migration_plan.make_plan(machine, session.config, release_id)
+        machine.call(project_process.end_process)
+        return plan
+    return None
+
+
+def _describe_choices(session: Session, machine: Machine, skipped_nodes: list[str]) -> str:
+    """Return the commands that end the maintenance."""
+    skip = [f"--skip={node}" for node in skipped_nodes]
+    if release_id := _find_fitting_release(session, machine):
+        command = COMPUTER.command("rollback", release_id, *skip)
+        alternative = f"To start the release that fits the data, run: {command}"
+    else:
+        alternative = (
+            "No other retained release fits the data. To start the site without changing the "
+            "data, check out a commit that has the data's migrations before you deploy."
+        )
+    command = COMPUTER.command("deploy", *skip)
+    return f"To migrate the data for the code in your checkout, run: {command}\n{alternative}"
+
+
+def _find_fitting_release(session: Session, machine: Machine) -> str | None:
+    with suppress(OperationAborted):
+        installed_id = machine.call(installed.web_release)
+        for release_id in machine.call(inspection.list_releases):
+            plan = None if release_id == installed_id else _make_plan(session, machine, release_id)
+            if plan and not plan.steps:
+                return release_id
+    return None

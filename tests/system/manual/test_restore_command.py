@@ -10,7 +10,7 @@ import pytest
 
 from raftdjango.archive import open_archive
 from raftdjango.hosting.raftsite import import_files, restore_steps
-from raftdjango.hosting.raftsite.site_services import SiteServices
+from raftdjango.hosting.raftsite.operating import SiteServices
 from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.raftsite import machines
 from tests.support.harness import ROOT, Cluster

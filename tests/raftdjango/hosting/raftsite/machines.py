@@ -19,7 +19,7 @@ from raftdjango import __version__
 from raftdjango.hosting.deploy import machine
 from raftdjango.hosting.deploy.config import Config
 from raftdjango.hosting.deploy.remote import bundle
-from raftdjango.hosting.raftsite import manage
+from raftdjango.hosting.raftsite import relay
 from tests.raftdjango.cli.script import raftdjango
 from tests.raftdjango.hosting.deploy.ssh_server import REMOTE_PYTHON, Server, configure_client
 
@@ -174,13 +174,13 @@ def start_hosts(directory, monkeypatch, cleanup, count=2):
     monkeypatch.setattr("raftdjango.cli.context.read_config", lambda: config)
     monkeypatch.setattr(machine.Machine, "check_system", lambda self: True)
     # The interpreter starts faster outside the virtual environment.
-    for module in (machine, manage):
+    for module in (machine, relay):
         monkeypatch.setattr(module, "PYTHON", os.path.realpath(REMOTE_PYTHON))
     monkeypatch.setattr(bundle, "pack", compiled_bundle)
     bootstrap = machine.BOOTSTRAP.replace("from remote", f"exec({CONFINE!r}); from remote")
     monkeypatch.setattr(machine, "BOOTSTRAP", bootstrap)
     relocate = '[1])); command[0] = os.environ["MACHINE"] + command[0];'
-    monkeypatch.setattr(manage, "LAUNCHER", manage.LAUNCHER.replace("[1]));", relocate))
+    monkeypatch.setattr(relay, "LAUNCHER", relay.LAUNCHER.replace("[1]));", relocate))
     return list(hosts.values())
 
 

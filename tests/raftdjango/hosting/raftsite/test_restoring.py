@@ -7,7 +7,7 @@ import pytest
 
 from raftdjango.hosting.deploy import retained
 from raftdjango.hosting.raftsite import restore_steps
-from raftdjango.hosting.raftsite.site_services import SiteServices
+from raftdjango.hosting.raftsite.operating import SiteServices
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops.text import times
 from tests.raftdjango.cli.script import raftdjango

@@ -6,7 +6,6 @@ catalog.py            lists the commands, and says where each of them runs
 command.py            the base class of all commands
 operation.py          the base class of the commands that work on a node's databases
 arguments.py          the arguments that several commands share
-deploy_options.py     the options of a deploy, which other commands share
 restoring.py          the part of a restore that several commands share
 main.py               the console script, which selects the command
 parser.py             parses a command line, and formats a command's help

@@ -32,14 +32,6 @@ class Argument:
         return [f"{self.name}={item}" for item in (value if isinstance(value, list) else [value])]
 
 
-TOPICS = Argument(
-    "topics",
-    nargs="*",
-    metavar="TOPIC",
-    help="A problem's code, a page, or PAGE/SECTION. Omit it to list the topics.",
-)
-
-
 class _StoreOnce(Action):
     def __call__(
         self,
@@ -104,69 +96,6 @@ NEWEST_FILES = Argument(
     action="store_true",
     help="Read the newest file of each database, even if the files are from different runs.",
 )
-MISSING_ROWS = Argument(
-    "--missing-rows",
-    nargs="+",
-    default=[],
-    metavar="TABLE",
-    help="Restore only the rows that were deleted from these tables or models, together "
-    "with their child rows, and keep all later writes.",
-)
-DELETED_BY = Argument(
-    "--deleted-by",
-    metavar="CHANGE",
-    help="With --missing-rows, restore only the rows that this change deleted. Copy the value "
-    "from the output of history.",
-)
-UPDATED_BY = Argument(
-    "--updated-by",
-    metavar="CHANGE",
-    help="With --columns, restore the values that this change overwrote, unless they have been "
-    "written since. Copy the value from the output of history.",
-)
-COLUMNS = Argument(
-    "--columns",
-    nargs="+",
-    default=[],
-    metavar="TABLE.COLUMN",
-    help="With --updated-by, the columns to restore, such as shop.Product.price.",
-)
-INCLUDE_REWRITTEN = Argument(
-    "--include-rewritten",
-    action="store_true",
-    help="With --updated-by, also restore the values that a later write has set to the same "
-    "value as the change did.",
-)
-SKIP_CONFLICTS = Argument(
-    "--skip-conflicts",
-    action="store_true",
-    help="With --missing-rows or --updated-by, skip rows that cannot be restored.",
-)
-TRUST_MIGRATIONS = Argument(
-    "--trust-migrations",
-    action="store_true",
-    help="With --missing-rows, assume that the data migrations applied since the backup "
-    "either do not touch these tables or convert each row independently of other rows. With "
-    "--updated-by, assume that the later migrations neither convert nor replace the columns.",
-)
-REPLACE = Argument(
-    "--replace",
-    action="store_true",
-    help="Replace the data of a site that has already been started.",
-)
-UNDO = Argument(
-    "--undo",
-    nargs="+",
-    default=[],
-    metavar="POINT",
-    help="Undo an earlier restore. Copy these arguments from its output.",
-)
-DISMISS = Argument(
-    "--dismiss",
-    metavar="TIMELINE",
-    help="Restore nothing, and stop reporting that the site is missing this timeline's writes. "
-    "Copy the name from the status. Separate several names with commas.",
-)
 ALLOW_NO_UNDO = Argument(
     "--allow-no-undo",
     action="store_true",
@@ -189,3 +118,38 @@ HOLD_TASKS = Argument(
     help="Move the backup's Celery tasks to the dead-letter queue instead of running them again.",
 )
 JSON = Argument("--json", action="store_true", help="Output the result as JSON.")
+ENV = Argument(
+    "--env",
+    action="append",
+    default=[],
+    dest="copied",
+    metavar="NAME",
+    help="Copy an environment variable from this computer to the machines. Later deploys "
+    "keep it. Can be used multiple times.",
+)
+ENV_FILE = Argument(
+    "--env-file",
+    metavar="FILE",
+    help="Copy the variables in a .env file, or in a file of saved secrets, to the machines. "
+    "Later deploys keep them.",
+)
+SKIP = Argument(
+    "--skip",
+    action="append",
+    default=[],
+    dest="skipped",
+    metavar="NODE",
+    help="Leave out a machine, for example because it is down. Can be used multiple times.",
+)
+SAME_SITE = Argument(
+    "--same-site",
+    action="store_true",
+    help="Use the locations of the archive and the backups although they have another "
+    "cluster's files, because this site replaces that cluster.",
+)
+DROP_DATA = Argument(
+    "--drop-data",
+    action="store_true",
+    help="Apply migrations that drop tables or columns without asking. --yes does not allow that.",
+)
+STORAGE = Argument("--storage", metavar="ALIAS", help="Read FILE from this storage in STORAGES.")

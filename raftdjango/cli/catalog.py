@@ -70,7 +70,7 @@ GROUPS = {
         _light(
             "deploy", "deploy.Deploy", "Install or update the site on its machines.", Runs.COMPUTER
         ),
-        _light("rollback", "rollback.Rollback", "Return to the previous release.", Runs.COMPUTER),
+        _light("rollback", "deploy.Rollback", "Return to the previous release.", Runs.COMPUTER),
         _light("run", "run.Run", "Run the whole site in a container.", Runs.ALONE),
         _light(
             "import",

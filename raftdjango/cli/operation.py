@@ -165,6 +165,8 @@ class Operation(Command):
     def check(cls, options: Namespace) -> None:
         if options.database is not None and not cls.accepts_database:
             raise UsageError(f"{cls.name} covers all databases, so it does not accept --database.")
+        if options.database and getattr(options, "all", False):
+            raise UsageError(INCOMPATIBLE_WITH_ALL)
 
     @classmethod
     def stops_services(cls, options: Namespace) -> bool:
@@ -255,8 +257,6 @@ class Operation(Command):
 
     def _run_for_each_database(self) -> None:
         """Run the operation on every database, and then raise a single error for all failures."""
-        if self.options.database:
-            raise UsageError(INCOMPATIBLE_WITH_ALL)
         failures = []
         for alias in self.aliases:
             self.dialog.say(f"Database {alias}:")

@@ -1,4 +1,4 @@
-"""What `restore`, `import` and `adopt FILE` share: their options, and the restore on this node."""
+"""What the commands that restore data share: their options, and carrying out their request."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.cli import arguments
 from raftdjango.cli.command import local_path
-from raftdjango.cli.deploy_options import deploy_arguments
 from raftdjango.hosting.deploy.request import DeployRequest
 from raftdjango.ops.errors import OperationAborted, UsageError
 
@@ -40,12 +39,39 @@ def add_arguments(parser: ArgumentParser) -> None:
     """Add the options that `restore` and `import` share."""
     add_answers(parser)
     for argument in (
-        *deploy_arguments("--skip", "--env-file", "--env", "--same-site", "--drop-data"),
+        arguments.SKIP,
+        arguments.ENV_FILE,
+        arguments.ENV,
+        arguments.SAME_SITE,
+        arguments.DROP_DATA,
         arguments.NEW_SECRET_KEY,
         arguments.NEWEST_FILES,
         arguments.EXCLUDE,
     ):
         argument.add_to(parser)
+
+
+def reject_empty(options: Namespace, *names: str) -> None:
+    """Raise `UsageError` for an empty value. It may come from an unset shell variable."""
+    for name in names:
+        if (value := getattr(options, name)) is not None and not "".join(value).strip():
+            raise UsageError(f"--{name.replace('_', '-')} must not be empty.")
+
+
+def make_source(options: Namespace, file: str | None, point: str | None = None) -> Source:
+    """Return the source of `restore` or `clone`. `point` takes the place of `--as-of`."""
+    from raftdjango.ops.restore.request import Source
+
+    return Source(
+        file=str(local_path(file)) if file and not options.storage else file,
+        storage=options.storage,
+        run=options.run,
+        newest_files=options.newest_files,
+        as_of=point or " ".join(options.as_of or ()) or None,
+        archive=options.archive,
+        timeline=options.timeline,
+        excluded_aliases=tuple(options.exclude),
+    )
 
 
 def make_request(options: Namespace, source: Source, **fields: Any) -> RestoreRequest:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.cli import restoring
-from raftdjango.cli.arguments import NEW_SECRET_KEY, Argument
+from raftdjango.cli.arguments import NEW_SECRET_KEY, STORAGE, Argument
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import STOPS_SERVICES, Operation
 from raftdjango.cli.text.restore import RestorePrinter, format_tasks
@@ -20,7 +20,7 @@ from raftdjango.ops.restore.tasks import prepare_tasks
 from raftdjango.ops.site_databases import omits_uploads
 
 if TYPE_CHECKING:
-    from argparse import NEW_SECRET_KEY, ArgumentParser, Namespace
+    from argparse import ArgumentParser, Namespace
     from pathlib import Path
 
     from raftdjango.cli.context import Context
@@ -44,7 +44,7 @@ class Adopt(Operation):
             metavar="FILE",
             help="SQLite file to adopt. Defaults to the files in DATABASES.",
         ),
-        Argument("--storage", metavar="ALIAS", help="Read FILE from this storage in STORAGES."),
+        STORAGE,
         NEW_SECRET_KEY,
     )
     timeout_s = 30.0

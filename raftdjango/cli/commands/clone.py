@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.applier import remove_database
+from raftdjango.cli import restoring
 from raftdjango.cli.arguments import (
     ARCHIVE,
     EXCLUDE,
     JSON,
     NEWEST_FILES,
     RUN,
+    STORAGE,
     TIME_EXAMPLES,
     TIMELINE,
     YES,
@@ -35,7 +37,6 @@ from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore.backup_files import format_choice, with_default_location
 from raftdjango.ops.restore.plan import NewClusterPlan, plan_new_cluster
 from raftdjango.ops.restore.procedure import start_new_cluster
-from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceFile, SourceReader
 from raftdjango.ops.site_databases import check_exclusions
 from raftdjango.ops.site_locations import check_locations_are_own
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.restore.listener import SourceListener
     from raftdjango.ops.restore.preview import DatabasePreview
+    from raftdjango.ops.restore.request import Source
 
 NODE_RUNNING_MESSAGE = (
     "Nothing was changed because the raftnode or another command is running on this machine. To "
@@ -102,7 +104,7 @@ class Clone(Operation):
         ),
         ARCHIVE,
         TIMELINE,
-        Argument("--storage", metavar="ALIAS", help="Read FILE from this storage in STORAGES."),
+        STORAGE,
         YES,
     )
     accepts_database = False
@@ -117,13 +119,10 @@ class Clone(Operation):
     @classmethod
     def check(cls, options: Namespace) -> None:
         super().check(options)
-        values = vars(options)
-        for name in ("as_of", "run"):
-            if values[name] is not None and not "".join(values[name]).strip():
-                raise UsageError(f"--{name} must not be empty.".replace("_", "-"))
+        restoring.reject_empty(options, "as_of", "run")
         if options.as_of and (options.file or options.run or options.newest_files):
             raise UsageError("A clone has one source, so do not combine a backup with --as-of.")
-        _check_requirements(values)
+        _check_requirements(vars(options))
 
     @classmethod
     def run_on_site(cls, options: Namespace, context: Context) -> None:
@@ -211,17 +210,7 @@ def _check_requirements(values: dict[str, Any]) -> None:
 
 def _parse_source(options: Namespace) -> Source:
     check_exclusions(options.exclude)
-    file = options.file
-    source = Source(
-        file=str(local_path(file)) if file and not options.storage else file,
-        storage=options.storage,
-        run=options.run,
-        newest_files=options.newest_files,
-        as_of=" ".join(options.as_of or ()) or None,
-        archive=options.archive,
-        timeline=options.timeline,
-        excluded_aliases=tuple(options.exclude),
-    )
+    source = restoring.make_source(options, options.file)
     # Only the first node reads the backup, but every node should reject the same options.
     if len(source.aliases) > 1 and (source.timeline or parse_index(source.as_of or "") is not None):
         raise UsageError(SINGLE_DATABASE_SOURCE)

@@ -7,7 +7,7 @@ import os
 import sys
 from typing import TYPE_CHECKING
 
-from raftdjango.cli.arguments import JSON, TOPICS
+from raftdjango.cli.arguments import JSON, Argument
 from raftdjango.cli.catalog import COMMANDS, format_overview
 from raftdjango.cli.command import Command
 from raftdjango.cli.parser import Parser
@@ -28,7 +28,15 @@ class Help(Command):
         "raftdjango help deploy",
     )
     description = "Explains a command or a problem from the status, or shows a page of the manual."
-    arguments = (TOPICS, JSON)
+    arguments = (
+        Argument(
+            "topics",
+            nargs="*",
+            metavar="TOPIC",
+            help="A problem's code, a page, or PAGE/SECTION. Omit it to list the topics.",
+        ),
+        JSON,
+    )
     needs_settings = False
 
     @classmethod

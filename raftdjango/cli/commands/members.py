@@ -15,7 +15,6 @@ from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
 from raftdjango.cli.arguments import Argument
 from raftdjango.cli.operation import (
     ALL_BY_DEFAULT,
-    INCOMPATIBLE_WITH_ALL,
     NOTHING_CHANGED,
     ONE_BY_DEFAULT,
     Button,
@@ -39,7 +38,7 @@ from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.status.reports import silence_timeout_s
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
-from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.overview import get_overview
 from raftdjango.ops.health.replicas import describe_location
@@ -117,6 +116,7 @@ class MemberChange(Operation):
 
     arguments: ClassVar[Sequence[Argument]] = (NODE,)
     default_databases = ALL_BY_DEFAULT
+    works_with_previous_release = True
     audit_message: ClassVar[str]
     """The text to record in the audit trail, with a `{name}` placeholder for the node ID."""
 
@@ -193,7 +193,6 @@ class MemberChange(Operation):
 class Add(MemberChange):
     name = "add"
     examples = ("raftdjango add n4 https://10.0.0.4:7001",)
-    works_with_previous_release = True
     arguments = (
         NODE,
         Argument(
@@ -267,7 +266,6 @@ class Remove(MemberChange):
 
     name = "remove"
     examples = ("raftdjango remove n4",)
-    works_with_previous_release = True
     audit_message = "Requested the removal of {name}."
     interrupt_message = (
         "The node may have been removed from only some databases. To complete the removal, run "
@@ -321,7 +319,6 @@ class Remove(MemberChange):
 class Replace(MemberChange):
     name = "replace"
     examples = ("raftdjango replace n2",)
-    works_with_previous_release = True
     audit_message = "Requested that {name} be replaced with a new machine."
     button = Button(
         label=_("Replace"),
@@ -376,7 +373,6 @@ class Replace(MemberChange):
 class Promote(MemberChange):
     name = "promote"
     examples = ("raftdjango promote n4",)
-    works_with_previous_release = True
     audit_message = "Requested the promotion of {name} to voter."
     button = Button(
         label=_("Promote to voter"),
@@ -410,7 +406,6 @@ class Promote(MemberChange):
 class Transfer(MemberChange):
     name = "transfer"
     examples = ("raftdjango transfer n2 --all",)
-    works_with_previous_release = True
     arguments = (
         NODE,
         Argument("--all", action="store_true", help="Transfer leadership of all databases."),
@@ -431,8 +426,6 @@ class Transfer(MemberChange):
         one database by default.
         """
         if self.options.all:
-            if self.options.database:
-                raise UsageError(INCOMPATIBLE_WITH_ALL)
             return super().aliases
         selected_in_admin: list[str] = getattr(self.options, "aliases", [])
         return selected_in_admin or [self.alias]

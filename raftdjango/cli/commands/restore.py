@@ -27,7 +27,7 @@ from raftdjango.ops.health.release_fit import find_release_problems
 from raftdjango.ops.history.reverting import IndexRange
 from raftdjango.ops.restore import outcome
 from raftdjango.ops.restore.backup_files import format_choice
-from raftdjango.ops.restore.request import RestoreRequest, Source
+from raftdjango.ops.restore.request import RestoreRequest
 from raftdjango.ops.site_databases import check_exclusions
 from raftdjango.ops.text.times import is_system_log_time, parse_index
 from raftdjango.ops.timelines.restore_points import parse_target
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from raftdjango.cli.context import Context
     from raftdjango.ops.dialog import Dialog
+    from raftdjango.ops.restore.request import Source
 
 _REQUIREMENTS = {
     "deleted_by": ["missing_rows"],
@@ -90,20 +91,70 @@ class Restore(Operation):
             action="store_true",
             help="Restore all databases. FILE is then a directory of backups.",
         ),
-        Argument("--storage", metavar="ALIAS", help="Read FILE from this storage in STORAGES."),
+        arguments.STORAGE,
         arguments.RUN,
         arguments.ARCHIVE,
         arguments.TIMELINE,
-        arguments.UNDO,
-        arguments.DISMISS,
+        Argument(
+            "--undo",
+            nargs="+",
+            default=[],
+            metavar="POINT",
+            help="Undo an earlier restore. Copy these arguments from its output.",
+        ),
+        Argument(
+            "--dismiss",
+            metavar="TIMELINE",
+            help="Restore nothing, and stop reporting that the site is missing this timeline's "
+            "writes. Copy the name from the status. Separate several names with commas.",
+        ),
         Argument("--dry-run", action="store_true", help="Show the preview, and change nothing."),
-        arguments.MISSING_ROWS,
-        arguments.DELETED_BY,
-        arguments.UPDATED_BY,
-        arguments.COLUMNS,
-        arguments.INCLUDE_REWRITTEN,
-        arguments.SKIP_CONFLICTS,
-        arguments.TRUST_MIGRATIONS,
+        Argument(
+            "--missing-rows",
+            nargs="+",
+            default=[],
+            metavar="TABLE",
+            help="Restore only the rows that were deleted from these tables or models, together "
+            "with their child rows, and keep all later writes.",
+        ),
+        Argument(
+            "--deleted-by",
+            metavar="CHANGE",
+            help="With --missing-rows, restore only the rows that this change deleted. Copy the "
+            "value from the output of history.",
+        ),
+        Argument(
+            "--updated-by",
+            metavar="CHANGE",
+            help="With --columns, restore the values that this change overwrote, unless they have "
+            "been written since. Copy the value from the output of history.",
+        ),
+        Argument(
+            "--columns",
+            nargs="+",
+            default=[],
+            metavar="TABLE.COLUMN",
+            help="With --updated-by, the columns to restore, such as shop.Product.price.",
+        ),
+        Argument(
+            "--include-rewritten",
+            action="store_true",
+            help="With --updated-by, also restore the values that a later write has set to the "
+            "same value as the change did.",
+        ),
+        Argument(
+            "--skip-conflicts",
+            action="store_true",
+            help="With --missing-rows or --updated-by, skip rows that cannot be restored.",
+        ),
+        Argument(
+            "--trust-migrations",
+            action="store_true",
+            help="With --missing-rows, assume that the data migrations applied since the backup "
+            "either do not touch these tables or convert each row independently of other rows. "
+            "With --updated-by, assume that the later migrations neither convert nor replace the "
+            "columns.",
+        ),
         Argument(
             "--empty-cache",
             action="store_true",
@@ -178,9 +229,9 @@ def _check_source_options(options: Namespace) -> None:
     # Ignoring an unset shell variable would restore something else.
     if not all(map(str.strip, options.source)):
         raise UsageError("The restore point or file must not be empty.")
-    for name in ("as_of", "run", "archive", "storage", "dismiss", "deleted_by", "database"):
-        if (value := getattr(options, name)) is not None and not "".join(value).strip():
-            raise UsageError(f"{_flag(name)} must not be empty.")
+    restoring.reject_empty(
+        options, "as_of", "run", "archive", "storage", "dismiss", "deleted_by", "database"
+    )
     has_backup = options.source or options.run or options.newest_files
     if sum(map(bool, [has_backup, options.as_of, options.undo, options.dismiss])) != 1:
         raise UsageError(
@@ -246,24 +297,9 @@ def parse_request(options: Namespace) -> RestoreRequest:
 
 def _parse_source(options: Namespace) -> Source:
     text = " ".join(options.source).strip()
-    file = None
-    point = " ".join(options.as_of or ()) or None
-    if text and options.storage is not None:
-        file = text
-    elif text and _is_path(text, options):
-        file = str(local_path(text))
-    elif text:
-        point = text
-    return Source(
-        file=file,
-        storage=options.storage,
-        run=options.run,
-        newest_files=options.newest_files,
-        as_of=point,
-        archive=options.archive,
-        timeline=options.timeline,
-        excluded_aliases=tuple(options.exclude),
-    )
+    if text and (options.storage is not None or _is_path(text, options)):
+        return restoring.make_source(options, text)
+    return restoring.make_source(options, None, point=text)
 
 
 def _is_path(text: str, options: Namespace) -> bool:

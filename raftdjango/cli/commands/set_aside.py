@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from django.db import connections
 
 from raftcore.quorum import majority
 from raftdjango.cli.arguments import YES, Argument
-from raftdjango.cli.operation import INCOMPATIBLE_WITH_ALL, STOPS_SERVICES, Operation
+from raftdjango.cli.operation import STOPS_SERVICES, Operation
 from raftdjango.conf import get_settings, group_of
 from raftdjango.data_dir.identity import cluster_ids
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_user
 from raftdjango.node.problems import sentence
 from raftdjango.ops.clone import probe_cluster_id
-from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair.recover import files_locked, stop_and_repeat
 from raftdjango.ops.repair.set_aside import Plan, Selection
-
-if TYPE_CHECKING:
-    from argparse import Namespace
 
 
 class SetAside(Operation):
@@ -47,11 +42,6 @@ class SetAside(Operation):
         # `--only` repairs one database. With `--all --only log`, a recovery would also lose the
         # writes that exist only in the intact logs of the other databases.
         return "" if self.options.only else f"{self.name} --all"
-
-    @classmethod
-    def check(cls, options: Namespace) -> None:
-        if options.all and options.database:
-            raise UsageError(INCOMPATIBLE_WITH_ALL)
 
     def run(self) -> None:
         selection = Selection(self.aliases if self.options.all else [self.alias], self.options.only)

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftdjango.cli.arguments import Argument
 from raftdjango.cli.operation import (
     ALL_BY_DEFAULT,
-    INCOMPATIBLE_WITH_ALL,
     NOTHING_CHANGED,
     Operation,
 )
@@ -29,7 +28,7 @@ from raftdjango.hosting.deploy.remote.system import parse_json, quote_output
 from raftdjango.hosting.raftsite.relay import advice_variables
 from raftdjango.messages.advice import COMPUTER
 from raftdjango.node.problems import Problem, ProblemKind
-from raftdjango.ops.errors import EXIT_FAILED, OperationAborted, UsageError
+from raftdjango.ops.errors import EXIT_FAILED, OperationAborted
 from raftdjango.ops.health import verdict
 from raftdjango.ops.health.checks import (
     CHECKS,
@@ -105,11 +104,6 @@ class Status(Operation):
     )
     works_on_replica = True
     interrupt_message = NOTHING_CHANGED
-
-    @classmethod
-    def check(cls, options: Namespace) -> None:
-        if options.all and options.database:
-            raise UsageError(INCOMPATIBLE_WITH_ALL)
 
     @classmethod
     def run_on_site(cls, options: Namespace, context: Context) -> None:

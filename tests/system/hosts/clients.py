@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 import requests
 from requests.adapters import HTTPAdapter
 
+from raftdjango.middleware.maintenance_page import MAINTENANCE_PAGE
 from tests.system.hosts.authority import ROOT_CERTIFICATE
 from tests.system.hosts.network import SITE_NAME
 from tests.system.hosts.waiting import wait_until
@@ -64,7 +65,8 @@ def new_session(address: str | None = None) -> requests.Session:
 
 def is_maintenance_page(response: requests.Response) -> bool:
     has_status = response.status_code == 503 and "Retry-After" in response.headers
-    return has_status and "maintenance" in response.text.lower()
+    # The page of 0.9 has another text.
+    return has_status and (response.text == MAINTENANCE_PAGE or "maintenance" in response.text)
 
 
 class Clients:

@@ -345,7 +345,12 @@ def assert_reported(names: list[str]) -> None:
     command = [sys.executable, "-m", "tests.raftdjango.patches.without_names", *names]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    lost = [feature for feature in FEATURES if set(names) & set(map(last_part, feature.names))]
+
+    def is_removed(name: str) -> bool:
+        """A method is also gone if its class is."""
+        return not set(names).isdisjoint(re.split("[:#]", name)[-1].split("."))
+
+    lost = [feature for feature in FEATURES if any(map(is_removed, feature.names))]
     for feature, (number, text) in zip(lost, json.loads(done.stdout), strict=True):
         assert number == ("raftdjango.E091" if feature.protects_data else "raftdjango.W091")
         assert feature.title in text

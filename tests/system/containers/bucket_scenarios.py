@@ -153,6 +153,8 @@ def test_three_nodes_are_upgraded_and_rolled_back_with_their_settings(site):
     site.write_to(*(container.wait() for container in nodes.values()))
     for variant in ("upgraded", "previous"):
         assert nodes["n1"].post("write", key=f"before-{variant}", upload="") == 201
+        if variant == "previous":
+            nodes["n1"].run("raftdjango admit-plain")  # The manual's step before a rollback.
         for node in NODES:
             nodes[node].wait_until_redundant()
             site.write_to(*(nodes[other] for other in NODES if other != node))

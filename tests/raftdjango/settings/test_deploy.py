@@ -17,6 +17,7 @@ ACCESS_PATTERN = re.compile(r"""(?<!RAFTDJANGO\[)"DEPLOY"|\.RAFTDJANGO\[.DEPLOY|
 """Matches code that names the key, but not text that mentions `RAFTDJANGO["DEPLOY"]`."""
 MAY_NAME_THE_KEY = {
     "checks/validators.py": "reports a value that is not a dictionary",
+    "cli/sites.py": "looks for the key in the source of settings that are not loaded",
     "hosting/deploy/config.py": "has an example in a message",
     "hosting/fingerprint/settings.py": "omits the key from the fingerprint",
     "init/clone.py": "has an example in a message",

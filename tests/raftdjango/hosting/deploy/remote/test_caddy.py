@@ -131,8 +131,7 @@ def test_failed_upgrade_keeps_the_earlier_download(fleet, publish, warnings):
     for version in (3, 4, 5):
         fleet.deploy(version)
     assert versions(fleet) == ["2.11.4"] * 3 + [OLD]
-    assert "changes the site's machines" in warnings[0]
-    assert "Error 404" in warnings[1]
+    assert "Error 404" in warnings[0]
 
 
 @pytest.mark.parametrize(

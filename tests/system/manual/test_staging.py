@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 
 from raftdjango.archive import open_archive
-from tests.raftdjango.cli.script import parse
 from tests.support.harness import Cluster
 from tests.support.waiting import wait_until
 from tests.system.cluster.writers import Writers
@@ -89,7 +88,8 @@ def follow(staging: Cluster, source: str) -> None:
     assert not staging.running
     for name in staging.names[::-1]:
         for line in lines:
-            staging.raftctl(name, *parse(*line.split()[1:]).raftctl_arguments, "--yes")
+            words = line.replace(" --site staging --node n1", "").split()
+            staging.raftctl(name, *words[1:], "--yes")
     for name in staging.names[::-1]:  # The guide's next step is a deploy.
         staging.start(name)
 

@@ -217,7 +217,7 @@ def test_compose_recipe_works(network: Network) -> None:
     web, alerts, backups = map(first.up, ["web", "alerts", "backups"])
     start_healthy(hosts, "raftnode")
     error = first.run(migrate, status=1)
-    assert "--as-of latest" in error
+    assert "restore latest" in error
     web.wait_for(lambda: "Waiting for" in web.log.read_text(), "the check of the migrations")
     assert place_order(network, first.machine, "too early") == 0
     first.run(advised_command(error))

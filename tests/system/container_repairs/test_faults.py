@@ -73,7 +73,7 @@ def test_the_operator_can_work_without_a_majority_if_an_app_queries_while_it_loa
 
         survivor.close()
         survivor.start()
-        survivor.wait_for_log("waits for the cluster")
+        survivor.wait_for_log("pauses until the cluster is available")
         assert "majority" in survivor.attempt("raftdjango status")[1]
         survivor.run("raftdjango stop --yes")
         # These are the steps with which a deploy prepares a release.

@@ -84,12 +84,17 @@ def test_a_script_needs_an_option_to_import_data_without_its_key(node, tmp_path)
     node.run(f"raftdjango backup {tmp_path}/backup")
     node.write("later")
     session = signing.dumps({}, key="another key", salt=SESSION_SALT)
-    (tmp_path / "backup/manifest.json").unlink()  # Its checksum would reveal the edit.
     with closing(sqlite3.connect(tmp_path / "backup/default.sqlite3")) as database, database:
         database.execute("CREATE TABLE django_session (session_data PRIMARY KEY, expire_date)")
         database.execute("INSERT INTO django_session VALUES (?, '2030-01-01')", [session])
 
-    command = f"raftdjango import {tmp_path}/backup --replace --yes"
+    error = node.run(f"raftdjango import {tmp_path}/backup --replace --yes", status=1)
+    assert "copy the backup's .sqlite3 files to a new directory" in error
+    shutil.copytree(
+        tmp_path / "backup", tmp_path / "edited", ignore=shutil.ignore_patterns("manifest.json")
+    )
+
+    command = f"raftdjango import {tmp_path}/edited --replace --yes"
     assert "Pass --new-secret-key" in node.run(command, status=1)
     assert node.read() == ["later"]
     node.run(f"{command} --new-secret-key")

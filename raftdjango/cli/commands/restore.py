@@ -19,12 +19,12 @@ from raftdjango.cli.arguments import Argument, reject_repeated_options
 from raftdjango.cli.command import local_path
 from raftdjango.cli.operation import Operation
 from raftdjango.conf import backed_up_aliases, main_alias
+from raftdjango.management.removed import Removed, describe_replaced
 from raftdjango.messages.advice import COMPUTER, command
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.backups.catalog import ChoiceRequired
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.release_fit import find_release_problems
-from raftdjango.ops.history.reverting import IndexRange
 from raftdjango.ops.restore import outcome
 from raftdjango.ops.restore.backup_files import format_choice
 from raftdjango.ops.restore.request import RestoreRequest
@@ -39,24 +39,16 @@ if TYPE_CHECKING:
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.restore.request import Source
 
-_REQUIREMENTS = {
-    "deleted_by": ["missing_rows"],
-    "include_rewritten": ["updated_by"],
-    "skip_conflicts": ["missing_rows", "updated_by"],
-    "trust_migrations": ["missing_rows", "updated_by"],
-    "empty_cache": ["missing_rows", "updated_by"],
-    "keep_cache": ["missing_rows", "updated_by"],
-}
-"""An option, and the options of which it needs one."""
+_FOR_MISSING_ROWS = ["skip_conflicts", "trust_migrations", "empty_cache", "keep_cache"]
 _FOR_FULL_RESTORES = ["all", "undo", "dismiss", "hold_tasks", "run_tasks", "env_file", "copied"]
 _INCOMPATIBLE = {
     "missing_rows": _FOR_FULL_RESTORES,
-    "updated_by": ["missing_rows", *_FOR_FULL_RESTORES],
     "empty_cache": ["keep_cache"],
     "undo": ["exclude", "database"],
     "dismiss": ["env_file", "copied"],
     "dry_run": ["env_file", "copied"],
 }
+_REPLACED_BY_UNDO = ["--deleted-by", "--updated-by", "--columns", "--include-rewritten"]
 _FILE_NAME = re.compile(r"20\d\d-?[01]\d-?[0-3]\d(\D\S*)?|(?!latest|now)[a-z]+", re.IGNORECASE)
 """The restore points after which a script may name its backups. It must fail if one is missing."""
 
@@ -75,7 +67,7 @@ class Restore(Operation):
         "the restore. If you manage the site's services yourself, it asks you to stop them. On "
         "empty servers, it also deploys the site.\n\n"
         "With --missing-rows, it restores only deleted rows and their uploads, and keeps later "
-        "writes. With --updated-by, it undoes one update in the same way."
+        "writes. To take back one request, use 'raftdjango undo' instead."
     )
     arguments = (
         Argument(
@@ -118,52 +110,25 @@ class Restore(Operation):
             "with their child rows, and keep all later writes.",
         ),
         Argument(
-            "--deleted-by",
-            metavar="CHANGE",
-            help="With --missing-rows, restore only the rows that this change deleted. Copy the "
-            "value from the output of history.",
-        ),
-        Argument(
-            "--updated-by",
-            metavar="CHANGE",
-            help="With --columns, restore the values that this change overwrote, unless they have "
-            "been written since. Copy the value from the output of history.",
-        ),
-        Argument(
-            "--columns",
-            nargs="+",
-            default=[],
-            metavar="TABLE.COLUMN",
-            help="With --updated-by, the columns to restore, such as shop.Product.price.",
-        ),
-        Argument(
-            "--include-rewritten",
-            action="store_true",
-            help="With --updated-by, also restore the values that a later write has set to the "
-            "same value as the change did.",
-        ),
-        Argument(
             "--skip-conflicts",
             action="store_true",
-            help="With --missing-rows or --updated-by, skip rows that cannot be restored.",
+            help="With --missing-rows, skip rows that cannot be restored.",
         ),
         Argument(
             "--trust-migrations",
             action="store_true",
             help="With --missing-rows, assume that the data migrations applied since the backup "
-            "either do not touch these tables or convert each row independently of other rows. "
-            "With --updated-by, assume that the later migrations neither convert nor replace the "
-            "columns.",
+            "either do not touch these tables or convert each row independently of other rows.",
         ),
         Argument(
             "--empty-cache",
             action="store_true",
-            help="Empty the cache after restoring rows or values. --yes does not allow that.",
+            help="Empty the cache after restoring rows. --yes does not allow that.",
         ),
         Argument(
             "--keep-cache",
             action="store_true",
-            help="Keep the cache after restoring rows or values.",
+            help="Keep the cache after restoring rows.",
         ),
         Argument("--if-empty", action="store_true", help=SUPPRESS),  # For `raftdjango run`.
         Argument("--request", help=SUPPRESS),  # For the operator's computer.
@@ -177,12 +142,14 @@ class Restore(Operation):
         reject_repeated_options(parser)
         super().add_arguments(parser)
         restoring.add_arguments(parser)
+        for option in _REPLACED_BY_UNDO:
+            message = describe_replaced(f"restore {option}", "raftdjango undo")
+            parser.add_argument(option, nargs="*", action=Removed, const=message, help=SUPPRESS)
 
     @classmethod
     def check(cls, options: Namespace) -> None:
         if not options.request:
             _check_source_options(options)
-            _check_update_options(options)
             _check_combinations(vars(options))
 
     @classmethod
@@ -229,9 +196,7 @@ def _check_source_options(options: Namespace) -> None:
     # Ignoring an unset shell variable would restore something else.
     if not all(map(str.strip, options.source)):
         raise UsageError("The restore point or file must not be empty.")
-    restoring.reject_empty(
-        options, "as_of", "run", "archive", "storage", "dismiss", "deleted_by", "database"
-    )
+    restoring.reject_empty(options, "as_of", "run", "archive", "storage", "dismiss", "database")
     has_backup = options.source or options.run or options.newest_files
     if sum(map(bool, [has_backup, options.as_of, options.undo, options.dismiss])) != 1:
         raise UsageError(
@@ -242,17 +207,10 @@ def _check_source_options(options: Namespace) -> None:
         raise UsageError("--storage requires a file name or --run.")
 
 
-def _check_update_options(options: Namespace) -> None:
-    # An incomplete command must never fall back to restoring the whole database.
-    is_given = options.updated_by is not None or options.columns
-    if is_given and not (options.updated_by and options.columns):
-        raise UsageError("--updated-by and --columns are both required, as history shows.")
-
-
 def _check_combinations(values: dict[str, Any]) -> None:
-    for name, needed in _REQUIREMENTS.items():
-        if values[name] and not any(map(values.get, needed)):
-            raise UsageError(f"{_flag(name)} requires {' or '.join(map(_flag, needed))}.")
+    for name in _FOR_MISSING_ROWS:
+        if values[name] and not values["missing_rows"]:
+            raise UsageError(f"{_flag(name)} requires --missing-rows.")
     for name, others in _INCOMPATIBLE.items():
         for other in filter(values.get, others if values[name] else ()):
             raise UsageError(f"{_flag(name)} cannot be combined with {_flag(other)}.")
@@ -277,10 +235,6 @@ def parse_request(options: Namespace) -> RestoreRequest:
         dismissed_timelines=options.dismiss,
         dry_run=options.dry_run,
         missing_rows=tuple(options.missing_rows),
-        deleted_by=options.deleted_by,
-        updated_by=options.updated_by,
-        columns=tuple(options.columns),
-        include_rewritten=options.include_rewritten,
         skip_conflicts=options.skip_conflicts,
         trust_migrations=options.trust_migrations,
         empties_cache=options.empty_cache if has_cache_answer else None,
@@ -347,12 +301,9 @@ def _explain_invalid_point(text: str) -> str | None:
 
 
 def _check_needs_archive(options: Namespace, source: Source) -> None:
-    for name in ("archive", "timeline", "deleted_by", "updated_by"):
+    for name in ("archive", "timeline"):
         if getattr(options, name) and not source.as_of:
             raise UsageError(f"{_flag(name)} requires a restore point in the archive.")
-    for name in ("deleted_by", "updated_by"):
-        if change := getattr(options, name):
-            IndexRange.parse(change, _flag(name))
 
 
 def _covers_site(options: Namespace, source: Source) -> bool:

@@ -10,7 +10,6 @@ from django.utils.translation import ngettext
 from raftdjango.conf import main_alias
 from raftdjango.messages.advice import follow_up_command
 from raftdjango.ops.history.counting import TableCount
-from raftdjango.ops.history.reverting import IndexRange
 from raftdjango.ops.history.selection import likelihood
 from raftdjango.ops.history.summary import describe_change
 from raftdjango.ops.text.escaping import escape_unprintable
@@ -150,7 +149,7 @@ class HistoryPrinter:
         if not item.deleted_from:
             return None
         change = item.change
-        indexes = IndexRange(change.index, change.last_index)
+        indexes = f"{change.index}-{change.last_index}"
         tables = map(self._label, item.deleted_from)
         return follow_up_command(
             "restore",
@@ -172,7 +171,7 @@ class HistoryPrinter:
         columns = self._undoable_columns(item)
         if not (columns and change.origin):
             return None
-        indexes = IndexRange(change.index, change.last_index)
+        indexes = f"{change.index}-{change.last_index}"
         return follow_up_command(
             "restore",
             change.index - 1,

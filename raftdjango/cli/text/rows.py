@@ -1,20 +1,16 @@
-"""The preview, the questions and the results of `restore --missing-rows` and `--updated-by`."""
+"""The preview, the questions and the results of `restore --missing-rows`."""
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import TYPE_CHECKING
 
-from raftdjango.messages.advice import command, instruction
-from raftdjango.ops.missing_rows.values import State, ValuePlan
+from raftdjango.messages.advice import command
 from raftdjango.ops.restore.caches import is_cache_in_use
 from raftdjango.ops.restore.rows import describe_conflicts, plan_rows, write_rows
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.tables import format_number, format_table
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from raftdjango.cli.text.restore import RestorePrinter
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.missing_rows.plan import RowPlan
@@ -22,15 +18,10 @@ if TYPE_CHECKING:
     from raftdjango.ops.restore.request import RestoreRequest
     from raftdjango.ops.restore.rows import MissingRowsPlan
 
-OMISSIONS_SHOWN_MAX = 20
-"""The number of skipped values that a preview lists. A dry run lists all of them."""
-
 
 def restore_rows(request: RestoreRequest, printer: RestorePrinter, dialog: Dialog) -> None:
     """Preview the rows, ask for confirmation, and restore them."""
-    rows_printer = RowsPrinter(
-        dialog, printer, names_database=request.includes_uploads, lists_all=request.dry_run
-    )
+    rows_printer = RowsPrinter(dialog, printer, names_database=request.includes_uploads)
     with plan_rows(request, rows_printer) as plan:
         rows_printer.preview_plan(plan)
         if request.dry_run or not plan.has_rows:
@@ -63,7 +54,7 @@ def _ask_about_cache(dialog: Dialog) -> bool:
     return flag == "--empty-cache"
 
 
-def _describe_derived_data(rows: RowPlan | ValuePlan) -> str:
+def _describe_derived_data(rows: RowPlan) -> str:
     message = (
         "The rows were written without calling save() or sending signals, so counters and search "
         "indexes that your code maintains were not rebuilt."
@@ -75,36 +66,14 @@ def _describe_derived_data(rows: RowPlan | ValuePlan) -> str:
     return f"{message} Restored Wagtail pages can stay hidden until you run:{commands}"
 
 
-def _describe_values(values: ValuePlan) -> Iterator[str]:
-    if count := values.count_values(State.RESTORED):
-        yield f"Values that are already as they were before the update: {count:,}."
-    if count := values.count_values(State.REWRITTEN):
-        yield (
-            f"Values that a later write has set to the update's own result: {count:,}. If that was "
-            "not intended, for example because the update ran twice or because you have undone a "
-            "later update, add --include-rewritten to restore them too."
-        )
-    if values.triggers:
-        names = ", ".join(values.triggers)
-        yield f"The following triggers will fire, as they do for any other write: {names}."
-
-
 class RowsPrinter:
     """The `RowsListener` implementation for `restore`."""
 
-    def __init__(
-        self,
-        dialog: Dialog,
-        general: RestorePrinter,
-        *,
-        names_database: bool,
-        lists_all: bool = False,
-    ) -> None:
+    def __init__(self, dialog: Dialog, general: RestorePrinter, *, names_database: bool) -> None:
         self._dialog = dialog
         self.general = general
         self._results = general.results
         self._names_database = names_database
-        self._omissions_max = None if lists_all else OMISSIONS_SHOWN_MAX
 
     def confirm_migrations(self, alias: str, names: list[str]) -> None:
         self._results[alias]["migrations"] = names
@@ -125,55 +94,6 @@ class RowsPrinter:
             conflicts=rows.conflicts,
         )
         self._dialog.say(_format_plan(rows))
-
-    def values_previewed(self, alias: str, values: ValuePlan) -> None:
-        tables = values.tables
-        self._results[alias].update(
-            index=None,
-            tables=[table._asdict() for table in tables],
-            notes=values.notes,
-            conflicts=values.conflicts,
-        )
-        self._list_omissions(values)
-        headings = ["table", "columns", "rows to restore", "written since", "conflicts"]
-        rows = [
-            [table.name, ", ".join(table.columns), *map(format_number, table[2:])]
-            for table in tables
-        ]
-        self._dialog.say(format_table(headings, rows, right_aligned=set(headings[2:])))
-        for note in (*values.examples(), *_describe_values(values), *values.notes):
-            self._dialog.say(escape_unprintable(note))
-
-    def _list_omissions(self, values: ValuePlan) -> None:
-        omissions = values.omissions()
-        for number, line in enumerate(islice(omissions, self._omissions_max)):
-            if number == 0:
-                self._dialog.say("These values will not be restored:")
-            self._dialog.say(f"  * {escape_unprintable(line)}")
-        if remaining := sum(1 for _ in omissions):
-            self._dialog.say(f"  * And {remaining:,} more. To list all of them, add --dry-run.")
-
-    def values_outdated(self, count: int) -> None:
-        self._dialog.say(
-            f"Values that were not restored, because their rows have been written since the "
-            f"preview: {count:,}. To list them, run the command again with --dry-run."
-        )
-
-    def late_writes_replaced(self, alias: str, descriptions: list[str] | None) -> None:
-        self._results[alias]["late_writes"] = descriptions
-        if descriptions is None:
-            self._dialog.warn(
-                "Values were restored, but the archive could not show whether anyone set the "
-                "update's values again while they were being restored. Such a write would have "
-                f"been replaced. To check the archive, {instruction('status')}."
-            )
-        elif descriptions:
-            heading = (
-                "These values were written while the undo was running, and the undo has replaced "
-                "them. If those writes were intended, repeat them:"
-            )
-            lines = [f"  * {escape_unprintable(line)}" for line in descriptions]
-            self._dialog.warn("\n".join([heading, *lines]))
 
     def preview_plan(self, plan: MissingRowsPlan) -> None:
         if plan.rows.conflicts:

@@ -9,6 +9,4 @@
 * `terms.py` describes the rows of raftdjango's own tables as files, tasks and shard keys.
 * `summary.py` describes a change, and decides which of its deletions and updates can be undone.
 * `selection.py` selects the changes that an operator is most likely to be looking for.
-* `reverting.py` recovers the rows that one change has deleted, for `restore --deleted-by`.
-* `overwriting.py` recovers the values that one change has overwritten, for `restore --updated-by`.
 """

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from raftdjango.ops.history.terms import has_restorable_values
 from raftdjango.ops.missing_rows.scratch_tables import key_text, ordinary_tables
-from raftdjango.ops.missing_rows.values import is_same_sql
 from raftdjango.sql.quoting import quote
 
 if TYPE_CHECKING:
@@ -80,3 +79,8 @@ class ChangedColumns:
         for name in self._triggers or ():
             self._connection.execute(f"DROP TRIGGER IF EXISTS temp.{name}")
         self._triggers = None
+
+
+def is_same_sql(left: str, right: str) -> str:
+    """Return an SQL condition that tells 1 from 1.0, and "a" from "A" in any collation."""
+    return f"({left} IS {right} COLLATE BINARY AND typeof({left}) = typeof({right}))"

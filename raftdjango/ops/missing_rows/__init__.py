@@ -11,6 +11,4 @@ row is *missing* if its primary key exists in the earlier database but not in th
 4. `writing.py` inserts the rows into the cluster's database, using ordinary transactions.
 
 `preparation.py` runs steps 1 to 3, and `scratch_tables.py` provides the scratch tables.
-
-`restore --updated-by` restores overwritten values instead. `values.py` then replaces steps 1 and 3.
 """

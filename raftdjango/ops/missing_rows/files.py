@@ -21,7 +21,6 @@ from raftdjango.applier import open_database, open_for_editing
 from raftdjango.messages.advice import command
 from raftdjango.ops.missing_rows.plan import ValueConflicts
 from raftdjango.ops.missing_rows.scratch_tables import TO_RESTORE
-from raftdjango.ops.missing_rows.values import ValuePlan
 from raftdjango.ops.text.times import format_time
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, has_table
@@ -34,7 +33,6 @@ if TYPE_CHECKING:
 
     from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.missing_rows.scratch_tables import MissingRows
-    from raftdjango.ops.missing_rows.values import SavedTable
     from raftdjango.sql.schema import TableDefinition
 
 NAMES_SHOWN_MAX = 20
@@ -54,7 +52,7 @@ class _References(NamedTuple):
     table_name: str
     field: Any
     names: Iterable[str]
-    is_restored: Callable[[str], bool] = lambda name: False
+    is_restored: Callable[[str], bool]
     """Returns whether the same plan restores a deleted file."""
 
     def deleted_names(self) -> list[str]:
@@ -67,11 +65,7 @@ class _References(NamedTuple):
         ]
 
 
-def _references(plan: RowPlan | ValuePlan, alias: str) -> Iterator[_References]:
-    if isinstance(plan, ValuePlan):
-        for saved, field in _saved_file_fields(plan):
-            yield _References(saved.table.name, field, plan.earlier_texts(saved, field.column))
-        return
+def _references(plan: RowPlan, alias: str) -> Iterator[_References]:
     missing = plan.missing
     for table, field in _restored_file_fields(missing):
         yield _References(
@@ -80,13 +74,6 @@ def _references(plan: RowPlan | ValuePlan, alias: str) -> Iterator[_References]:
             _restored_file_names(missing, table, field.column),
             partial(_restores_file, missing, alias, field.storage),
         )
-
-
-def _saved_file_fields(plan: ValuePlan) -> Iterator[tuple[SavedTable, Any]]:
-    for saved in plan.saved_tables:
-        for _, field in _file_fields({fold_case(saved.table.name): saved.table}):
-            if field.column in saved.columns:
-                yield saved, field
 
 
 def _restored_file_fields(missing: MissingRows) -> Iterator[tuple[str, Any]]:
@@ -107,14 +94,6 @@ def find_reused_names(missing: MissingRows, since_ms: int) -> Iterator[ValueConf
         yield ValueConflicts(table, field.column, reasons)
 
 
-def exclude_reused_names(plan: ValuePlan, since_ms: int) -> None:
-    """Mark the rows whose earlier file names now refer to other files as conflicts."""
-    for saved, field in _saved_file_fields(plan):
-        names = set(plan.earlier_texts(saved, field.column))
-        if reasons := _replaced_files(field, names, since_ms):
-            plan.exclude(saved, field.column, reasons)
-
-
 def _replaced_files(field: Any, names: set[str], since_ms: int) -> dict[str, str]:
     """Return a message for each file that was written after `since_ms`, keyed by its name."""
     message = gettext("The file %(name)s was replaced at %(time)s.")
@@ -126,7 +105,7 @@ def _replaced_files(field: Any, names: set[str], since_ms: int) -> dict[str, str
     return reasons
 
 
-def find_deleted_uploads(plan: RowPlan | ValuePlan, alias: str) -> dict[str, set[Upload]]:
+def find_deleted_uploads(plan: RowPlan, alias: str) -> dict[str, set[Upload]]:
     """Return the uploads that the restored rows would be missing, by database."""
     uploads: dict[str, set[Upload]] = {}
     for references in _references(plan, alias):
@@ -163,10 +142,10 @@ def keep_only_uploads(backup: Path, uploads: set[Upload]) -> list[str]:
 
 
 def file_notes(
-    plan: RowPlan | ValuePlan, alias: str, restore_point_ms: int, *, includes_uploads: bool
+    plan: RowPlan, alias: str, restore_point_ms: int, *, includes_uploads: bool
 ) -> Iterator[str]:
     """Yield messages about the restored files, and about the files that restored rows refer to."""
-    if not isinstance(plan, ValuePlan) and FILE_TABLE in plan.missing.scratch_names_by_table:
+    if FILE_TABLE in plan.missing.scratch_names_by_table:
         yield from _replicated_storage_notes(plan.missing)
     for references in _references(plan, alias):
         bucket = bucket_of(references.field.storage)

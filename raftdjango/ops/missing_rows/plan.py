@@ -2,7 +2,7 @@
 
 Every row that is missing from a requested table is selected. The selection then extends along the
 links between tables, to the children that depend on a selected row and to the parents that a
-selected row requires. With `--deleted-by`, only the rows that one change has deleted are missing.
+selected row requires.
 
 Some selected rows may conflict with data that was written later. To find these conflicts, the plan
 inserts the rows into the copy and lets SQLite check the constraints. Conflicting rows and their
@@ -27,7 +27,6 @@ from raftdjango.messages.advice import command
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.links import CASCADING_KINDS, Link, LinkKind, find_links
 from raftdjango.ops.missing_rows.scratch_tables import (
-    DELETED_KEYS,
     EXCLUDED,
     ROW_NUMBER,
     SELECTED,
@@ -90,11 +89,10 @@ class RowPlan:
         connection: sqlite3.Connection,
         names: Sequence[str],
         *,
-        is_one_change: bool = False,
         find_conflicts: Callable[[MissingRows], Iterable[ValueConflicts]] = lambda _: (),
     ) -> None:
         self._find_conflicts = find_conflicts
-        self.missing = MissingRows(connection, is_one_change=is_one_change)
+        self.missing = MissingRows(connection)
         self._execute = connection.execute
         self._requested_tables = self._resolve_tables(names)
         matchable_tables = self._matchable_tables()
@@ -116,7 +114,7 @@ class RowPlan:
         triggers = objects(connection, "trigger")
         for trigger in triggers:
             self._execute(f"DROP TRIGGER main.{quote(trigger.name)}")
-        self._select_rows(self._tables_of_change() if is_one_change else self._requested_tables)
+        self._select_rows(self._requested_tables)
         while not self._try_insert():
             pass
         for link in self.links_to_relink():
@@ -264,31 +262,6 @@ class RowPlan:
             if link.kind in to_parents:
                 steps.append(LinkStep(link, to_children=False))
         return steps
-
-    def _tables_of_change(self) -> list[str]:
-        """Return the requested tables, and their descendants from which the change deleted rows.
-
-        `history` names only the topmost tables, although a change may also have deleted children
-        whose parents remain.
-        """
-        changed = {name for (name,) in self._execute(f"SELECT DISTINCT name FROM {DELETED_KEYS}")}
-        tables = list(self._requested_tables)
-        for table in tables:  # The list grows during the loop.
-            if table not in changed:
-                raise OperationAborted(
-                    gettext(
-                        "Nothing was changed, because that change deleted no rows from %(name)s. "
-                        "If a migration has since renamed the table, omit --deleted-by."
-                    )
-                    % {"name": self._display_name(table)}
-                )
-            children = {
-                link.child
-                for link in self.links
-                if link.parent == table and link.kind in CASCADING_KINDS
-            }
-            tables += sorted((children & changed) - {*tables, CHUNK_TABLE})
-        return tables
 
     def _select_rows(self, tables: Sequence[str]) -> None:
         # MANY_TO_MANY and SET_NULL links are not followed to the parent. For example, a deleted tag
@@ -612,9 +585,8 @@ class RowPlan:
         (count,) = self._execute(
             f"SELECT count(*) FROM old.{quote(table)} AS o JOIN main.{quote(table)} AS n"
             f" ON {self.missing.same_key_sql(table, 'n', 'o')}"
-            f" WHERE NOT {self._is_selected_sql(table)} AND {self.missing.is_in_change_sql(table)}"
-            f" AND {_columns_differ_sql(self.missing.common_columns(table))}",
-            {"table": table},
+            f" WHERE NOT {self._is_selected_sql(table)}"
+            f" AND {_columns_differ_sql(self.missing.common_columns(table))}"
         ).fetchone()
         if count:
             message = ngettext(

@@ -50,16 +50,12 @@ def plan_missing_rows(
     restore_point_ms: int | None = None,
     includes_uploads: bool = False,
     only_uploads: set[Upload] | None = None,
-    deleted_keys: Path | None = None,
-    deleted_at_ms: int | None = None,
 ) -> Iterator[RowPlan]:
     """Yield a plan that restores the missing rows of `tables`, using the backup `source`.
 
     The scratch databases are created in `directory`. `restore_point_ms` is the time of the data in
     the backup, and defaults to the modification time of `source`. `includes_uploads` means that
     another plan will restore the rows' files. That plan is limited to them by `only_uploads`.
-    `deleted_keys` is a file that limits the plan to one change (see `ops/history/reverting.py`).
-    `deleted_at_ms` is the time of that change, until which the rows' files were still their own.
     """
     old_path = directory / "old.sqlite3"
     current_path = directory / "now.sqlite3"
@@ -79,15 +75,9 @@ def plan_missing_rows(
         with open_for_editing(current_path) as scratch:
             scratch.execute("PRAGMA synchronous = OFF")
             scratch.execute("ATTACH ? AS old", (str(old_path),))
-            if deleted_keys:
-                scratch.execute("ATTACH ? AS change", (str(deleted_keys),))
             time_ms = restore_point_ms or int(source.stat().st_mtime * 1000)
-            plan = RowPlan(
-                scratch,
-                tables,
-                is_one_change=deleted_keys is not None,
-                find_conflicts=partial(find_reused_names, since_ms=deleted_at_ms or time_ms),
-            )
+            find_conflicts = partial(find_reused_names, since_ms=time_ms)
+            plan = RowPlan(scratch, tables, find_conflicts=find_conflicts)
             check_effects(effects, plan, is_trusted=trust_migrations)
             plan.notes += file_notes(plan, live.alias, time_ms, includes_uploads=includes_uploads)
             plan.notes += notes

@@ -20,7 +20,6 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import describe_table, fold_case, objects
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
-from raftdjango.storage.tables import CHUNK_TABLE
 from raftdjango.system_tables.schema import is_project_name
 
 if TYPE_CHECKING:
@@ -47,10 +46,6 @@ ROW_NUMBER = "raftdjango_number"
 """The primary key column of a scratch table."""
 TO_RESTORE = f"{SELECTED} IS NOT NULL AND {EXCLUDED} IS NULL"
 """SQL condition that matches the rows that will be restored."""
-DELETED_KEYS = "raftdjango_deleted_keys"
-"""With `--deleted-by`, the attached table that has the table name and key of each deleted row."""
-WATCHED_TABLES = "raftdjango_watched_tables"
-"""With `--deleted-by`, the attached table that lists the tables that `DELETED_KEYS` covers."""
 
 
 class LinkStep(NamedTuple):
@@ -84,8 +79,7 @@ def key_text(alias: str, names: Iterable[str]) -> str:
 class MissingRows:
     """The rows that exist in `old` but not in `main`. Each table is compared on first use."""
 
-    def __init__(self, connection: sqlite3.Connection, *, is_one_change: bool = False) -> None:
-        """If `is_one_change` is set, only the rows in `DELETED_KEYS` count as missing."""
+    def __init__(self, connection: sqlite3.Connection) -> None:
         self.connection = connection
         self.current_tables = ordinary_tables(connection, "main")
         self.old_tables = ordinary_tables(connection, "old")
@@ -94,28 +88,12 @@ class MissingRows:
         self.round = 0
         """The number of the current propagation round, which `mark()` stores in marked rows."""
         self._indexed_columns: set[tuple[str, str]] = set()
-        self._limited_tables: set[str] = set()
-        if is_one_change:
-            # A file's chunks are purged long after the file was deleted. A table that a later
-            # migration has renamed is not listed either, so all its rows follow their parents.
-            watched = connection.execute(f"SELECT name FROM {WATCHED_TABLES}")
-            self._limited_tables = {name for (name,) in watched} - {CHUNK_TABLE}
 
     def scratch_table(self, table: str) -> str:
         """Return the name of the scratch table that contains a table's missing rows."""
         if table not in self.scratch_names_by_table:
             self._create_scratch_table(table, f"raftdjango_gone_{len(self.scratch_names_by_table)}")
         return self.scratch_names_by_table[table]
-
-    def is_in_change_sql(self, table: str) -> str:
-        """Return an SQL condition that limits the earlier rows `o` to those of `--deleted-by`.
-
-        The statement must bind the parameter `:table`.
-        """
-        if table not in self._limited_tables:
-            return "1"
-        key = key_text("o", self.old_tables[table].key_names)
-        return f"EXISTS (SELECT 1 FROM {DELETED_KEYS} AS d WHERE d.name = :table AND d.key = {key})"
 
     def same_key_sql(self, table: str, left: str, right: str) -> str:
         """Return an SQL condition that compares the primary keys of two table aliases.
@@ -211,9 +189,8 @@ class MissingRows:
         execute(
             f"INSERT INTO {scratch} SELECT NULL{', NULL' * len(MARKS)}, o.* FROM old.{quote(table)}"
             f" AS o WHERE NOT EXISTS (SELECT 1 FROM main.{quote(table)} AS n"
-            f" WHERE {self.same_key_sql(table, 'n', 'o')}) AND {self.is_in_change_sql(table)}"
-            f" ORDER BY {column_list('o', old.key_names)}",
-            {"table": table},
+            f" WHERE {self.same_key_sql(table, 'n', 'o')})"
+            f" ORDER BY {column_list('o', old.key_names)}"
         )
         for mark in MARKS:
             execute(f"CREATE INDEX {scratch}_{mark} ON {scratch} ({mark}) WHERE {mark} NOT NULL")

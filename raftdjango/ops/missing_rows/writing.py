@@ -1,16 +1,13 @@
 """Writes the rows of a plan to the cluster, in a single transaction if they fit.
 
 The transactions never overwrite data that was written after the plan was made. They only insert
-rows, set foreign keys that are still NULL, and replace values that are still as the plan found
-them. If newer data conflicts with the plan, a constraint fails instead.
+rows, and set foreign keys that are still NULL. If newer data conflicts with the plan, a constraint
+fails instead.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from contextlib import contextmanager
-from functools import lru_cache
-from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import DatabaseError, connections, transaction
@@ -32,13 +29,11 @@ from raftdjango.ops.missing_rows.scratch_tables import (
 from raftdjango.ops.missing_rows.templates import (
     column_terms,
     execute_many,
-    fill,
     fill_for_rows,
     quote_for_template,
     update_template,
     write_command,
 )
-from raftdjango.ops.missing_rows.values import is_same_sql
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import read_any_text
 from raftdjango.sql.schema import has_table
@@ -46,11 +41,9 @@ from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
-    import sqlite3
     from collections.abc import Callable, Iterator, Sequence
 
     from raftdjango.ops.missing_rows.plan import RowPlan
-    from raftdjango.ops.missing_rows.values import RowValues, Step, ValuePlan
     from raftdjango.sql.schema import TableDefinition
 
     Rows = Sequence[tuple[Any, ...]]
@@ -62,8 +55,6 @@ ROW_OVERHEAD_BYTES = 48
 """Estimated overhead for each row in a log entry."""
 BATCH_BYTES_MAX = 32 * 1024 * 1024
 """Maximum transaction size. Each transaction holds its rows in memory and blocks other writers."""
-UPDATED_ROWS_MAX = 10_000
-"""Maximum number of rows in a transaction that undoes an update, unless they belong together."""
 _SCHEMA_SQL = (
     "SELECT name, sql FROM main.sqlite_master WHERE type = 'table' AND name NOT LIKE 'raftdjango%'"
     " ORDER BY name"
@@ -72,7 +63,7 @@ _MIGRATIONS_SQL = "SELECT app, name FROM main.django_migrations ORDER BY app, na
 
 
 class WriteResult(NamedTuple):
-    """The result of `Writer.write()`. The field names are keys in `raftctl restore --json`."""
+    """The result of `RowWriter.write()`. The field names are keys in `raftctl restore --json`."""
 
     indexes: list[int]
     """The log index of each transaction."""
@@ -82,13 +73,29 @@ class WriteResult(NamedTuple):
     """Number of restored rows that differ from their original values because of triggers."""
 
 
-class Writer(ABC):
-    """Splits a plan into transactions and commits them."""
+class RowWriter:
+    """Inserts missing rows.
 
-    def __init__(self, alias: str, scratch: sqlite3.Connection, total_rows: int) -> None:
+    The rows of each transaction form a batch, which is represented by an SQL condition on the
+    scratch tables.
+    """
+
+    def __init__(self, alias: str, plan: RowPlan) -> None:
         self._alias = alias
-        self._scratch = scratch
-        self._total_rows = total_rows
+        self._scratch = scratch = plan.missing.connection
+        self._total_rows = sum(table.restored for table in plan.tables)
+        self._plan = plan
+        self._missing = plan.missing
+        tables = plan.missing.tables_with_rows_to_restore()
+        # An incomplete file must never be visible. Writing a file's chunks may take several
+        # transactions, so the file table is written last.
+        self._tables = sorted(tables, key=lambda name: name == FILE_TABLE)
+        self._links = [
+            link
+            for link in plan.links
+            if {link.child, link.parent} <= set(tables) and link is not FILE_LINK
+        ]
+        self._steps_to_parents = [LinkStep(link, to_children=False) for link in self._links]
         queries = [_SCHEMA_SQL]
         if has_table(scratch, "django_migrations"):
             queries.append(_MIGRATIONS_SQL)
@@ -101,15 +108,12 @@ class Writer(ABC):
         bytes_max = replication_of(connections[self._alias]).client.transaction_bytes_max
         batch_bytes = fitting_entry_bytes(min(bytes_max // 2, BATCH_BYTES_MAX))
         try:
-            for _ in self._commit_batches(batch_bytes):
+            for batch_sql in self._batches(batch_bytes):
+                self._commit(batch_sql)
                 progress(self.committed.rows, self._total_rows)
         except (DatabaseError, KeyboardInterrupt) as error:
             raise OperationAborted(self._describe_failure(error)) from error
         return self.committed
-
-    @abstractmethod
-    def _commit_batches(self, bytes_max: int) -> Iterator[None]:
-        """Commit the transactions, and yield after each."""
 
     @contextmanager
     def _transaction(self) -> Iterator[Any]:
@@ -128,7 +132,7 @@ class Writer(ABC):
             cursor.execute("PRAGMA defer_foreign_keys = ON")
             yield cursor
 
-    def _count_commit(self, *, rows: int, relinked: int = 0, altered: int) -> None:
+    def _count_commit(self, *, rows: int, relinked: int, altered: int) -> None:
         self.committed = WriteResult(
             indexes=[*self.committed.indexes, replication_of(connections[self._alias]).last_index],
             rows=self.committed.rows + rows,
@@ -151,43 +155,11 @@ class Writer(ABC):
             "total": f"{self._total_rows:,}",
             "error": str(error).rstrip(".") or gettext("The command was interrupted"),
         }
-        return f"{message % values} {gettext('Run the command again.')}"
-
-
-class RowWriter(Writer):
-    """Inserts missing rows.
-
-    The rows of each transaction form a batch, which is represented by an SQL condition on the
-    scratch tables.
-    """
-
-    def __init__(self, alias: str, plan: RowPlan) -> None:
-        total_rows = sum(table.restored for table in plan.tables)
-        super().__init__(alias, plan.missing.connection, total_rows)
-        self._plan = plan
-        self._missing = plan.missing
-        tables = plan.missing.tables_with_rows_to_restore()
-        # An incomplete file must never be visible. Writing a file's chunks may take several
-        # transactions, so the file table is written last.
-        self._tables = sorted(tables, key=lambda name: name == FILE_TABLE)
-        self._links = [
-            link
-            for link in plan.links
-            if {link.child, link.parent} <= set(tables) and link is not FILE_LINK
-        ]
-        self._steps_to_parents = [LinkStep(link, to_children=False) for link in self._links]
-
-    def _commit_batches(self, bytes_max: int) -> Iterator[None]:
-        for batch_sql in self._batches(bytes_max):
-            self._commit(batch_sql)
-            yield
-
-    def _describe_failure(self, error: BaseException) -> str:
         advice = gettext(
             "If the command then reports that child rows of the restored rows are also missing, "
             "add the child tables to --missing-rows."
         )
-        return f"{super()._describe_failure(error)} {advice}"
+        return f"{message % values} {gettext('Run the command again.')} {advice}"
 
     def _batches(self, bytes_max: int) -> Iterator[str]:
         """Yield the SQL condition that selects the rows of each transaction.
@@ -335,77 +307,6 @@ class RowWriter(Writer):
             if self._plan.triggers:
                 altered = _undo_trigger_effects(cursor, inserts + unmodified_ancestors)
         self._count_commit(rows=inserted, relinked=relinked, altered=altered)
-
-
-class ValueWriter(Writer):
-    """Restores overwritten values. It skips a row whose values are not those of the plan."""
-
-    def __init__(self, alias: str, plan: ValuePlan) -> None:
-        super().__init__(alias, plan.connection, sum(table.restored for table in plan.tables))
-        self._plan = plan
-        self.values = 0
-        """The number of values that have been restored."""
-
-    def _commit_batches(self, bytes_max: int) -> Iterator[None]:
-        steps: list[Step] = []
-        size = 0
-        for step in self._plan.independent_steps():
-            # A trigger could change a row that an earlier transaction has restored.
-            if (size > bytes_max or len(steps) == UPDATED_ROWS_MAX) and not self._plan.triggers:
-                self._commit(steps)
-                yield
-                steps = []
-                size = 0
-            steps.append(step)
-            size += _estimate_row_size(step.row)
-        self._commit([*steps, *self._plan.blocked_steps()])
-        yield
-
-    def _commit(self, steps: Sequence[Step]) -> None:
-        altered = 0
-        with self._transaction() as cursor:
-            # All checks come first, because a write may change other rows through triggers.
-            steps = [step for step in steps if _has_values(cursor, step.row, step.row.current)]
-            _update(cursor, steps)
-            final_steps = [step for step in steps if not step.is_temporary]
-            if self._plan.triggers:
-                # For example, a trigger that adds each line to its order's total has done so again.
-                _update(cursor, _ineffective_steps(cursor, final_steps))
-                altered = len(_ineffective_steps(cursor, final_steps))
-        if steps:
-            self._count_commit(rows=len(final_steps), altered=altered)
-            self.values += sum(len(step.row.columns) for step in final_steps)
-            self._plan.record_commit((step.row for step in final_steps), self.committed.indexes[-1])
-
-
-def _estimate_row_size(row: RowValues) -> int:
-    values = (*row.key, *row.earlier, *row.temporary, *row.current)
-    lengths = (len(value) for value in values if isinstance(value, str | bytes))
-    return ROW_OVERHEAD_BYTES + VALUE_OVERHEAD_BYTES * len(values) + sum(lengths)
-
-
-def _has_values(cursor: Any, row: RowValues, values: Sequence[Any]) -> bool:
-    parameters = (*row.key, *(value for value in values for _ in range(2)))
-    template = _exact_match_template(row.saved.table.name, row.saved.table.key_names, row.columns)
-    return bool(cursor.execute(fill(template, parameters), parameters).fetchall())
-
-
-@lru_cache
-def _exact_match_template(table: str, key: Sequence[str], columns: Sequence[str]) -> str:
-    terms = [is_same_sql(quote_for_template(name), "{}") for name in columns]
-    condition = " AND ".join([column_terms(key, "=", " AND "), *terms])
-    return f"SELECT 1 FROM {quote_for_template(table)} WHERE {condition}"
-
-
-def _ineffective_steps(cursor: Any, steps: Sequence[Step]) -> list[Step]:
-    return [step for step in steps if not _has_values(cursor, step.row, step.values)]
-
-
-def _update(cursor: Any, steps: Sequence[Step]) -> None:
-    for (saved, columns), group in groupby(steps, lambda step: (step.row.saved, step.row.columns)):
-        rows = [(*step.values, *step.row.key) for step in group]
-        if execute_many(cursor, update_template(saved.table, columns), rows) != len(rows):
-            raise DatabaseError(f"A trigger prevented an update of {saved.table.name}.")
 
 
 def _insert(cursor: Any, table: TableDefinition, rows: Rows) -> int:

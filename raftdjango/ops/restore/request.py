@@ -69,15 +69,9 @@ class RestoreRequest:
     """The value of `--dismiss`."""
     dry_run: bool = False
 
-    # Restoring only some rows or values
+    # Restoring only some rows
     missing_rows: tuple[str, ...] = ()
     """Tables or models whose deleted rows are restored."""
-    deleted_by: str | None = None
-    """The value of `--deleted-by`, which limits the missing rows to those of one change."""
-    updated_by: str | None = None
-    """The value of `--updated-by`: the change whose overwritten values are restored."""
-    columns: tuple[str, ...] = ()
-    include_rewritten: bool = False
     includes_uploads: bool = False
     """Whether to restore the deleted uploads that the missing rows refer to."""
     skip_conflicts: bool = False
@@ -106,8 +100,8 @@ class RestoreRequest:
 
     @property
     def selects_rows(self) -> bool:
-        """Whether only some rows or values are restored, so that later writes are kept."""
-        return bool(self.missing_rows or self.updated_by)
+        """Whether only some rows are restored, so that later writes are kept."""
+        return bool(self.missing_rows)
 
     @property
     def needs_pause(self) -> bool:

@@ -59,7 +59,7 @@ class SourceFile(NamedTuple):
         return self.origin.time_ms if self.origin else None
 
 
-def replayed_file(source: Source, point: restore_points.RestorePoint, path: Path) -> SourceFile:
+def _replayed_file(source: Source, point: restore_points.RestorePoint, path: Path) -> SourceFile:
     """Describe a file that has been replayed from the archive up to a restore point."""
     timeline = point.position.timeline.name
     time_ms = point.requested_ms or point.position.time_ms
@@ -130,7 +130,7 @@ class SourceReader:
         if source.as_of:
             with scratch_directory() as directory:
                 path = directory / "as-of.sqlite3"
-                yield replayed_file(source, self.replay(alias, path, listener), path)
+                yield _replayed_file(source, self.replay(alias, path, listener), path)
             return
         if self._chosen is None and (source.run or source.newest_files):
             self._chosen = ChosenFiles(source, [alias])

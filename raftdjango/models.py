@@ -5,7 +5,8 @@ tables. Only the applier creates, upgrades and writes to these tables, and it do
 log entries, so their contents are identical on all nodes at the same applied index. Every
 replicated database has its own system tables. Use `.using(alias)` to select the database.
 
-`NamedLock`, `LockPlace`, `JobRun` and `ChannelMessage` are ordinary models that raftdjango writes.
+`NamedLock`, `LockPlace`, `JobRun`, `UndoJob` and `ChannelMessage` are ordinary models that
+raftdjango writes.
 """
 
 from __future__ import annotations
@@ -248,6 +249,36 @@ class JobRun(InternalModel, ReplicatedModel):
         return self.started_ms < 0
 
 
+class UndoJob(InternalModel, ReplicatedModel):
+    """A preview or an undo that was started in the admin (see `admin/history/jobs.py`)."""
+
+    class Stage(models.TextChoices):
+        """The stages of a job. These values are stored and must not change."""
+
+        PREVIEWING = "previewing"
+        PREVIEWED = "previewed"
+        UNDOING = "undoing"
+        UNDONE = "undone"
+        FAILED = "failed"
+        INTERRUPTED = "interrupted"
+
+    id = models.CharField(max_length=64, primary_key=True)
+    """A digest of the key that decrypts `report`."""
+    stage = models.CharField(max_length=16)
+    updated_at = models.DateTimeField()
+    percent = models.SmallIntegerField(null=True)
+    """The progress of the current step, or None while the job waits for other jobs."""
+    report = models.BinaryField(default=b"")
+    """The preview, the result or the error, as encrypted JSON."""
+
+    class Meta:
+        db_table = "raft_undo_job"
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"{self.id}: {self.stage}"
+
+
 class ChannelMessage(InternalModel):
     """A message or a change to a group, written by `raftdjango.channels.ChannelLayer`."""
 
@@ -307,3 +338,20 @@ class Cluster(models.Model):
 
     def __str__(self) -> str:
         return "cluster"
+
+
+class History(models.Model):
+    """A placeholder model that provides the history page's permissions and admin link."""
+
+    class Meta:
+        managed = False
+        default_permissions = ()
+        permissions: ClassVar = [
+            ("view_history", "Can view the history of changes"),
+            ("undo_history", "Can undo changes"),
+        ]
+        verbose_name = _("history")
+        verbose_name_plural = _("history")
+
+    def __str__(self) -> str:
+        return "history"

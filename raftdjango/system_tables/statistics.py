@@ -34,6 +34,7 @@ OWN_TABLES = (
     "raft_outbox",
     "raft_queued_task",
     "raft_shard_key",
+    "raft_undo_job",
     "raft_worker_lease",
 )
 """raftdjango's own tables.

@@ -1,0 +1,66 @@
+"""Defines the tables that are never undone, and which the history therefore hides by default.
+
+Taking back their rows would log a user in again, send a task twice, leave a lock held, revive a
+stale cache entry or falsify an audit trail.
+"""
+
+from __future__ import annotations
+
+from django.apps import apps
+from django.conf import settings
+
+from raftdjango.apps import DATABASE_CACHE
+from raftdjango.backends.sqlite3.fences import LOCK_TABLES
+from raftdjango.ops.inert import OTHER_QUEUES
+from raftdjango.sql.schema import fold_case
+from raftdjango.storage.tables import CHUNK_TABLE, UNUSED_TABLE
+from raftdjango.system_tables.site_tables import HOSTING_TABLES
+from raftdjango.system_tables.transient import TRANSIENT_TABLES
+
+MIGRATIONS_TABLE = "django_migrations"
+OUTBOX_TABLE = "raft_outbox"
+_TASK_TABLES = (
+    OUTBOX_TABLE,
+    "raft_queued_task",
+    "raft_worker_lease",
+    "raft_notice",
+    *OTHER_QUEUES,
+    "background_task_completedtask",
+    "django_q_task",
+    "django_celery_results_taskresult",
+    "django_celery_results_groupresult",
+    "django_celery_results_chordcounter",
+    "django_celery_beat_periodictasks",  # Has only the time of the schedule's last change.
+)
+_FIXED_TABLES = frozenset(
+    {
+        "django_session",
+        "django_admin_log",
+        MIGRATIONS_TABLE,
+        *_TASK_TABLES,
+        *LOCK_TABLES,
+        *TRANSIENT_TABLES,
+        *HOSTING_TABLES,
+        CHUNK_TABLE,
+        UNUSED_TABLE,
+    }
+)
+
+
+def never_undone_tables() -> frozenset[str]:
+    """Return the case-folded names of the tables that an undo leaves alone.
+
+    The chunks of uploads are among them, because they return only as a part of their file.
+    """
+    caches = [
+        config.get("LOCATION", "")
+        for config in settings.CACHES.values()
+        if config.get("BACKEND") == DATABASE_CACHE
+    ]
+    # Importing the base class of session models would fail unless their app is installed.
+    sessions = [
+        model._meta.db_table
+        for model in apps.get_models()
+        if hasattr(model, "get_session_store_class")
+    ]
+    return _FIXED_TABLES.union(map(fold_case, [*caches, *sessions]))

@@ -57,7 +57,6 @@ def scope_of(line, *, is_raftctl):
         ("latest --database other", "other", "other"),
         ("--run latest --database other", "other", "other"),
         ("26 --database other --missing-rows a", "other", "other"),
-        ("--as-of 26 --updated-by 27 --columns a.b", "default", "default"),
         ("--run latest", SITE, BOTH),
         ("--as-of latest", BOTH, BOTH),
         ("26 --database other", BOTH, BOTH),
@@ -121,9 +120,8 @@ def test_a_machine_rejects_an_option_that_it_does_not_know():
         "--undo default:1 --undo files:2",
         "26 --database default --database other",
         "26 --database=",
-        "26 --deleted-by 27",
-        "26 --deleted-by= --missing-rows shop.Order",
-        "--run latest --deleted-by 27 --missing-rows shop.Order",
+        "26 --archive a --archive b",
+        "26 --missing-rows shop.Order --missing-rows shop.Line",
         "--all --as-of latest --database other",
         "--all --as-of latest --missing-rows shop.Order",
         "latest --hold-tasks --run-tasks",
@@ -141,3 +139,18 @@ def test_a_machine_rejects_an_option_that_it_does_not_know():
 def test_contradictory_options_are_rejected(line):
     with pytest.raises(UsageError):
         request_of(line)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--deleted-by 27 --missing-rows shop.Order",
+        "--missing-rows shop.Order --deleted-by=",
+        "--updated-by 27 --columns shop.Order.total",
+        "--columns shop.Order.total",
+        "--include-rewritten",
+    ],
+)
+def test_a_removed_option_never_widens_the_restore(options):
+    with pytest.raises(UsageError, match=r"removed. Use 'raftdjango undo' instead.*changelog"):
+        request_of(f"26 {options}")

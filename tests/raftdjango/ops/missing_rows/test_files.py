@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import sqlite3
-from contextlib import closing
 from typing import Any
 
 import pytest
@@ -14,9 +12,6 @@ from django.core.files.storage import default_storage as storage
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
-from raftdjango.ops.missing_rows.files import exclude_reused_names
-from raftdjango.ops.missing_rows.scratch_tables import ordinary_tables
-from raftdjango.ops.missing_rows.values import SavedTable, ValuePlan
 from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.storage import bucket, tables
 from raftdjango.storage.backend import bucket_of
@@ -104,28 +99,6 @@ def test_moving_the_newer_file_resolves_the_conflict(m, then) -> None:
 
     assert m.Scan.objects.get(pk=first.pk).file.read() == b"of Ada"
     assert m.Scan.objects.get(pk=other.pk).file.read() == b"of Bob"
-
-
-def test_an_earlier_name_whose_file_was_replaced_is_a_conflict(clock) -> None:
-    storage.save("kept", ContentFile(b"x"))
-    clock.append(THEN_S + 10)
-    storage.save("taken", ContentFile(b"of somebody else"))
-    with closing(sqlite3.connect(":memory:", isolation_level=None)) as copy:
-        copy.execute("ATTACH ':memory:' AS saved")
-        copy.execute("CREATE TABLE store_scan (id integer PRIMARY KEY, file text)")
-        saved = SavedTable("scans", ordinary_tables(copy, "main")["store_scan"], ("file",))
-        for statement in saved.create_sql():
-            copy.execute(statement)
-        for row in enumerate(["taken", "kept", None]):
-            copy.execute("INSERT INTO store_scan VALUES (?, '')", row[:1])
-            copy.execute("INSERT INTO scans (k0, state0, old0, new0) VALUES (?, 0, ?, '')", row)
-        plan = ValuePlan(copy, [saved], includes_rewritten=False)
-
-        exclude_reused_names(plan, THEN_S * 1000)
-
-        (conflict,) = plan.conflicts
-        assert conflict.startswith("store_scan 0: The file taken was replaced at ")
-        assert [step.values for step in plan.independent_steps()] == [(None,), ("kept",)]
 
 
 def test_reused_file_name_is_detected_in_any_storage(m, then, settings) -> None:

@@ -2,8 +2,8 @@
 
 The schema alone is not enough. Django implements `on_delete` in Python, so the schema does not show
 what happens when a parent row is deleted. Some links are not in the schema at all: generic
-relations, foreign keys with `db_constraint=False`, and the link between an uploaded file and its
-chunks.
+relations, foreign keys with `db_constraint=False`, the path of a tree's node, and the link between
+an uploaded file and its chunks.
 """
 
 from __future__ import annotations
@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.apps import apps
 from django.db import models
+from django.db.models import ForeignObject
 
+from raftdjango.ops.missing_rows.trees import find_trees
 from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fold_case, foreign_keys, has_table, unique_indexes
+from raftdjango.sql.schema import fetch_all, fold_case, foreign_keys, has_table, unique_indexes
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE
 
 if TYPE_CHECKING:
@@ -38,6 +40,16 @@ class LinkKind(Enum):
     """Deleting the parent sets the child's foreign key to NULL."""
     SET_OTHER = auto()
     """Deleting the parent assigns the child to another parent, as `SET_DEFAULT` and `SET()` do."""
+    UNMANAGED = auto()
+    """Deleting the parent leaves the child with a dangling reference.
+
+    This is a foreign key with `DO_NOTHING` and no constraint, or a generic foreign key to a model
+    without a `GenericRelation`.
+    """
+    TREE = auto()
+    """The child's materialized path extends the parent's path by one step."""
+    FILE = auto()
+    """The child's `FileField` names a file in a `ReplicatedStorage`."""
 
 
 CASCADING_KINDS = {LinkKind.DEPENDENT, LinkKind.SUBCLASS, LinkKind.MANY_TO_MANY}
@@ -55,12 +67,20 @@ class Link(NamedTuple):
     templates: tuple[str, ...]
     """SQL templates that convert each child column for comparison with the parent column.
 
-    The placeholder `{}` stands for the child column.
+    The placeholder `{0}` or `{}` stands for the child column. A file's template has two
+    expressions, the bucket and the name.
     """
     content_type: tuple[str, int] | None = None
     """For a generic relation, the child's content type column and the parent's content type id."""
     is_enforced: bool = True
     """Whether the link has a foreign key constraint in the database."""
+    is_set_template: str = "{} IS NOT NULL"
+    """An SQL template that is true if a child column contains a reference."""
+
+    @property
+    def child_columns(self) -> tuple[str, ...]:
+        """All columns that determine the child's parent, including the content type."""
+        return (*self.columns, self.content_type[0]) if self.content_type else self.columns
 
     def child_sql(self, alias: str) -> str:
         """Return the SQL expressions for the child's side of the link, separated by commas."""
@@ -73,10 +93,10 @@ class Link(NamedTuple):
 
     def is_set_sql(self, alias: str) -> str:
         """Return an SQL condition that is true if the child has a reference to the parent table."""
-        terms = [f"{alias}.{quote(name)} IS NOT NULL" for name in self.columns]
+        terms = [self.is_set_template.format(_column_sql(alias, name)) for name in self.columns]
         if self.content_type:
             column, content_type_id = self.content_type
-            terms.append(f"{alias}.{quote(column)} = {content_type_id:d}")
+            terms.append(f"{_column_sql(alias, column)} = {content_type_id:d}")
         return " AND ".join(terms)
 
     def join_sql(self, child: str, parent: str) -> str:
@@ -105,28 +125,70 @@ FILE_LINK = Link(
 _KINDS_BY_ACTION = {"SET NULL": LinkKind.SET_NULL, "SET DEFAULT": LinkKind.SET_OTHER}
 
 
+class DeclaredLink(NamedTuple):
+    """A link that the models declare. Its two tables may be in different databases."""
+
+    link: Link
+    child_model: Any
+    parent_model: Any
+
+
 def find_links(connection: sqlite3.Connection, tables: Mapping[str, TableDefinition]) -> list[Link]:
-    """Return the links between the given tables, which must be keyed by case-folded name."""
-    links = {
-        (link.child, link.columns, link.parent): link for link in _schema_links(connection, tables)
-    }
-    for link in _model_links():
-        key = link.child, link.columns, link.parent
-        if key in links:
-            links[key] = links[key]._replace(kind=link.kind)
-        else:
-            links[key] = link
+    """Return the links that a deletion follows. `tables` must be keyed by case-folded name."""
+    links = {_columns_of(link): link for link in enforced_links(connection, tables)}
+    for link, _, _ in declared_links(content_type_ids(connection)):
+        if link.kind is not LinkKind.UNMANAGED:
+            links.setdefault(_columns_of(link), link)
     return [
         link
-        for link in (*links.values(), *_generic_links(connection), FILE_LINK)
-        if _has_columns(tables.get(link.child), link.columns)
-        and _has_columns(tables.get(link.parent), link.parent_columns)
+        for link in (*links.values(), FILE_LINK)
+        if has_columns(tables.get(link.child), link.columns)
+        and has_columns(tables.get(link.parent), link.parent_columns)
     ]
+
+
+def enforced_links(
+    connection: sqlite3.Connection, tables: Mapping[str, TableDefinition]
+) -> Iterator[Link]:
+    """Yield the foreign key constraints between the given tables, with their models' kinds."""
+    kinds = _managed_kinds()
+    for link in _schema_links(connection, tables):
+        yield link._replace(kind=kinds.get((link.child, link.columns, link.parent), link.kind))
+
+
+def declared_links(content_types: Mapping[tuple[str, str], int]) -> Iterator[DeclaredLink]:
+    """Yield the links of all models, given the result of `content_type_ids()`."""
+    yield from _foreign_key_links()
+    generic = {_columns_of(found.link): found for found in _generic_key_links(content_types)}
+    generic |= {_columns_of(found.link): found for found in _generic_relation_links(content_types)}
+    yield from generic.values()
+    yield from _tree_links()
+
+
+def content_type_ids(connection: sqlite3.Connection) -> dict[tuple[str, str], int]:
+    """Return the ids of a database's content types, keyed by app label and model name."""
+    if not has_table(connection, "django_content_type"):
+        return {}
+    rows = fetch_all(connection, "SELECT app_label, model, id FROM main.django_content_type")
+    return {(app_label, model_name): key for app_label, model_name, key in rows}
+
+
+def _columns_of(link: Link) -> tuple[object, ...]:
+    """Return a key that is equal for a model's link and the constraint that enforces it."""
+    return link.child, link.columns, link.parent, link.content_type
+
+
+def _managed_kinds() -> dict[tuple[str, tuple[str, ...], str], LinkKind]:
+    return {
+        (link.child, link.columns, link.parent): link.kind
+        for link, _, _ in _foreign_key_links()
+        if link.kind is not LinkKind.UNMANAGED
+    }
 
 
 def constraint_links(connection: sqlite3.Connection) -> Iterator[Link]:
     """Yield each foreign key constraint with its kind, but without the parent's columns."""
-    model_kinds = {(link.child, link.columns, link.parent): link.kind for link in _model_links()}
+    model_kinds = _managed_kinds()
     for key in foreign_keys(connection):
         child = fold_case(key.child)
         parent = fold_case(key.parent)
@@ -140,7 +202,8 @@ def _column_sql(alias: str, name: str) -> str:
     return f"{alias}.{quote(name)}" if alias else quote(name)
 
 
-def _has_columns(table: TableDefinition | None, columns: tuple[str, ...]) -> bool:
+def has_columns(table: TableDefinition | None, columns: tuple[str, ...]) -> bool:
+    """Return whether a table exists and has all of these columns."""
     declared = {fold_case(column.name) for column in table.all_columns} if table else set()
     return declared.issuperset(map(fold_case, columns))
 
@@ -180,27 +243,31 @@ def _table_of(model: Any) -> str:
     return fold_case(model._meta.db_table)
 
 
-def _model_links() -> Iterator[Link]:
-    """Yield a link for each `ForeignKey`, unless it uses `on_delete=DO_NOTHING`."""
+def _foreign_key_links() -> Iterator[DeclaredLink]:
+    """Yield a link for each `ForeignKey`, and for each `ForeignObject` with several columns."""
     for model in apps.get_models(include_auto_created=True):
-        for field in model._meta.local_fields:
-            if not isinstance(field, models.ForeignKey) or isinstance(field.related_model, str):
+        fields: list[Any] = model._meta.local_fields
+        for field in fields:
+            if not isinstance(field, ForeignObject) or isinstance(field.related_model, str):
                 continue
-            target: Any = field.target_field
-            if field.remote_field.on_delete is not models.DO_NOTHING:
-                yield Link(
-                    child=_table_of(model),
-                    columns=(str(field.column),),
-                    parent=_table_of(target.model),
-                    parent_columns=(target.column,),
-                    kind=_kind_of(field),
-                    templates=("{}",),
-                    is_enforced=False,
-                )
+            sources = field.local_related_fields
+            targets = field.foreign_related_fields
+            link = Link(
+                child=_table_of(sources[0].model),
+                columns=tuple(str(source.column) for source in sources),
+                parent=_table_of(targets[0].model),
+                parent_columns=tuple(str(target.column) for target in targets),
+                kind=_kind_of(field),
+                templates=("{}",) * len(sources),
+                is_enforced=False,
+            )
+            yield DeclaredLink(link, model, field.related_model)
 
 
 def _kind_of(field: Any) -> LinkKind:
     on_delete = field.remote_field.on_delete
+    if on_delete is models.DO_NOTHING:
+        return LinkKind.UNMANAGED
     if field.model._meta.auto_created:
         return LinkKind.MANY_TO_MANY
     if field.remote_field.parent_link:
@@ -215,34 +282,70 @@ def _kind_of(field: Any) -> LinkKind:
     return LinkKind.DEPENDENT
 
 
-def _generic_links(connection: sqlite3.Connection) -> Iterator[Link]:
-    """Yield a link for each `GenericRelation`. Django cascades deletions through these fields."""
-    if not has_table(connection, "django_content_type"):
-        return
-    rows = connection.execute("SELECT app_label, model, id FROM main.django_content_type")
-    content_type_ids = {(app_label, model_name): key for app_label, model_name, key in rows}
+def _private_fields(attribute: str) -> Iterator[tuple[Any, Any]]:
+    """Yield each model's private fields that have an attribute, along with the model.
+
+    The classes of the generic fields cannot be imported unless their app is installed.
+    """
     for model in apps.get_models():
-        private_fields: list[Any] = list(model._meta.private_fields)
-        for field in private_fields:
-            if not hasattr(field, "bulk_related_objects"):
-                continue
-            meta = field.model._meta
-            type_meta = meta.concrete_model._meta if field.for_concrete_model else meta
-            content_type_id = content_type_ids.get((type_meta.app_label, type_meta.model_name))
-            if content_type_id is None:
-                continue
-            get_field = field.related_model._meta.get_field
-            object_id = get_field(field.object_id_field_name)
-            yield Link(
-                child=_table_of(object_id.model),
-                columns=(object_id.column,),
-                parent=_table_of(model),
-                parent_columns=(str(meta.pk.column),),
-                kind=LinkKind.DEPENDENT,
-                templates=(_object_id_template(meta.pk),),
-                content_type=(get_field(field.content_type_field_name).column, content_type_id),
+        for field in model._meta.private_fields:
+            if hasattr(field, attribute):
+                yield model, field
+
+
+def _generic_key_links(content_types: Mapping[tuple[str, str], int]) -> Iterator[DeclaredLink]:
+    """Yield a link from each `GenericForeignKey` to each model that has a content type."""
+    for model, field in _private_fields("fk_field"):
+        for parent in apps.get_models():
+            type_id = content_types.get((parent._meta.app_label, str(parent._meta.model_name)))
+            if type_id is not None and parent._meta.pk.column:  # A composite key has no column.
+                names = field.ct_field, field.fk_field
+                yield _generic_link(model, names, parent, type_id, LinkKind.UNMANAGED)
+
+
+def _generic_relation_links(content_types: Mapping[tuple[str, str], int]) -> Iterator[DeclaredLink]:
+    """Yield a link for each `GenericRelation`. Django cascades deletions through these fields."""
+    for model, field in _private_fields("bulk_related_objects"):
+        meta = field.model._meta
+        type_meta = meta.concrete_model._meta if field.for_concrete_model else meta
+        type_id = content_types.get((type_meta.app_label, type_meta.model_name))
+        if type_id is not None:
+            names = field.content_type_field_name, field.object_id_field_name
+            yield _generic_link(field.related_model, names, model, type_id, LinkKind.DEPENDENT)
+
+
+def _generic_link(
+    child: Any, field_names: tuple[str, str], parent: Any, type_id: int, kind: LinkKind
+) -> DeclaredLink:
+    content_type, object_id = map(child._meta.get_field, field_names)
+    link = Link(
+        child=_table_of(object_id.model),
+        columns=(object_id.column,),
+        parent=_table_of(parent),
+        parent_columns=(str(parent._meta.pk.column),),
+        kind=kind,
+        templates=(_object_id_template(parent._meta.pk),),
+        content_type=(content_type.column, type_id),
+        is_enforced=False,
+    )
+    return DeclaredLink(link, child, parent)
+
+
+def _tree_links() -> Iterator[DeclaredLink]:
+    """Yield the link from a node to its parent for each materialized-path tree."""
+    for tree in find_trees().values():
+        if step := tree.step_length:
+            link = Link(
+                child=tree.table,
+                columns=(tree.root_column,),
+                parent=tree.table,
+                parent_columns=(tree.root_column,),
+                kind=LinkKind.TREE,
+                templates=(f"substr({{0}}, 1, length({{0}}) - {step:d})",),
                 is_enforced=False,
+                is_set_template=f"length({{}}) > {step:d}",
             )
+            yield DeclaredLink(link, tree.model, tree.model)
 
 
 def _object_id_template(primary_key: Any) -> str:

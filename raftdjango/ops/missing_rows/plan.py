@@ -268,7 +268,7 @@ class RowPlan:
         # or coupon should not be restored just because a restored order used to reference it.
         steps = self._steps(
             to_children=CASCADING_KINDS,
-            to_parents={LinkKind.DEPENDENT, LinkKind.SUBCLASS, LinkKind.SET_OTHER},
+            to_parents={LinkKind.DEPENDENT, LinkKind.SUBCLASS, LinkKind.SET_OTHER, LinkKind.TREE},
         )
         for table in tables:
             self.missing.mark(table, SELECTED, "1")
@@ -438,6 +438,8 @@ class RowPlan:
 
     def _exclude_orphans(self, link: Link) -> bool:
         """Exclude the rows whose parent no longer exists, and return whether there were any."""
+        if link.kind is LinkKind.TREE:
+            return self._exclude_displaced_nodes(link)
         if link.is_enforced:
             where = self._exists_in_copy_sql(link.child, link.is_orphan_sql())
             if link.kind is LinkKind.MANY_TO_MANY:
@@ -459,6 +461,17 @@ class RowPlan:
             "%(row)s: The referenced key in %(parent)s may now belong to a different row, because "
             "the database's auto-increment counters have been reset."
         )
+        return self._exclude_children(link, where, message)
+
+    def _exclude_displaced_nodes(self, link: Link) -> bool:
+        """Exclude the nodes whose path no longer leads to the parent that they had."""
+        table = quote(link.parent)
+        where = (
+            f"EXISTS (SELECT 1 FROM old.{table} AS o WHERE {link.join_sql('g', 'o')}"
+            f" AND NOT EXISTS (SELECT 1 FROM main.{table} AS n WHERE {link.join_sql('g', 'n')}"
+            f" AND {self.missing.same_key_sql(link.parent, 'n', 'o')}))"
+        )
+        message = gettext("%(row)s: Its parent in the tree has been moved or cannot be restored.")
         return self._exclude_children(link, where, message)
 
     def _example_rows(self, table: str, where: str) -> list[tuple[int, str]]:

@@ -4,6 +4,7 @@ Both the settings and `manage.py demo` use this module. All data is stored in a 
 so you can reset the demo by deleting that directory:
 
     .demo/demo.json         the number of nodes and the base port
+    .demo/archive/          the archive of all writes, which the nodes share
     .demo/n1/db.sqlite3     node n1's default database, next to its file and shard databases
     .demo/n1/node.log       the output of n1's raftnode, next to site.log and worker.log
     .demo/n1/raft/          n1's Raft log and application socket
@@ -21,6 +22,7 @@ from pathlib import Path
 from raftdjango.conf import NODE_ID_VARIABLE
 
 BASE_DIR = Path(__file__).resolve().parent.parent
+ARCHIVE_NAME = "archive"
 DIRECTORY_VARIABLE = "DEMO_FOLDER"
 NODES_VARIABLE = "DEMO_NODES"
 BASE_PORT_VARIABLE = "DEMO_BASE_PORT"

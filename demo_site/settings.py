@@ -12,7 +12,7 @@ from typing import Any
 import django
 from celery.schedules import crontab
 
-from demo_site.layout import current_layout, demo_directory
+from demo_site.layout import ARCHIVE_NAME, current_layout, demo_directory
 from raftdjango.settings import configure
 from raftdjango.shards import shard_databases
 
@@ -40,8 +40,8 @@ INSTALLED_APPS = [
 ]
 
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": _directory / "db.sqlite3"}}
-# The database's directory may not exist yet, because `manage.py demo` creates it.
-SILENCED_SYSTEM_CHECKS = ["raftdjango.W021"]
+# The directories of the archive and the database may not exist yet. `manage.py demo` creates them.
+SILENCED_SYSTEM_CHECKS = ["raftdjango.W005", "raftdjango.W021"]
 
 MIDDLEWARE = [
     "demo_site.booking.middleware.public_pages",
@@ -131,6 +131,9 @@ else:
         "task": "demo_site.measurements.tasks.delete_old_points",
         "schedule": crontab(minute="0"),  # Every hour.
     }
+
+    # The admin's history page reads the archive. A real site keeps it in a bucket.
+    RAFTDJANGO["ARCHIVE"] = str(demo_directory() / ARCHIVE_NAME)
 
     configure(globals(), uploads=True, celery=True)
 

@@ -12,6 +12,7 @@ import dns.message
 import dns.query
 import requests
 
+from demo_site.layout import ARCHIVE_NAME
 from demo_site.supervisor import child_environment
 from tests.support.harness.forked import ROOT, Process, run_module
 from tests.support.harness.measuring import save_coverage
@@ -53,6 +54,7 @@ print({get_status(alias, timeout_s=30)["leader"] for alias in settings.DATABASES
 class Site:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        (directory / ARCHIVE_NAME).mkdir(exist_ok=True)
         self.layout = free_layout()
         self._running: dict[tuple[str, str], Process] = {}
 

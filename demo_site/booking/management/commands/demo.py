@@ -23,6 +23,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from demo_site.booking.progress import show_activity
 from demo_site.layout import (
+    ARCHIVE_NAME,
     BASE_DIR,
     Layout,
     demo_directory,
@@ -93,8 +94,8 @@ class Command(BaseCommand):
         if ports := _ports_in_use(layout):
             raise CommandError(_describe_ports_in_use(ports, directory))
         save_layout(directory, layout)
-        for node_id in layout.node_ids:
-            (directory / node_id).mkdir(parents=True, exist_ok=True)
+        for name in (ARCHIVE_NAME, *layout.node_ids):
+            (directory / name).mkdir(parents=True, exist_ok=True)
         if detach:
             self._detach(directory, layout)
         else:
@@ -238,6 +239,7 @@ class Command(BaseCommand):
             f"    {kill_command(directory, layout.node_ids[-1])}",
             "",
             f"  Cluster status: {admin_url}raftdjango/cluster/",
+            f"  History, undo:  {admin_url}raftdjango/history/",
             f"  Periodic tasks: {admin_url}django_celery_beat/periodictask/",
             f"  Task queues:    {admin_url}raftdjango_celery/queuedtask/",
             "  See demo_site/README.md for the key-value, DNS, measurement and file APIs.",

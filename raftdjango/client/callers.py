@@ -49,11 +49,21 @@ def program() -> str:
 
 
 def _view_name(request: HttpRequest) -> str:
+    route = route_of(request)
+    return f"view {method_of(request)} {route}" if route else "middleware outside of any view"
+
+
+def method_of(request: HttpRequest) -> str:
+    """Return the request's method, unless the client has made it up."""
+    return request.method if request.method in METHODS else "OTHER"
+
+
+def route_of(request: HttpRequest) -> str:
+    """Return the route, the view's name if the route is a regular expression, or "" if unknown."""
     match = request.resolver_match
     if match is None:
-        return "middleware outside of any view"
-    method = request.method if request.method in METHODS else "OTHER"
+        return ""
     route = match.route  # This can be None if a middleware resolved the URL itself.
     if route is None or "(" in route or "^" in route or "$" in route:
-        return f"view {method} {getattr(match, '_func_path', match.view_name)}"
-    return f"view {method} /{route}"
+        return getattr(match, "_func_path", match.view_name)
+    return f"/{route}"

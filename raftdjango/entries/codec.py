@@ -44,6 +44,7 @@ from raftdjango.entries.commands import (
     WriteSet,
 )
 from raftdjango.entries.errors import MalformedCommand
+from raftdjango.entries.origins import Origin, encode_trailer, trailer_start
 from raftdjango.entries.packed import PackedOperations, Part
 from raftdjango.entries.rows import pack_row, pack_rows, unpack_row, unpack_rows
 from raftdjango.sql.values import INTEGER_MAX
@@ -71,11 +72,14 @@ PLAIN_RESULT_BYTES_MAX = 13
 """Maximum encoded size of a plain apply result, which has only a kind and a row count."""
 
 
-def encode_command(command: Command, *, format_version: int = 0) -> bytes:
+def encode_command(
+    command: Command, *, format_version: int = 0, origin: Origin | None = None
+) -> bytes:
     """Encode a command. Pass the cluster's `format_version`, if known, to allow newer encodings."""
     if not 0 < len(command.proposal_id) <= PROPOSAL_ID_BYTES_MAX:
         raise ValueError(f"A proposal id must be between 1 and {PROPOSAL_ID_BYTES_MAX} bytes long.")
     message = pb.Command(proposal_id=command.proposal_id, expires_at_ms=command.expires_at_ms)
+    trailer = encode_trailer(command.proposal_id, origin) if origin else b""
     body = command.body
     if not isinstance(body, WriteSet):
         _encode_non_write_set(body, message)
@@ -86,6 +90,7 @@ def encode_command(command: Command, *, format_version: int = 0) -> bytes:
             message.SerializeToString(),
             header.SerializeToString(deterministic=True),
             body.operations.parts,
+            trailer,
         )
     else:
         positions_by_table: dict[Table, int] = {}
@@ -96,7 +101,7 @@ def encode_command(command: Command, *, format_version: int = 0) -> bytes:
             body.operations, message.write_set, positions_by_table, run_length_min=run_length_min
         )
         _encode_without_operations(body, message.write_set, positions_by_table)
-    return message.SerializeToString(deterministic=True)
+    return message.SerializeToString(deterministic=True) + trailer
 
 
 def decode_command(data: bytes) -> Command:
@@ -161,9 +166,8 @@ def _has_unknown_fields(message: Message, data: bytes) -> bool:
         return _scan_for_unknown_fields(message)
     message.DiscardUnknownFields()
     # A mismatch is not conclusive, because another encoder may write fields in a different order.
-    return message.SerializeToString() != data and _scan_for_unknown_fields(
-        message.FromString(data)
-    )
+    is_same = message.SerializeToString() == data[: trailer_start(data)]
+    return not is_same and _scan_for_unknown_fields(message.FromString(data))
 
 
 def _scan_for_unknown_fields(message: Message) -> bool:

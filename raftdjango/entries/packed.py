@@ -109,13 +109,16 @@ def collect_operations(source: Iterable[Operation], format_version: int) -> Sequ
 # See https://protobuf.dev/programming-guides/encoding/
 
 
-def assemble_command(command: bytes, write_set: bytes, parts: Sequence[Part]) -> bytes:
+def assemble_command(
+    command: bytes, write_set: bytes, parts: Sequence[Part], trailer: bytes
+) -> bytes:
     """Assemble an encoded command from its envelope, its write-set header and its operations.
 
     `command` must be encoded without a body, and `write_set` without operations.
     """
     size = len(write_set) + sum(len(part.data) for part in parts)
-    return b"".join([command, _write_set_prefix(size), write_set, *[part.data for part in parts]])
+    operations_data = [part.data for part in parts]
+    return b"".join([command, _write_set_prefix(size), write_set, *operations_data, trailer])
 
 
 def split_command(data: bytes) -> tuple[bytes, list[memoryview]] | None:

@@ -1,8 +1,8 @@
 """Marks each task and each message of a consumer as one unit of work (see `client/work.py`).
 
 This applies to Celery with any broker, to huey, to `django.tasks` with any backend, and to Channels
-with any channel layer. Each task and message is also numbered like a request, so that `history`
-keeps their writes apart.
+with any channel layer. Each task and message is also the origin of its commits (see
+`client/origins.py`).
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ from django.apps import apps
 from django.conf import settings
 
 from raftdjango.client import work
-from raftdjango.client.ids import numbering_request
+from raftdjango.client.origins import Source
 from raftdjango.client.worker_waits import outlasting_outages
+from raftdjango.entries.origins import OriginKind
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable, Iterator, Mapping
 
 HUEY_APP = "huey.contrib.djhuey"
 TASKS_BACKPORT_APP = "django_tasks"
@@ -54,8 +55,8 @@ def mark_tasks_and_messages() -> None:
 
 
 @contextmanager
-def _unit() -> Iterator[None]:
-    with work.recognized(), numbering_request():
+def _unit(name: str, scope: Mapping[str, Any] | None = None) -> Iterator[None]:
+    with work.recognized(), Source(OriginKind.TASK, name, user_holder=scope):
         yield
 
 
@@ -65,7 +66,7 @@ def _unit() -> Iterator[None]:
 def _on_task_prerun(task: Any, **kwargs: Any) -> None:
     if not task.request.is_eager:  # An eager task is part of the code that has called it.
         stack = _celery_tasks[id(task.request)] = ExitStack()
-        stack.enter_context(_unit())
+        stack.enter_context(_unit(task.name))
         stack.enter_context(outlasting_outages())
 
 
@@ -82,11 +83,11 @@ def _mark_huey_tasks(huey: Any) -> None:
     execute = huey.execute
 
     @functools.wraps(execute)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
+    def wrapper(task: Any, *args: Any, **kwargs: Any) -> Any:
         if huey.immediate:  # The task is part of the code that has called it.
-            return execute(*args, **kwargs)
-        with _unit(), outlasting_outages():
-            return execute(*args, **kwargs)
+            return execute(task, *args, **kwargs)
+        with _unit(f"{task.__module__}.{task.name}"), outlasting_outages():
+            return execute(task, *args, **kwargs)
 
     huey.execute = wrapper
 
@@ -106,7 +107,7 @@ def _on_task_started(task_result: Any, **kwargs: Any) -> None:
     outer = work.current()
     if outer is None or outer.has_ended:
         stack = ExitStack()
-        stack.enter_context(_unit())
+        stack.enter_context(_unit(task_result.task.module_path))
         _django_task.set((task_result.id, stack))
 
 
@@ -134,8 +135,8 @@ def _as_message(dispatch: Callable[..., Awaitable[Any]]) -> Callable[..., Awaita
     """Wrap a consumer's `dispatch()`."""
 
     @functools.wraps(dispatch, updated=())
-    async def wrapper(*args: Any, **kwargs: Any) -> Any:
-        with _unit():
-            return await dispatch(*args, **kwargs)
+    async def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        with _unit(f"{type(self).__module__}.{type(self).__name__}", getattr(self, "scope", None)):
+            return await dispatch(self, *args, **kwargs)
 
     return wrapper

@@ -2,7 +2,7 @@
 
 See `client/work.py`. These are patches rather than middleware, so that they also apply to a project
 that has only added the app and the `ENGINE`, and so that they cover the reads of every middleware.
-They also number the requests, so that `history` can tell which transactions belong together.
+They also make each request the origin of its commits (see `client/origins.py`).
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from django.http import StreamingHttpResponse
 from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.client.consistency_scopes import unchecked
 from raftdjango.client.early_proofs import EarlyProofs
-from raftdjango.client.ids import numbering_request
 from raftdjango.client.loading import LOCAL_COMMANDS
+from raftdjango.client.origins import RequestSource, naming_process
 from raftdjango.client.work import Work, recognized
 from raftdjango.middleware.errors import recording_request
 
@@ -50,9 +50,10 @@ def read_current_data(get_response: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(get_response)
     def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
-        with _handling(request) as work:
+        source = RequestSource(request)
+        with _handling(request) as work, source:
             response = get_response(self, request)
-        _finish(work, response)
+        _finish(work, source, response)
         return response
 
     return wrapper
@@ -63,9 +64,10 @@ def read_current_data_async(get_response: Callable[..., Awaitable[Any]]) -> Call
 
     @functools.wraps(get_response)
     async def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
-        with _handling(request) as work:
+        source = RequestSource(request)
+        with _handling(request) as work, source:
             response = await get_response(self, request)
-        _finish(work, response)
+        _finish(work, source, response)
         return response
 
     return wrapper
@@ -77,14 +79,14 @@ def _handling(request: HttpRequest) -> Iterator[Work]:
     work = Work(is_unsafe_request=request.method not in SAFE_METHODS, early_proofs=early_proofs)
     early_proofs.on_arrival()
     try:
-        with work.running(), numbering_request(), recording_request(request):
+        with work.running(), recording_request(request):
             yield work
     except BaseException:  # Django cancels an async request if the visitor leaves.
         work.end()
         raise
 
 
-def _finish(work: Work, response: Any) -> None:
+def _finish(work: Work, source: RequestSource, response: Any) -> None:
     """End the request, or extend it over a body that is generated while it is being sent."""
     # A server can only pass a file to the operating system if the content has not been replaced.
     is_file = getattr(response, "file_to_stream", None) is not None
@@ -94,13 +96,13 @@ def _finish(work: Work, response: Any) -> None:
     work.drop_early_proofs()  # The body may never be sent.
     content: Any = response.streaming_content
     stream = _stream_async if response.is_async else _stream
-    response.streaming_content = stream(work, content)
+    response.streaming_content = stream(work, source, content)
 
 
-def _stream(work: Work, chunks: Iterator[bytes]) -> Iterator[bytes]:
+def _stream(work: Work, source: RequestSource, chunks: Iterator[bytes]) -> Iterator[bytes]:
     try:
         while True:
-            with work.running():
+            with work.running(), source:
                 chunk = next(chunks, None)
             if chunk is None:
                 return
@@ -109,10 +111,12 @@ def _stream(work: Work, chunks: Iterator[bytes]) -> Iterator[bytes]:
         work.end()
 
 
-async def _stream_async(work: Work, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def _stream_async(
+    work: Work, source: RequestSource, chunks: AsyncIterator[bytes]
+) -> AsyncIterator[bytes]:
     try:
         while True:
-            with work.running():
+            with work.running(), source:
                 chunk = await anext(chunks, None)
             if chunk is None:
                 return
@@ -126,7 +130,8 @@ def limit_command_waits(execute: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(execute)
     def wrapper(self: BaseCommand, /, *args: Any, **options: Any) -> Any:
-        with _command_context(type(self).__module__.rpartition(".")[2]):
+        name = type(self).__module__.rpartition(".")[2]
+        with _command_context(name), naming_process(name):
             return execute(self, *args, **options)
 
     return wrapper

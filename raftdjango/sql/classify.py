@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.sql.quoting import unquote
+from raftdjango.sql.schema import fold_case
 from raftdjango.sql.tokenizer import NO_TOKEN, QUOTED_NAME_PATTERN, tokenize
 
 if TYPE_CHECKING:
@@ -76,6 +77,20 @@ _KINDS_BY_KEYWORD = {
 _KEYWORDS_AFTER_WITH = frozenset({"SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"})
 _BEGIN_MODES = frozenset({"DEFERRED", "IMMEDIATE", "EXCLUSIVE"})
 _TARGET_TABLE_PATTERN = re.compile(rf"(?:INSERT INTO|UPDATE|DELETE FROM) ({QUOTED_NAME_PATTERN})")
+_NAME = rf"{QUOTED_NAME_PATTERN}|`[^`]++`|\[[^\]]++\]|\w++"
+_ASSIGNED_TABLE_PATTERN = re.compile(
+    rf"\b(?:UPDATE(?:\s+OR\s+\w+)?|INTO)\s+(?:(?:{_NAME})\.)?({_NAME})", re.IGNORECASE
+)
+_SET_PATTERN = re.compile(r"\sSET\s", re.IGNORECASE)
+_ASSIGNED_COLUMN_PATTERN = re.compile(rf"(?:^|,)\s*+({_NAME})\s*+=")
+
+
+class Assignment(NamedTuple):
+    """The SET clause of an UPDATE or an upsert."""
+
+    table: str
+    columns: tuple[tuple[str, str], ...]
+    """The case-folded table and name of each column."""
 
 
 class ParsedStatement(NamedTuple):
@@ -110,6 +125,28 @@ def parse(sql: str) -> ParsedStatement:
     if kind in SAVEPOINT_KINDS:
         return ParsedStatement(kind, keyword, name=_savepoint_name(tokens))
     return ParsedStatement(kind, keyword, name=_name_after(keyword, tokens))
+
+
+@lru_cache(maxsize=2048)
+def assignment_of(sql: str) -> Assignment | None:
+    """Return the columns that a statement sets.
+
+    The statement of a `bulk_update()` is too long to tokenize. Patterns read Django's SQL exactly,
+    but a comparison in a list or a string of handwritten SQL can add a column.
+    """
+    if parse(sql).kind is not StatementKind.WRITE:
+        return None
+    target = _ASSIGNED_TABLE_PATTERN.search(sql)
+    clause = target and _SET_PATTERN.search(sql, target.end())
+    if not (target and clause):
+        return None
+    table = _unquote_name(target[1])
+    names = map(_unquote_name, _ASSIGNED_COLUMN_PATTERN.findall(sql[clause.end() :]))
+    return Assignment(table, tuple((fold_case(table), fold_case(name)) for name in names))
+
+
+def _unquote_name(name: str) -> str:
+    return unquote(name) if name[0] in '"`[' else name
 
 
 def classify(sql: str) -> StatementKind:

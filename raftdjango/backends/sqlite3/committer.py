@@ -231,7 +231,10 @@ class Committer:
 
     def propose(self, write_set: WriteSet) -> TransactionConflict | None:
         """Propose the write-set. This releases the write lock, unless `LockedOut` is raised."""
-        outcome = self.proposer.propose(write_set, self.lock.token, fail_if_locked=True)
+        assigned = self.state.history.assigned_columns(write_set.operations)
+        outcome = self.proposer.propose(
+            write_set, self.lock.token, fail_if_locked=True, assigned=assigned
+        )
         if outcome.apply_result.kind is ApplyResultKind.APPLIED:
             self.lock.forget()
         else:

@@ -9,12 +9,17 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.backends.sqlite3.local_transaction import Snapshot
 from raftdjango.backends.sqlite3.parameters import VALUE_BYTES, estimate_memory
 from raftdjango.conf import get_settings
+from raftdjango.entries import Update
 from raftdjango.entries.immutable import immutable
-from raftdjango.sql.classify import StatementKind, parse
+from raftdjango.entries.packed import PackedOperations
+from raftdjango.sql.classify import Assignment, StatementKind, assignment_of, parse
 from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
+
+    from raftdjango.entries import Operation
+    from raftdjango.entries.origins import Assigned
 
 
 STEPS_MAX = 200_000
@@ -113,6 +118,8 @@ class StatementHistory:
     has_writes: bool = False
     """Whether the transaction has attempted a write."""
     changes_schema: bool = False
+    assignments: dict[Assignment, None] = field(default_factory=dict)
+    """The distinct SET clauses of all statements, including the discarded ones."""
     _size_bytes: int = 0
     _interned_values: dict[tuple[type, Any], Any] = field(default_factory=dict)
 
@@ -123,6 +130,8 @@ class StatementHistory:
 
     def add(self, step: HistoryStep) -> None:
         """Append a step. If the history is too large, discard all steps and keep only the count."""
+        if assignment := assignment_of(step.sql):
+            self.assignments[assignment] = None
         should_store = self.is_complete and self.count < STEPS_MAX
         if should_store and self.count >= UNCOMPACTED_STEPS:
             step = self._compact(step)
@@ -135,6 +144,21 @@ class StatementHistory:
             self.steps.clear()
             self._interned_values.clear()
         self.count += 1
+
+    def assigned_columns(self, operations: Sequence[Operation]) -> Assigned:
+        """Return the value of `Origin.assigned` for the write-set with these operations."""
+        if not self.assignments:
+            return ()
+        if type(operations) is PackedOperations:
+            tables = {table.name: table for table in operations.tables}
+        else:
+            tables = {item.table.name: item.table for item in operations if type(item) is Update}
+        assigned: list[tuple[str, str]] = []
+        for name, columns in self.assignments:
+            table = tables.get(name)  # Handwritten SQL can spell the name differently.
+            if table is None or len(columns) < len(table.columns) - len(table.key):
+                assigned += columns
+        return tuple(dict.fromkeys(assigned))
 
     def _compact(self, step: HistoryStep) -> HistoryStep:
         """Return the step with its SQL and large parameters deduplicated, and track its size."""

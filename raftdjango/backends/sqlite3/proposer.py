@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from raftdjango.backends.sqlite3 import fences
 from raftdjango.backends.sqlite3.capture.packing import check_memory, translating_memory_errors
 from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
-from raftdjango.client import LockedOut, proposal_ids, retirement, waits
+from raftdjango.client import LockedOut, origins, proposal_ids, retirement, waits
 from raftdjango.client.migration_wait import wait_for_members
 from raftdjango.client.own_writes import proposing, record_commit, record_write, recording
 from raftdjango.conf import get_settings
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.client import NodeClient, Outcome
     from raftdjango.entries import ApplyResult, Body, KeyLease
+    from raftdjango.entries.origins import Assigned
 
 FORMAT_VERSION_TIMEOUT_S = 3.0
 """Time that a new cluster may need to determine which format version all its nodes support."""
@@ -74,6 +75,7 @@ class Proposer:
         *,
         fail_if_locked: bool = False,
         timeout_s: float | None = None,
+        assigned: Assigned = (),
     ) -> Outcome:
         """Propose a command, and wait until this machine has applied it.
 
@@ -85,7 +87,11 @@ class Proposer:
             self._django.wrapper.ensure_connection()
             retirement.check_can_write(release, self._django.wrapper.connection.rows)
         send = partial(
-            self._send, proposal_id=proposal_id, fail_if_locked=fail_if_locked, timeout_s=timeout_s
+            self._send,
+            proposal_id=proposal_id,
+            fail_if_locked=fail_if_locked,
+            timeout_s=timeout_s,
+            assigned=assigned,
         )
         if isinstance(body, WriteSet) and fences.active():
             return self._send_fenced(body, send, may_queue=fail_if_locked and not proposal_id)
@@ -116,10 +122,16 @@ class Proposer:
         return outcome
 
     def _send(
-        self, body: Body, *, proposal_id: bytes, fail_if_locked: bool, timeout_s: float | None
+        self,
+        body: Body,
+        *,
+        proposal_id: bytes,
+        fail_if_locked: bool,
+        timeout_s: float | None,
+        assigned: Assigned,
     ) -> Outcome:
         proposal_id = proposal_id or proposal_ids.next()
-        command = self.encode(body, proposal_id)
+        command = self.encode(body, proposal_id, assigned)
         if len(command) > UNCHECKED_BYTES:
             check_memory(bytes_needed(len(command), SENDING_COPIES))
         requested_at = time.monotonic()
@@ -192,15 +204,18 @@ class Proposer:
         if is_applied:
             self.commit_count += 1
 
-    def encode(self, body: Body, proposal_id: bytes) -> bytes:
+    def encode(self, body: Body, proposal_id: bytes, assigned: Assigned = ()) -> bytes:
         """Encode a command for the log. Raise `TransactionTooLarge` if it exceeds the limit."""
         client = self.client
         if isinstance(body, WriteSet) and self.fence:
             body = replace(body, fence=self.fence)
         expires_at_ms = _expiry_time_ms(client, get_settings().commit_timeout_s)
+        origin = origins.current().describe(assigned) if isinstance(body, WriteSet) else None
         with translating_memory_errors():
             command = encode_command(
-                Command(proposal_id, expires_at_ms, body), format_version=client.format_version()
+                Command(proposal_id, expires_at_ms, body),
+                format_version=client.format_version(),
+                origin=origin,
             )
         if len(command) > client.transaction_bytes_max:
             raise TransactionTooLarge(

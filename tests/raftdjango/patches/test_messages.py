@@ -21,9 +21,10 @@ from django.db import connection, transaction
 from django.dispatch import Signal
 
 from raftdjango.backends.sqlite3 import read_waits
-from raftdjango.client import proposal_ids, work
+from raftdjango.client import origins, proposal_ids, work
 from raftdjango.client.ids import ORIGIN_SLICE
 from raftdjango.consistency import linearizable
+from raftdjango.entries.origins import OriginKind
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.patches.messages import HUEY_APP, TASKS_BACKPORT_APP, mark_tasks_and_messages
 from tests.support.backend.consistency_support import balance, clock, node
@@ -39,7 +40,7 @@ class Huey:
     immediate = False
 
     def execute(self, task, timestamp=None):
-        return task()
+        return task.execute()
 
 
 @pytest.fixture(autouse=True)
@@ -69,7 +70,8 @@ def as_celery_task(function, *, is_eager=False):
 
 
 def as_huey_task(function):
-    return sys.modules[HUEY_APP].HUEY.execute(function)
+    task = type("Task", (), {"name": "job", "execute": staticmethod(function)})()
+    return sys.modules[HUEY_APP].HUEY.execute(task)
 
 
 def tasks_signals():
@@ -164,6 +166,9 @@ def test_a_unit_ends_even_if_it_fails(node, run):
 @pytest.mark.parametrize("run", UNITS)
 def test_history_can_tell_the_writes_of_two_units_apart(run):
     assert len({origin(), run(origin), run(origin)}) == 3
+    kind, name, *_ = run(lambda: origins.current().describe(()))
+    assert kind is OriginKind.TASK
+    assert name.rpartition(".")[2] in {"task", "job", "b", "Consumer", "BlockingConsumer"}
 
 
 @pytest.mark.parametrize(

@@ -182,7 +182,7 @@ def _restore(
     from raftdjango.settings.deploy import deploy_settings
 
     if request.selects_rows:
-        _require_all_models()
+        require_all_models("--missing-rows")
         restore_rows(request, printer, dialog)
     elif pause is None and request.needs_pause and deploy_settings().container:
         restore_in_container(request, printer, dialog)
@@ -190,13 +190,13 @@ def _restore(
         procedure.restore(request, printer, dialog, pause or OperatorPause(dialog))
 
 
-def _require_all_models() -> None:
-    """Without the models of every app, a restore of rows would overlook their relations."""
+def require_all_models(subject: str) -> None:
+    """Without the models of every app, a command that writes rows would overlook relations."""
     from raftdjango.management.isolation import isolation
 
     if app_names := ", ".join(isolation.apps_without_models):
         raise OperationAborted(
-            "Nothing was changed. --missing-rows requires all of the project's models, but "
+            f"Nothing was changed. {subject} requires all of the project's models, but "
             f"{app_names} could not be imported. Fix the error shown above and run the command "
             "again."
         )

@@ -52,6 +52,20 @@ MISSING_FILES_SHOWN_MAX = 1000
 _CLEAR_CACHES = "from django.core.cache import caches; [cache.clear() for cache in caches.all()]"
 
 
+def describe_emptied_cache(alias: str) -> str:
+    """Return the message that the cache in a database has been emptied."""
+    return f"The cached values in database {alias} were deleted."
+
+
+def describe_cache_error(alias: str, error: object) -> str:
+    """Return the message that the cache in a database could not be emptied."""
+    return (
+        f"The cache in database {alias} could not be emptied, so it may contain outdated values. "
+        f"{sentence(error)} When that database accepts writes again, run:\n"
+        f"    {command('manage', 'shell', '-c', _CLEAR_CACHES)}"
+    )
+
+
 class SourcePrinter:
     """The `SourceListener` implementation for `backup`, `clone` and `restore`."""
 
@@ -261,15 +275,10 @@ class RestorePrinter(SourcePrinter):
         self.results.setdefault(alias, {})["index"] = index
 
     def cache_cleared(self, alias: str) -> None:
-        self._tell(f"The cached values in database {alias} were deleted.")
+        self._tell(describe_emptied_cache(alias))
 
     def cache_not_cleared(self, alias: str, error: Exception) -> None:
-        self._tell(
-            f"The cache in database {alias} could not be emptied, so it may contain values from "
-            f"before the restore. {sentence(error)} When that database accepts writes again, "
-            f"run:\n    {command('manage', 'shell', '-c', _CLEAR_CACHES)}",
-            is_error=True,
-        )
+        self._tell(describe_cache_error(alias, error), is_error=True)
 
     def undo_point_archived(self, alias: str, undo: ArchiveUndo) -> None:
         self._add_undo_point(alias, site_sources.format_archive_undo(alias, undo), node=None)

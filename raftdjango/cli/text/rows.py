@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from raftdjango.ops.restore.request import RestoreRequest
     from raftdjango.ops.restore.rows import MissingRowsPlan
 
+CACHE_KEPT = "The cache was kept, so it may serve outdated values until they expire."
+
 
 def restore_rows(request: RestoreRequest, printer: RestorePrinter, dialog: Dialog) -> None:
     """Preview the rows, ask for confirmation, and restore them."""
@@ -28,18 +30,18 @@ def restore_rows(request: RestoreRequest, printer: RestorePrinter, dialog: Dialo
             return
         empties_cache = request.empties_cache
         if empties_cache is None:
-            empties_cache = _ask_about_cache(dialog)
+            empties_cache = ask_about_cache(dialog)
         dialog.confirm("Restore these rows?")
         try:
             write_rows(plan, rows_printer, empties_cache=empties_cache)
         finally:
             printer.print_undo_command()
     if not empties_cache:
-        dialog.say("The cache was kept, so it may serve outdated values until they expire.")
+        dialog.say(CACHE_KEPT)
     dialog.say(_describe_derived_data(plan.rows))
 
 
-def _ask_about_cache(dialog: Dialog) -> bool:
+def ask_about_cache(dialog: Dialog) -> bool:
     """Return whether to empty the cache. `--yes` does not decide, because entries can be data."""
     if not is_cache_in_use():
         return True  # A request may begin to use the cache during the restore.

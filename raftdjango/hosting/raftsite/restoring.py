@@ -88,6 +88,12 @@ def _make_absolute(point: str, dialog: Dialog) -> str:
     return format_time(time_ms)
 
 
+def keep_deploys_out(machine: Machine) -> None:
+    """Make deploys wait until this command ends. They need every machine's lock to migrate."""
+    with errors_of(machine.node):
+        machine.call(server.lock, secrets.token_hex(8))
+
+
 def _run_on_one_machine(
     session: Session, restore: RestoreRequest, deploy: DeployRequest, dialog: Dialog
 ) -> object:
@@ -100,9 +106,7 @@ def _run_on_one_machine(
             "without --dry-run and --missing-rows. It shows a preview before it starts the site."
         ) from None
     if restore.selects_rows and not restore.dry_run:
-        # A deploy needs the lock of every machine before it migrates.
-        with errors_of(machine.node):
-            machine.call(server.lock, secrets.token_hex(8))
+        keep_deploys_out(machine)
     restore = _upload(machine, restore, dialog)
     return restore_steps.send(session, machine, restore, dialog).get("result")
 

@@ -112,7 +112,8 @@ def _parse_undo_point(text: str) -> tuple[str, Source]:
     match = _UNDO_POINT.fullmatch(text)
     if match is None or match["alias"] not in replicated_aliases():
         raise UsageError(
-            f"{text} is not an undo point of this site. Copy the command that the restore printed."
+            f"{text} is not an undo point of this site. Copy the command that the restore printed. "
+            "To undo a change that the history lists, use 'raftdjango undo' instead."
         )
     alias = match["alias"]
     if match["index"]:

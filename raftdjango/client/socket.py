@@ -411,6 +411,11 @@ class SocketClient:
         report: dict[str, Any] = json.loads(self._read_only_request(request, timeout_s).status.json)
         return report
 
+    def encoded_entries(self, after: int, *, timeout_s: float) -> bytes:
+        """Return a batch of the applied entries after a log index, as an `Entries` message."""
+        request = application_pb2.Request(get_entries=application_pb2.GetEntries(after=after))
+        return self._read_only_request(request, timeout_s, retry=False).entries
+
     def close(self) -> None:
         """See `NodeClient.close`."""
         with self._lock:

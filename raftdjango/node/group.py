@@ -33,6 +33,7 @@ from raftdjango.node.members.plain_peers import PlainPeersGuard
 from raftdjango.node.raft.reapplying import Reapplying
 from raftdjango.node.raft.replication import RaftReplication
 from raftdjango.node.raft.stuck.rejection import Rejection
+from raftdjango.node.replica.applied import encode_feed_batch
 from raftdjango.node.replica.member import MemberSource
 from raftdjango.node.status.activity.exchange import ActivityExchange
 from raftdjango.node.status.audit_trail.rehearsals import failed_base_index
@@ -42,7 +43,7 @@ from raftdjango.node.status.readiness import Readiness
 from raftdjango.node.status.reports import REPORT_INTERVAL_S, MemberReports, report_phase_s
 from raftdjango.node.status.reuse import ReportedStatus
 from raftdjango.node.status.slowness import SlownessMonitor
-from raftdjango.node.tasks import run_periodically
+from raftdjango.node.tasks import offload, run_periodically
 
 if TYPE_CHECKING:
     import asyncio
@@ -246,6 +247,12 @@ class Group:
         if self.state.process.drain.is_active(self.state.now()):
             status["ready"] = False
         return status
+
+    async def encoded_entries(self, after: int) -> bytes:
+        """Return a batch of the feed's entries for an undo, or b"" if they are not available."""
+        if self._feed is None or not self._feed.is_clock_ready:
+            return b""
+        return await offload(encode_feed_batch, self._feed, after)
 
     async def _handle_get_status(self, call: GetStatus, caller: object) -> Status:
         return self.status()

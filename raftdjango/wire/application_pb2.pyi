@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Request(_message.Message):
-    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "get_status", "lock", "unlock", "keep_lock", "wait_for_changes", "lock_events")
+    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "get_status", "lock", "unlock", "keep_lock", "wait_for_changes", "get_entries", "lock_events")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -19,6 +19,7 @@ class Request(_message.Message):
     UNLOCK_FIELD_NUMBER: _ClassVar[int]
     KEEP_LOCK_FIELD_NUMBER: _ClassVar[int]
     WAIT_FOR_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    GET_ENTRIES_FIELD_NUMBER: _ClassVar[int]
     LOCK_EVENTS_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     timeout_ms: int
@@ -30,8 +31,9 @@ class Request(_message.Message):
     unlock: Unlock
     keep_lock: KeepLock
     wait_for_changes: WaitForChanges
+    get_entries: GetEntries
     lock_events: _containers.RepeatedCompositeFieldContainer[LockEvent]
-    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., lock: _Optional[_Union[LockRequest, _Mapping]] = ..., unlock: _Optional[_Union[Unlock, _Mapping]] = ..., keep_lock: _Optional[_Union[KeepLock, _Mapping]] = ..., wait_for_changes: _Optional[_Union[WaitForChanges, _Mapping]] = ..., lock_events: _Optional[_Iterable[_Union[LockEvent, _Mapping]]] = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., lock: _Optional[_Union[LockRequest, _Mapping]] = ..., unlock: _Optional[_Union[Unlock, _Mapping]] = ..., keep_lock: _Optional[_Union[KeepLock, _Mapping]] = ..., wait_for_changes: _Optional[_Union[WaitForChanges, _Mapping]] = ..., get_entries: _Optional[_Union[GetEntries, _Mapping]] = ..., lock_events: _Optional[_Iterable[_Union[LockEvent, _Mapping]]] = ...) -> None: ...
 
 class LockEvent(_message.Message):
     __slots__ = ("caller", "event", "idle_ms", "idle_line", "idle_line_ms", "rejected_requests")
@@ -191,8 +193,14 @@ class WaitForChanges(_message.Message):
     tables: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, tables: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class GetEntries(_message.Message):
+    __slots__ = ("after",)
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    after: int
+    def __init__(self, after: _Optional[int] = ...) -> None: ...
+
 class Response(_message.Message):
-    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "status", "error", "lock_state", "applying", "tables_changed", "format_version", "time_may_lag")
+    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "status", "error", "lock_state", "applying", "tables_changed", "entries", "format_version", "time_may_lag")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
@@ -203,6 +211,7 @@ class Response(_message.Message):
     LOCK_STATE_FIELD_NUMBER: _ClassVar[int]
     APPLYING_FIELD_NUMBER: _ClassVar[int]
     TABLES_CHANGED_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
     FORMAT_VERSION_FIELD_NUMBER: _ClassVar[int]
     TIME_MAY_LAG_FIELD_NUMBER: _ClassVar[int]
     sequence: int
@@ -215,9 +224,10 @@ class Response(_message.Message):
     lock_state: LockState
     applying: Applying
     tables_changed: TablesChanged
+    entries: bytes
     format_version: int
     time_may_lag: bool
-    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., error: _Optional[_Union[ErrorResponse, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., applying: _Optional[_Union[Applying, _Mapping]] = ..., tables_changed: _Optional[_Union[TablesChanged, _Mapping]] = ..., format_version: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., error: _Optional[_Union[ErrorResponse, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., applying: _Optional[_Union[Applying, _Mapping]] = ..., tables_changed: _Optional[_Union[TablesChanged, _Mapping]] = ..., entries: _Optional[bytes] = ..., format_version: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("cluster_id", "node_id", "transaction_bytes_max", "release")

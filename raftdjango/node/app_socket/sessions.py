@@ -65,6 +65,8 @@ class ServedGroup(HasStatus, Protocol):
 
     def readiness(self) -> Status: ...
 
+    async def encoded_entries(self, after: int) -> bytes: ...
+
 
 class AppSession:
     """Handles the requests of one connection. Use this class only on the event loop.
@@ -379,6 +381,15 @@ class AppSession:
             response.status.json = json.dumps(self._group.status())
         self._send(response)
 
+    def _get_entries(self, parsed: ParsedRequest, deadline: float) -> None:
+        async def respond() -> None:
+            entries = await self._group.encoded_entries(parsed.request.get_entries.after)
+            response = self._new_response(parsed.request.sequence)
+            response.entries = entries
+            self._send(response)
+
+        self._state.tasks.start(respond())
+
     def _new_response(self, sequence: int) -> application_pb2.Response:
         state = self._state
         return application_pb2.Response(
@@ -403,6 +414,7 @@ class AppSession:
         "propose": _propose,
         "refresh": _refresh,
         "get_status": _get_status,
+        "get_entries": _get_entries,
         "lock": _acquire_lock,
         "keep_lock": _renew_lock,
         "unlock": _release_lock,

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftdjango.applier import Applied
+    from raftdjango.node.archiving.feed import Feed
     from raftdjango.node.raft.state import GroupState
 
 BATCH_BYTES = 256 * 1024
@@ -55,6 +56,17 @@ def encode_entries(message: Entries, entries: Sequence[FeedEntry]) -> None:
             apply_result=entry.apply_result,
             rejection=entry.rejection,
         )
+
+
+def encode_feed_batch(feed: Feed, after: int) -> bytes:
+    """Return the next entries as an `Entries` message, or b"" if the feed no longer has them."""
+    feed.catch_up()
+    message = Entries(after={"index": after})
+    try:
+        encode_entries(message, feed.read(after, BATCH_BYTES))
+    except FeedGap:
+        return b""
+    return message.SerializeToString()
 
 
 def decode_entries(message: Entries) -> list[FeedEntry]:

@@ -60,8 +60,7 @@ class _References(NamedTuple):
         return [
             name
             for name in self.names
-            if _modification_time_ms(self.field.storage, name) is None
-            and not self.is_restored(name)
+            if modification_time_ms(self.field.storage, name) is None and not self.is_restored(name)
         ]
 
 
@@ -99,7 +98,7 @@ def _replaced_files(field: Any, names: set[str], since_ms: int) -> dict[str, str
     message = gettext("The file %(name)s was replaced at %(time)s.")
     reasons = {}
     for name in names:
-        modified_ms = _modification_time_ms(field.storage, name) or 0
+        modified_ms = modification_time_ms(field.storage, name) or 0
         if modified_ms > since_ms and name != field.default:
             reasons[name] = message % {"name": name, "time": format_time(modified_ms)}
     return reasons
@@ -136,7 +135,7 @@ def keep_only_uploads(backup: Path, uploads: set[Upload]) -> list[str]:
     if absent := [display_name(*upload) for upload in sorted(uploads - found)]:
         return [
             "These files cannot be restored, because they did not exist at that time: "
-            f"{_format_names(absent)}. To include them, choose another time or backup."
+            f"{format_names(absent)}. To include them, choose another time or backup."
         ]
     return []
 
@@ -185,7 +184,7 @@ def _deleted_files_note(
     """
     message = gettext(
         "The rows restored to %(table)s refer to files that no longer exist: %(names)s."
-    ) % {"table": table_name, "names": _format_names(names)}
+    ) % {"table": table_name, "names": format_names(names)}
     if database is None:
         return message
     since = format_time(restore_point_ms).replace(" ", "T")
@@ -203,7 +202,7 @@ def _replicated_storage_notes(missing: MissingRows) -> Iterator[str]:
     restored = file_names(f"{missing.scratch_table(FILE_TABLE)} AS o WHERE {TO_RESTORE}")
     if restored:
         yield gettext("The following files will be restored: %(names)s.") % {
-            "names": _format_names(restored)
+            "names": format_names(restored)
         }
     replaced = file_names(
         f"old.{FILE_TABLE} AS o JOIN main.{FILE_TABLE} AS n USING (bucket, name)"
@@ -214,10 +213,11 @@ def _replicated_storage_notes(missing: MissingRows) -> Iterator[str]:
             "The following files will not be restored, because their names are now used by other "
             "files: %(names)s. To restore an earlier file, move the current file with that name "
             "elsewhere and run the command again."
-        ) % {"names": _format_names(replaced)}
+        ) % {"names": format_names(replaced)}
 
 
-def _format_names(names: list[str]) -> str:
+def format_names(names: list[str]) -> str:
+    """Return a list of file names, shortened if it is long."""
     items = names[:NAMES_SHOWN_MAX]
     if len(names) > NAMES_SHOWN_MAX:
         items.append(gettext("and %(count)s more") % {"count": f"{len(names) - NAMES_SHOWN_MAX:,}"})
@@ -303,7 +303,7 @@ def _file_references_sql(missing: MissingRows, table: str, column: str, names_sq
     )
 
 
-def _modification_time_ms(storage: Any, name: str) -> int | None:
+def modification_time_ms(storage: Any, name: str) -> int | None:
     """Return a file's modification time.
 
     Return None if the file is missing, or 0 if the time is unknown.

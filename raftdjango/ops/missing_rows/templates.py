@@ -39,6 +39,17 @@ def write_command(verb: str, table: TableDefinition) -> str:
 
 
 @lru_cache
+def insert_template(table: TableDefinition, columns: tuple[str, ...]) -> str:
+    """Return a template that inserts a row with values for these columns."""
+    names = ", ".join(map(quote_for_template, columns))
+    placeholders = ", ".join(["{}"] * len(columns))
+    return (
+        f"{write_command('INSERT', table)} INTO {quote_for_template(table.name)} ({names})"
+        f" VALUES ({placeholders})"
+    )
+
+
+@lru_cache
 def update_template(table: TableDefinition, columns: tuple[str, ...]) -> str:
     """Return a template that updates these columns of the row with a given primary key."""
     assignments = column_terms(columns, "=", ", ")
@@ -64,6 +75,18 @@ def fill_for_rows(template: str, rows: Rows) -> Iterator[tuple[str, Rows]]:
     for _, group in groupby(rows, lambda row: [type(value) is RawText for value in row]):
         similar_rows = list(group)
         yield fill(template, similar_rows[0]), similar_rows
+
+
+def unmatched_rows(cursor: Any, table: TableDefinition, columns: Sequence[str], rows: Rows) -> Rows:
+    """Return those of `rows` whose values no row of the table has in these columns."""
+    same_values = column_terms(columns, "IS", " AND ")
+    template = f"SELECT 1 FROM {quote_for_template(table.name)} WHERE {same_values}"
+    return [
+        row
+        for sql, group in fill_for_rows(template, rows)
+        for row in group
+        if not cursor.execute(sql, row).fetchall()
+    ]
 
 
 def execute_many(cursor: Any, template: str, rows: Rows) -> int:

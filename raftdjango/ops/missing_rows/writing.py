@@ -27,12 +27,11 @@ from raftdjango.ops.missing_rows.scratch_tables import (
     column_list,
 )
 from raftdjango.ops.missing_rows.templates import (
-    column_terms,
     execute_many,
-    fill_for_rows,
+    insert_template,
     quote_for_template,
+    unmatched_rows,
     update_template,
-    write_command,
 )
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import read_any_text
@@ -73,6 +72,12 @@ class WriteResult(NamedTuple):
     """Number of restored rows that differ from their original values because of triggers."""
 
 
+def batch_bytes_max(alias: str) -> int:
+    """Return the estimated size above which rows are split among several transactions."""
+    bytes_max = replication_of(connections[alias]).client.transaction_bytes_max
+    return fitting_entry_bytes(min(bytes_max // 2, BATCH_BYTES_MAX))
+
+
 class RowWriter:
     """Inserts missing rows.
 
@@ -105,8 +110,7 @@ class RowWriter:
 
     def write(self, progress: Callable[[int, int], None]) -> WriteResult:
         """Commit all rows. On failure, raise `OperationAborted` with the committed row count."""
-        bytes_max = replication_of(connections[self._alias]).client.transaction_bytes_max
-        batch_bytes = fitting_entry_bytes(min(bytes_max // 2, BATCH_BYTES_MAX))
+        batch_bytes = batch_bytes_max(self._alias)
         try:
             for batch_sql in self._batches(batch_bytes):
                 self._commit(batch_sql)
@@ -310,13 +314,7 @@ class RowWriter:
 
 
 def _insert(cursor: Any, table: TableDefinition, rows: Rows) -> int:
-    command = write_command("INSERT", table)
-    columns = ", ".join(map(quote_for_template, table.column_names))
-    placeholders = ", ".join(["{}"] * len(table.columns))
-    template = (
-        f"{command} INTO {quote_for_template(table.name)} ({columns}) VALUES ({placeholders})"
-    )
-    if execute_many(cursor, template, rows) != len(rows):
+    if execute_many(cursor, insert_template(table, table.column_names), rows) != len(rows):
         raise DatabaseError(
             gettext("A trigger prevented some rows from being inserted into %(table)s.")
             % {"table": table.name}
@@ -324,15 +322,20 @@ def _insert(cursor: Any, table: TableDefinition, rows: Rows) -> int:
     return len(rows)
 
 
+def has_all_chunks(cursor: Any, content_id: str, size: int) -> bool:
+    """Return whether none of the chunks of a deleted file has been purged."""
+    sql = f"SELECT total(length(data)) FROM {CHUNK_TABLE} WHERE content = %s"
+    return bool(cursor.execute(sql, [content_id]).fetchall() == [(size,)])
+
+
 def _check_files_complete(cursor: Any, file_table: TableDefinition, rows: Rows) -> None:
     """Raise `DatabaseError` if any chunk of a restored file is missing.
 
     The chunks of a deleted file may have been purged after the plan was made.
     """
-    sql = f"SELECT total(length(data)) FROM {CHUNK_TABLE} WHERE content = %s"
     for row in rows:
         file = dict(zip(file_table.column_names, row, strict=True))
-        if cursor.execute(sql, [file["content"]]).fetchall() != [(file["size"],)]:
+        if not has_all_chunks(cursor, file["content"], file["size"]):
             raise DatabaseError(
                 gettext(
                     "Some chunks of the file %(name)s were purged while the restore was in "
@@ -359,14 +362,7 @@ def _undo_trigger_effects(cursor: Any, table_rows: Sequence[TableRows]) -> int:
 
 def _modified_rows(cursor: Any, table: TableDefinition, rows: Rows) -> Rows:
     """Return the rows that have no exact match in the table."""
-    same_values = column_terms(table.column_names, "IS", " AND ")
-    template = f"SELECT 1 FROM {quote_for_template(table.name)} WHERE {same_values}"
-    return [
-        row
-        for sql, group in fill_for_rows(template, rows)
-        for row in group
-        if not cursor.execute(sql, row).fetchall()
-    ]
+    return unmatched_rows(cursor, table, table.column_names, rows)
 
 
 def _unmodified_rows(cursor: Any, table: TableDefinition, rows: Rows) -> Rows:

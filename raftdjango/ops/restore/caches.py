@@ -6,7 +6,7 @@ A cache that cannot be written never prevents a restore, because the site's data
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from django.db import Error, connections
 
@@ -19,7 +19,15 @@ from raftdjango.system_tables.cache import existing_cache_tables
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftdjango.ops.restore.listener import RestoreListener
+
+class CacheListener(Protocol):
+    """Learns which caches have been emptied."""
+
+    def cache_cleared(self, alias: str) -> None:
+        """Report that the cached values in a database have been deleted."""
+
+    def cache_not_cleared(self, alias: str, error: Exception) -> None:
+        """Report that the cached values in a database could not be deleted."""
 
 
 def announce_restore(alias: str) -> None:
@@ -30,7 +38,7 @@ def announce_restore(alias: str) -> None:
                 _open(cache_alias).announce_restore(alias)
 
 
-def empty_caches(restored_aliases: Sequence[str], listener: RestoreListener) -> None:
+def empty_caches(restored_aliases: Sequence[str], listener: CacheListener) -> None:
     """Empty the caches after these databases have been replaced."""
     for alias in cache_aliases():
         if set(restored_aliases) - {alias}:
@@ -45,13 +53,13 @@ def is_cache_in_use() -> bool:
         return True
 
 
-def discard_cached_values(listener: RestoreListener) -> None:
+def discard_cached_values(listener: CacheListener) -> None:
     """Empty the caches, apart from sessions and locks, after some rows have been restored."""
     for alias in cache_aliases():
         _clear(alias, CacheDatabase.discard_values, listener)
 
 
-def _clear(alias: str, clear: Callable[[CacheDatabase], None], listener: RestoreListener) -> None:
+def _clear(alias: str, clear: Callable[[CacheDatabase], None], listener: CacheListener) -> None:
     try:
         if _has_been_used(alias):
             clear(_open(alias))

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
+from raftdjango.ops.restore.caches import CacheListener
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
@@ -36,7 +38,7 @@ class SourceListener(Protocol):
         """Report the end of the replay, with a message for each corrupt file that was skipped."""
 
 
-class RestoreListener(SourceListener, Protocol):
+class RestoreListener(SourceListener, CacheListener, Protocol):
     """Receives restore events. A `confirm_*()` method can raise an error to cancel the restore."""
 
     def begin(self, label: str) -> None:
@@ -85,12 +87,6 @@ class RestoreListener(SourceListener, Protocol):
 
     def database_created(self, alias: str, index: int) -> None:
         """Report that a database of the new cluster has been installed at the given log index."""
-
-    def cache_cleared(self, alias: str) -> None:
-        """Report that the cached values in a database have been deleted."""
-
-    def cache_not_cleared(self, alias: str, error: Exception) -> None:
-        """Report that the cached values in a database could not be deleted."""
 
     def undo_point_archived(self, alias: str, undo: ArchiveUndo) -> None:
         """Report the restore point in the archive that can be used to undo the restore."""

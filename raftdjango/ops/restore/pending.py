@@ -175,25 +175,33 @@ def _majority_has_file(members: list[Recipient], errors: dict[str, str]) -> bool
 @contextmanager
 def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
     """Acquire the local restore lock and yield a new restore. Delete the prepared file on exit."""
-    directory = get_settings().group_dir(group_of(alias)) / layout.UPLOADS_DIR
     # If no raftnode is running, fail with `Unreachable` before doing any work.
     get_status(alias, timeout_s=timeout_s, may_start=True)
-    durable.make_directory(directory)
-    path = directory / layout.PREPARED_RESTORE
-    descriptor = unsynced.open_descriptor(directory / layout.RESTORE_LOCK)
-    try:
-        if not lock_file(descriptor):
-            raise OperationAborted(
-                gettext(
-                    "Another restore or adoption is running on this machine. Wait for it to finish."
-                )
-            )
+    with restore_lock(alias) as directory:
+        path = directory / layout.PREPARED_RESTORE
         try:
             restore = PendingRestore(alias, path, timeout_s)
             with closing(restore.check):
                 yield restore
         finally:
             remove_database(path)
+
+
+@contextmanager
+def restore_lock(alias: str) -> Iterator[Path]:
+    """Exclude this machine's other restores and undos. Yield the directory that the lock guards."""
+    directory = get_settings().group_dir(group_of(alias)) / layout.UPLOADS_DIR
+    durable.make_directory(directory)
+    descriptor = unsynced.open_descriptor(directory / layout.RESTORE_LOCK)
+    try:
+        if not lock_file(descriptor):
+            raise OperationAborted(
+                gettext(
+                    "Another restore, undo or adoption is running on this machine. Wait for it to "
+                    "finish."
+                )
+            )
+        yield directory
     finally:
         os.close(descriptor)
 

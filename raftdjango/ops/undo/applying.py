@@ -1,0 +1,337 @@
+"""Carries out a plan that the operator has accepted, while the site keeps writing.
+
+The archive is too slow to consult while other writers wait. Each transaction therefore goes through
+these steps:
+
+1. It takes the write lock, and reads from the database when the plan's tables were last written.
+2. If that was after the journal's end, it gives the journal the missing entries, which it gets from
+   the raftnode, and makes the plan again.
+3. It stops unless the operator has accepted every write and every conflict of that plan.
+4. It writes. If the lock is lost and one of those tables is written, the query of step 1 no longer
+   has the same result, so the transaction fails and starts over.
+
+The undo's own commits reach the journal in the same way, after which their rows count as done. A
+large undo thus continues exactly as a repeated command would after an interruption.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import TYPE_CHECKING
+
+from django.db import DatabaseError, connections
+from django.utils.translation import gettext
+
+from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.client.origins import originating
+from raftdjango.client.socket import SocketClient
+from raftdjango.conf import main_alias
+from raftdjango.entries.origins import OriginKind
+from raftdjango.exceptions import CommitUncertain, TransactionConflict, TransactionTooLarge
+from raftdjango.fileio.progress import no_progress
+from raftdjango.node.replica.applied import decode_entries
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.audit_trail import record_event
+from raftdjango.ops.history.changes import ChangeId, undo_name
+from raftdjango.ops.missing_rows.writing import batch_bytes_max
+from raftdjango.ops.restore.caches import discard_cached_values
+from raftdjango.ops.restore.pending import restore_lock
+from raftdjango.ops.undo.order import Stage, order_stages
+from raftdjango.ops.undo.references import auto_now_columns
+from raftdjango.ops.undo.rows import Action, Counts
+from raftdjango.ops.undo.uploads import upload_purged_chunks
+from raftdjango.ops.undo.writing import (
+    locked_transaction,
+    project_triggers,
+    take_batch,
+    write_steps,
+)
+from raftdjango.system_tables.schema import CHANGES, STATE
+from raftdjango.wire.replica_pb2 import Entries
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.ops.undo.plan import UndoPlan
+    from raftdjango.ops.undo.rows import Row
+
+ATTEMPTS_MAX = 10
+"""How often a transaction starts over before the undo gives up."""
+POLITE_ATTEMPTS = 3
+"""How many attempts release the write lock rather than keep it for slow planning."""
+QUICK_PLAN_S = 1.0
+"""How long planning may take without counting as slow."""
+ENTRIES_TIMEOUT_S = 1.0
+"""How long to wait for the raftnode to return recent entries."""
+
+
+class PlanChanged(OperationAborted):
+    """A write since the preview has added a conflict or a write to the plan."""
+
+
+class _StartOver(Exception):
+    """The transaction must not commit, because the plan may be out of date."""
+
+
+@dataclass(slots=True)
+class UndoResult:
+    """What an undo has committed."""
+
+    first_commits: dict[str, int] = field(default_factory=dict)
+    """The log index of the undo's first commit in each database."""
+    counts: Counts = field(default_factory=Counts)
+    altered: int = 0
+    """The number of written rows that differ from their earlier values because of triggers."""
+    emptied_caches: list[str] = field(default_factory=list)
+    cache_errors: dict[str, str] = field(default_factory=dict)
+    """The reason for each cache that could not be emptied, by alias."""
+
+    @property
+    def id(self) -> ChangeId | None:
+        """The undo's own change, or None if nothing was left to write."""
+        alias = main_alias()
+        if alias not in self.first_commits:
+            alias = next(iter(self.first_commits), "")
+        return ChangeId(alias, self.first_commits[alias]) if alias else None
+
+    @property
+    def whole(self) -> int:
+        """The number of rows that are completely as they would be without the change."""
+        return self.counts.writes - self.counts.incomplete - self.altered
+
+    def cache_cleared(self, alias: str) -> None:
+        """See `CacheListener`."""
+        self.emptied_caches.append(alias)
+
+    def cache_not_cleared(self, alias: str, error: Exception) -> None:
+        """See `CacheListener`."""
+        self.cache_errors[alias] = str(error)
+
+
+def apply_plan(
+    plan: UndoPlan,
+    *,
+    skip_conflicts: bool = False,
+    user: str = "",
+    asked_by: str = "",
+    empties_cache: bool = False,
+    progress: Callable[[str], ProgressCallback] = lambda title: no_progress,
+) -> UndoResult:
+    """Write the plan as one new change, or raise `OperationAborted`.
+
+    `user` is the key that the history shows. `asked_by` is for the audit trail, and defaults to the
+    user who runs this process.
+    """
+    if plan.total.left and not skip_conflicts:
+        raise OperationAborted(
+            gettext(
+                "Nothing was changed, because some rows have conflicts. Resolve the conflicts, or "
+                "skip them to undo only the other rows."
+            )
+        )
+    with ExitStack() as locks:
+        for alias in plan.aliases:
+            locks.enter_context(restore_lock(alias))
+        undo = _Undo(plan, user, progress)
+        try:
+            undo.run()
+        except (OperationAborted, DatabaseError, sqlite3.Error, KeyboardInterrupt) as error:
+            error_class = PlanChanged if isinstance(error, PlanChanged) else OperationAborted
+            raise error_class(undo.describe_failure(error)) from error
+        finally:
+            # Even a failure may have written rows.
+            undo.record_events(asked_by)
+            if empties_cache and (undo.result.id or undo.is_commit_uncertain):
+                discard_cached_values(undo.result)
+    return undo.result
+
+
+class _Undo:
+    """One run of `apply_plan()`."""
+
+    def __init__(
+        self, plan: UndoPlan, user: str, progress: Callable[[str], ProgressCallback]
+    ) -> None:
+        self._plan = plan
+        self._progress = progress
+        self._total_rows = plan.total.writes
+        self._auto_now_columns = auto_now_columns()
+        self._accepted = set(map(self._fingerprint, plan.rows()))
+        """The writes that have yet to be committed, and the conflicts, as the preview had them."""
+        self._is_partial = bool(plan.models or plan.total.left)
+        self._origin = originating(OriginKind.UNDO, "", user, plan.origin_ids)
+        self._is_stale = False
+        """Whether the journal has entries that the plan does not reflect."""
+        self._planning_s = 0.0
+        self.is_commit_uncertain = False
+        self.result = UndoResult()
+
+    def run(self) -> None:
+        self._catch_up_from_archive()
+        # These commits are invisible, so they must not mark the change as undone.
+        upload_purged_chunks(self._plan, self._progress)
+        report = self._progress(gettext("Writing the rows"))
+        with self._origin:
+            for stage in order_stages(self._plan):
+                has_more = True
+                while has_more:
+                    has_more = self._commit_with_retries(stage)
+                    report(self.result.counts.writes, self._total_rows)
+        self.result.counts = self.result.counts._replace(left=self._plan.total.left)
+
+    # Writing
+
+    def _commit_with_retries(self, stage: Stage) -> bool:
+        """Commit the stage's next transaction. Return whether the stage has more rows."""
+        for attempt in range(ATTEMPTS_MAX):
+            if not self._read_recent_entries():
+                self._catch_up_from_archive()
+            self._update_plan()
+            may_plan = attempt >= POLITE_ATTEMPTS or self._planning_s < QUICK_PLAN_S
+            try:
+                return self._commit(stage, may_plan=may_plan)
+            except (_StartOver, TransactionConflict):
+                continue
+        raise OperationAborted(
+            gettext(
+                "The site kept writing to the same tables, so the undo could not be checked "
+                "against the latest writes. Run it again when the site is less busy."
+            )
+        )
+
+    def _commit(self, stage: Stage, *, may_plan: bool) -> bool:
+        plan = self._plan
+        alias = stage.alias
+        with locked_transaction(plan, alias) as cursor:
+            if not self._read_recent_entries(alias) or (self._is_stale and not may_plan):
+                raise _StartOver
+            self._update_plan()
+            steps = filter(stage.includes, plan.steps(alias))
+            # A trigger could change a row that an earlier transaction has written.
+            has_triggers = bool(project_triggers(plan, alias))
+            batch = list(steps) if has_triggers else take_batch(steps, batch_bytes_max(alias))
+            has_more = next(steps, None) is not None
+            altered = write_steps(cursor, batch, has_triggers=has_triggers)
+            rows = [step.row for step in batch if not step.is_temporary]
+            # After an interruption, the history must not claim that the whole change is undone.
+            is_partial = self._is_partial or len(rows) < plan.total.writes
+            self._origin.name = undo_name(plan.changes, is_partial=is_partial)
+        self._count_commit(alias, rows, altered)
+        return has_more
+
+    def _count_commit(self, alias: str, rows: list[Row], altered: int) -> None:
+        result = self.result
+        if rows:
+            result.first_commits.setdefault(alias, replication_of(connections[alias]).last_index)
+        actions = [row.action for row in rows]
+        written = Counts(
+            restore=actions.count(Action.RESTORE),
+            revert=actions.count(Action.REVERT),
+            remove=actions.count(Action.REMOVE),
+            incomplete=sum(row.is_incomplete for row in rows),
+        )
+        result.counts = result.counts.plus(written)
+        result.altered += altered
+        self._accepted.difference_update(map(self._fingerprint, rows))
+
+    # Keeping the plan current
+
+    def _catch_up_from_archive(self) -> None:
+        self._plan.catch_up(self._progress)
+        self._check_accepted()
+
+    def _read_recent_entries(self, locked_alias: str | None = None) -> bool:
+        """Bring the journal up to date. Return False if that requires the archive."""
+        plan = self._plan
+        # The locked database comes first, because its query waits for the lock.
+        for alias in sorted(plan.indexes, key=lambda alias: alias != locked_alias):
+            if alias != locked_alias:
+                replication_of(connections[alias]).refresh()
+            last = _last_write(alias, plan.tables(alias))
+            while plan.indexes[alias] < last:
+                entries = recent_entries(alias, plan.indexes[alias])
+                if not entries:
+                    return False
+                self._is_stale |= plan.advance(alias, entries)
+        return True
+
+    def _update_plan(self) -> None:
+        if self._is_stale:
+            started_at = time.monotonic()
+            self._plan.replan()
+            self._is_stale = False
+            self._check_accepted()
+            self._planning_s = time.monotonic() - started_at
+
+    def _check_accepted(self) -> None:
+        if not self._accepted.issuperset(map(self._fingerprint, self._plan.rows())):
+            raise PlanChanged(
+                gettext(
+                    "A write since the preview has changed what the undo would do. Run it again to "
+                    "see a new preview."
+                )
+            )
+
+    def _fingerprint(self, row: Row) -> bytes:
+        """Identify what happens to a row.
+
+        Each later `save()` takes the `auto_now` columns out of a revert, which only writes less.
+        """
+        write = None
+        if not row.conflict:
+            ignored = self._auto_now_columns.get(row.id.table, ())
+            write = [item for item in (row.before or {}).items() if item[0] not in ignored]
+        return blake2b(repr((row.id, row.action, write)).encode(), digest_size=16).digest()
+
+    # Reporting
+
+    def describe_failure(self, error: BaseException) -> str:
+        self.is_commit_uncertain = isinstance(error, CommitUncertain | KeyboardInterrupt)
+        if self.is_commit_uncertain:
+            summary = gettext("The undo stopped after writing at least %(done)s of %(total)s rows.")
+        elif self.result.id:
+            summary = gettext("The undo stopped after writing %(done)s of %(total)s rows.")
+        else:
+            summary = gettext("Nothing was undone.")
+        summary %= {"done": f"{self.result.counts.writes:,}", "total": f"{self._total_rows:,}"}
+        reason = str(error).rstrip(".") or gettext("The command was interrupted")
+        if isinstance(error, OperationAborted | TransactionTooLarge):  # These have their advice.
+            return f"{summary} {reason}."
+        return f"{summary} {reason}. {gettext('Run the undo again to finish it.')}"
+
+    def record_events(self, asked_by: str) -> None:
+        ids = ", ".join(str(change.id) for change in self._plan.changes)
+        rows = self.result.counts.writes
+        text = f"Change {ids} was undone by change {self.result.id}. Rows written: {rows:,}."
+        if self._is_partial or rows < self._total_rows:
+            text = f"Change {self.result.id} undid a part of change {ids}. Rows written: {rows:,}."
+        for alias in self.result.first_commits:
+            record_event(alias, "restore", text, asked_by=asked_by)
+
+
+def _last_write(alias: str, tables: frozenset[str]) -> int:
+    """Return the log index of the last entry that wrote to any of these tables or to the schema."""
+    sql = (
+        f"SELECT max(schema_version, (SELECT ifnull(max(log_index), 0) FROM {CHANGES}"
+        f" WHERE name IN ({', '.join(['%s'] * len(tables))}))) FROM {STATE}"
+    )
+    with connections[alias].cursor() as cursor:
+        return int(cursor.execute(sql, sorted(tables)).fetchall()[0][0])
+
+
+def recent_entries(alias: str, after: int) -> list[FeedEntry]:
+    """Return the next applied entries after a log index, or none if the raftnode lacks them."""
+    # A replica's source may run an earlier release, which closes the connection in response. That
+    # would release the write lock if the request used the transaction's connection.
+    with closing(SocketClient(alias)) as client:
+        try:
+            encoded = client.encoded_entries(after, timeout_s=ENTRIES_TIMEOUT_S)
+        except DatabaseError:
+            return []
+    return decode_entries(Entries.FromString(encoded))

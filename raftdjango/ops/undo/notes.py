@@ -1,0 +1,84 @@
+"""Describes what an undo cannot do by writing rows: files in other storages, and triggers.
+
+A row stores only the name of its file. If the file was deleted from a directory, a later upload can
+have taken the name, and the row would expose someone else's file. That is a conflict. A remote
+storage would need a request for each row, so its files only get a note.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.core.files.storage import FileSystemStorage
+from django.utils.translation import gettext
+
+from raftdjango.ops.missing_rows.files import format_names, modification_time_ms
+from raftdjango.ops.undo.references import file_fields
+from raftdjango.ops.undo.writing import project_triggers
+from raftdjango.sql.schema import fold_case
+from raftdjango.storage.backend import bucket_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftdjango.ops.undo.plan import UndoPlan
+
+
+class Note(NamedTuple):
+    """A remark for the preview, in plain text that is not escaped."""
+
+    table: str
+    """The case-folded name of the table whose values the text may contain."""
+    text: str
+
+
+def undo_notes(plan: UndoPlan) -> list[Note]:
+    """Return the effects of an undo that its rows don't show."""
+    written_tables = {table for (_, table), counts in plan.counts.items() if counts.writes}
+    notes = [
+        Note(table, text)
+        for table, field in file_fields()
+        if table in written_tables
+        for text in _file_notes(plan, table, field)
+    ]
+    message = gettext("The trigger %(name)s may fire, as it does for any other write.")
+    notes += [
+        Note(fold_case(trigger.table), message % {"name": trigger.name})
+        for alias in plan.aliases
+        for trigger in project_triggers(plan, alias)
+    ]
+    return list(dict.fromkeys(notes))
+
+
+def _file_notes(plan: UndoPlan, table: str, field: Any) -> Iterator[str]:
+    if bucket_of(field.storage):
+        return
+    returning = set()
+    leaving = set()
+    for row in plan.rows(table):
+        if not row.conflict:
+            returning.add((row.before or {}).get(field.column))
+            leaving.add((row.after or {}).get(field.column))
+    returning_names = sorted(map(str, filter(None, returning - leaving - {field.default})))
+    leaving_names = sorted(map(str, filter(None, leaving - returning - {field.default})))
+    label = f"{field.model._meta.label}.{field.name}"
+    if isinstance(field.storage, FileSystemStorage):
+        returning_names = [
+            name for name in returning_names if modification_time_ms(field.storage, name) is None
+        ]
+        message = gettext(
+            "The files of %(field)s are not in a database, so the undo cannot restore them. These "
+            "files no longer exist on this machine: %(names)s."
+        )
+    else:
+        message = gettext(
+            "The files of %(field)s are not in a database, so the undo cannot restore them. Check "
+            "that these files have not been deleted or replaced: %(names)s."
+        )
+    if returning_names:
+        yield message % {"field": label, "names": format_names(returning_names)}
+    if leaving_names:
+        yield gettext(
+            "The files of %(field)s are not in a database, so the undo does not delete these "
+            "files: %(names)s."
+        ) % {"field": label, "names": format_names(leaving_names)}

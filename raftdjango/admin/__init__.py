@@ -1,5 +1,6 @@
-"""The cluster page in the Django admin: its registration, its URL and its permissions.
+"""The cluster page and the history page in the Django admin: registration, URLs and permissions.
 
+* `history/` is the history page. The other modules serve the cluster page.
 * `views.py` handles the requests. It is imported when the page is first visited.
 * `context.py` builds the template context. It uses `diagram.py` for the diagram of the members,
   and `activity.py` for the plots and the section on slow writes.
@@ -24,50 +25,87 @@ from django.urls import path
 from raftdjango.conf import replicated_aliases
 from raftdjango.consistency.cluster_page import URL_NAME
 from raftdjango.fileio.installation import RestartRequired, check_can_import
-from raftdjango.models import Cluster
+from raftdjango.models import Cluster, History
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from django.http import HttpRequest
     from django.urls import URLPattern
 
 
-@admin.register(Cluster)
-class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """The cluster page. The model has no table, because the data comes from the raftnodes."""
+class _PageAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
+    """A page whose model has no table. Its views check their own permissions for actions."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False
 
-    def has_change_permission(self, request: HttpRequest, obj: Cluster | None = None) -> bool:
-        """Disable Django's change form. `ClusterPage` checks the permissions for actions."""
+    def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return False
 
-    def has_delete_permission(self, request: HttpRequest, obj: Cluster | None = None) -> bool:
+    def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return False
 
-    def get_urls(self) -> list[URLPattern]:
-        """Return only the changelist URL, because the per-object views would query a table."""
-        view = self.admin_site.admin_view(self.changelist_view)
+    def _as_view(self, method: Callable[..., HttpResponse]) -> Callable[..., HttpResponse]:
+        view = self.admin_site.admin_view(method)
         # With `ATOMIC_REQUESTS`, loading the page would wait for the write lock, and an action
         # would block on the lock held by its own request.
         for alias in replicated_aliases():
             view = transaction.non_atomic_requests(alias)(view)
-        return [path("", view, name=URL_NAME)]
+        return view
+
+    def _reject(self, request: HttpRequest, module_name: str) -> HttpResponse | None:
+        """Deny a user without permission, and respond if the page's module cannot be imported.
+
+        Every process imports this package through the admin's autodiscovery, but few serve these
+        pages, which need all operations and much of the raftnode.
+        """
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        try:
+            check_can_import(module_name)
+        except RestartRequired as error:
+            return HttpResponse(
+                str(error), content_type="text/plain", status=HTTPStatus.SERVICE_UNAVAILABLE
+            )
+        return None
+
+
+@admin.register(Cluster)
+class ClusterAdmin(_PageAdmin):
+    """The cluster page, whose data comes from the raftnodes."""
+
+    def get_urls(self) -> list[URLPattern]:
+        """Return only the changelist URL, because the per-object views would query a table."""
+        return [path("", self._as_view(self.changelist_view), name=URL_NAME)]
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
         """Render the cluster page or handle an action."""
-        if not self.has_view_permission(request):
-            raise PermissionDenied
-        try:
-            check_can_import("raftdjango.admin.views")
-        except RestartRequired as error:
-            return HttpResponse(
-                str(error), content_type="text/plain", status=HTTPStatus.SERVICE_UNAVAILABLE
-            )
-        # Every process imports this package through the admin's autodiscovery, but few serve this
-        # page, which needs all operations and much of the raftnode.
+        if rejection := self._reject(request, "raftdjango.admin.views"):
+            return rejection
         from raftdjango.admin.views import ClusterPage
 
         return ClusterPage(self).respond(request, extra_context)
+
+
+@admin.register(History)
+class HistoryAdmin(_PageAdmin):
+    """The history page, whose data comes from the archive."""
+
+    def get_urls(self) -> list[URLPattern]:
+        view = self._as_view(self._respond)
+        return [
+            path("", view, name="raftdjango_history_changelist"),
+            # The admin's list of recent actions links to this name.
+            path("<str:object_id>/", view, name="raftdjango_history_change"),
+            path("<str:object_id>/<slug:key>/", view, name="raftdjango_history_job"),
+        ]
+
+    def _respond(self, request: HttpRequest, **arguments: str) -> HttpResponse:
+        if rejection := self._reject(request, "raftdjango.admin.history.views"):
+            return rejection
+        from raftdjango.admin.history.views import HistoryPage
+
+        return HistoryPage(self, request).respond(**arguments)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.utils.translation import gettext
@@ -10,7 +11,7 @@ from raftdjango.admin import site_backup
 from raftdjango.cli.commands.members import Add, MemberChange, Promote, Remove, Replace, Transfer
 from raftdjango.cli.commands.repairs import Reject, Resync, Verify
 from raftdjango.cli.operation import AdminResult
-from raftdjango.conf import backed_up_aliases
+from raftdjango.conf import backed_up_aliases, replicated_aliases
 from raftdjango.entries import MEMBERS_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.problems import Severity
@@ -47,6 +48,9 @@ SINGLE_DATABASE_SUBCOMMANDS = {"backup", "reject"}
 Each of them either returns a single file or refers to a single log entry. `site_backup.py`
 defines an exception.
 """
+RESULT_TIMEOUT_S = 10.0
+"""How long a request waits for work that continues in the background, such as a comparison."""
+OPERATION_ERRORS = (OperationAborted, Unreachable, ReplicationError)
 
 
 class Action(NamedTuple):
@@ -104,8 +108,20 @@ def _actions_for_several_databases(actions: list[Action], site: SiteView) -> lis
             offer = site_backup.SiteBackup.offer_all() if len(aliases) > 1 else action.offer
             available.append(Action(offer, aliases))
         elif _can_span_databases(action, site):
-            available.append(action)
+            available.append(_with_led_databases(action, site))
     return available
+
+
+def _with_led_databases(action: Action, site: SiteView) -> Action:
+    """Extend a transfer to the databases that the node already leads, so that it keeps them."""
+    if action.offer.subcommand != Transfer.name:
+        return action
+    aliases = [
+        overview.alias
+        for overview in site.databases
+        if overview.alias in action.aliases or overview.status.get("leader") == action.offer.node
+    ]
+    return action._replace(aliases=aliases)
 
 
 def _can_span_databases(action: Action, site: SiteView) -> bool:
@@ -157,7 +173,7 @@ def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple
             operation_class.check_node_can_run()
             operation = operation_class(alias, Dialog(), timeout=status_timeout_s(), **options)
             results.append(operation.run_in_admin())
-        except (OperationAborted, Unreachable, ReplicationError) as error:
+        except OPERATION_ERRORS as error:
             sentences = [str(error)]
             if len(aliases) > 1:
                 sentences.append(describe_scope([alias]))
@@ -165,6 +181,34 @@ def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple
                 completed = join_names(aliases[: len(results)])
                 sentences.append(gettext("The action was completed only for %s.") % completed)
             return AdminResult(" ".join(sentences)), True
-    if len(aliases) > 1:
-        return AdminResult(f"{results[0].text} {describe_scope(aliases)}"), False
-    return results[0], False
+    if results[0].file is not None:
+        return results[0], False
+    return _combine_results(dict(zip(aliases, results, strict=True)))
+
+
+def _combine_results(results: dict[str, AdminResult]) -> tuple[AdminResult, bool]:
+    """Wait for each database's result. Return one message, and whether any database failed."""
+    deadline = time.monotonic() + RESULT_TIMEOUT_S
+    failures: dict[str, list[str]] = {}
+    successes: dict[str, list[str]] = {}
+    for alias, result in results.items():
+        try:
+            text = result.await_result(deadline) if result.await_result else None
+        except OPERATION_ERRORS as error:
+            failures.setdefault(str(error), []).append(alias)
+        else:
+            successes.setdefault(text or result.text, []).append(alias)
+    sentences = []
+    for text, aliases in (failures | successes).items():
+        sentences.append(text)
+        if len(results) > 1:
+            sentences.append(_name_databases(aliases))
+    return AdminResult(" ".join(sentences)), bool(failures)
+
+
+def _name_databases(aliases: list[str]) -> str:
+    if len(aliases) == 1:
+        return describe_scope(aliases)
+    if set(aliases) == set(replicated_aliases()):
+        return gettext("This applies to all %d databases.") % len(aliases)
+    return gettext("This applies to the databases %s.") % join_names(aliases)

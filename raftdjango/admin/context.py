@@ -165,10 +165,11 @@ def _database_table_context(site: SiteView, now: datetime) -> dict[str, Any]:
 def _database_row(overview: Overview, now: datetime) -> dict[str, Any]:
     status = overview.status
     archive = status.get("archive")
+    state = "unknown" if overview.is_removed else status["health"]["state"]
     return {
         "alias": overview.alias,
-        "state": status["health"]["state"],
-        "state_label": HEALTH_LABELS[status["health"]["state"]],
+        "state": state,
+        "state_label": HEALTH_LABELS[state],
         "leader": status.get("leader"),
         "size": overview.size,
         "last_backup": _event_context(status.get("last_backup"), now),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -26,6 +27,7 @@ from raftdjango.admin.actions import (
 )
 from raftdjango.admin.context import assess, page_context
 from raftdjango.admin.log import log_action
+from raftdjango.admin.submissions import Outcome, run_once
 from raftdjango.cli.commands.repairs import Reject
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.consistency.cluster_page_access import unproven_aliases
@@ -37,7 +39,6 @@ if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin
     from django.http import HttpRequest, HttpResponse, QueryDict
 
-    from raftdjango.cli.operation import AdminResult
     from raftdjango.models import Cluster
 
 BUTTONS = {
@@ -122,15 +123,11 @@ class ClusterPage:
         is_post = request.method == "POST"
         params = request.POST if is_post else request.GET
         form = self._parse_action(request, params)
-        if not _has_proof(request, form.subcommand, form.aliases):
-            error = gettext(
-                "Nothing was done, because this machine could not confirm that you still have "
-                "access. Try again in a moment, or on another machine."
-            )
-            self._model_admin.message_user(request, error, messages.ERROR)
-            return HttpResponseRedirect(_page_url(request))
         if is_post and _is_confirmed(form, params):
             return self._run_action(request, form)
+        if not _has_proof(request, form.subcommand, form.aliases):
+            self._add_messages(request, _unproven_outcome())
+            return HttpResponseRedirect(_page_url(request))
         return self._render_confirmation(request, form)
 
     def _parse_action(self, request: HttpRequest, params: QueryDict) -> _ActionForm:
@@ -149,39 +146,33 @@ class ClusterPage:
         return _ActionForm(subcommand, aliases, params.get("node", ""), field_values)
 
     def _run_action(self, request: HttpRequest, form: _ActionForm) -> HttpResponse:
-        """Run and log a confirmed action, and return a download, a redirect or the form."""
-        fields = BUTTONS[form.subcommand].fields
-        options = {"node": form.node}
-        options |= {field.option: form.field_values[field.name] for field in fields}
-        requester = f"{request.user.get_username()} in the admin on {get_settings().node_id}"
-        result, has_failed = run_action(
-            form.subcommand, form.aliases, asked_by=requester, **options
-        )
-        is_logged = log_action(
-            request.user,
-            form.subcommand,
-            _describe_databases(form.aliases),
-            options["node"],
-            result.text,
-            has_failed=has_failed,
-        )
-        self._add_messages(request, result, has_failed=has_failed, is_logged=is_logged)
-        if result.file is not None:
-            return FileResponse(result.file, as_attachment=True, filename=result.filename)  # type: ignore[return-value]
-        if has_failed and any(field.type != "hidden" for field in fields):
+        """Run a confirmed action, and return a download, a redirect or the form."""
+        token = request.POST.get("submission")
+        # A download cannot be repeated from a record, and making it again changes nothing.
+        if token and form.subcommand != site_backup.Backup.name:
+            submission = [str(request.user.pk), token, *form]
+            outcome, is_repeated = run_once(submission, lambda: _perform(request, form)[0])
+            if is_repeated:  # Discard the first response's messages, if the browser has them.
+                list(messages.get_messages(request))
+        else:
+            outcome, download = _perform(request, form)
+            if download is not None:
+                self._add_messages(request, outcome._replace(text=""))
+                return download  # type: ignore[return-value]
+        self._add_messages(request, outcome)
+        has_input = any(field.type != "hidden" for field in BUTTONS[form.subcommand].fields)
+        if outcome.has_failed and has_input and _has_proof(request, form.subcommand, form.aliases):
             # Redisplay the form so that the user can correct the input.
             return self._render_confirmation(request, form)
         return HttpResponseRedirect(_page_url(request))
 
-    def _add_messages(
-        self, request: HttpRequest, result: AdminResult, *, has_failed: bool, is_logged: bool
-    ) -> None:
-        if result.file is None:
-            level = messages.ERROR if has_failed else messages.SUCCESS
+    def _add_messages(self, request: HttpRequest, outcome: Outcome) -> None:
+        if outcome.text:
+            level = messages.ERROR if outcome.has_failed else messages.SUCCESS
             self._model_admin.message_user(
-                request, Truncator(result.text).chars(MESSAGE_LENGTH_MAX), level
+                request, Truncator(outcome.text).chars(MESSAGE_LENGTH_MAX), level
             )
-        if not is_logged:
+        if not outcome.is_logged:
             warning = gettext(
                 "This action has not been recorded in the admin log yet. It will be recorded when "
                 "this machine can write to the database."
@@ -205,12 +196,44 @@ class ClusterPage:
                     len(replicated_aliases()) > 1 and not changes_members(form.subcommand)
                 ),
                 "cluster": site,
+                "submission": secrets.token_hex(16),
                 "fields": [(field, str(values[field.name])) for field in offer.button.fields],
             }
             return self._render(request, "confirm.html", context | _navigation_context(request))
         error = gettext("This action is not currently available. Nothing was changed.")
         self._model_admin.message_user(request, error, messages.ERROR)
         return HttpResponseRedirect(_page_url(request))
+
+
+def _perform(request: HttpRequest, form: _ActionForm) -> tuple[Outcome, FileResponse | None]:
+    """Run and log an action. Return its outcome, and the download if it has one."""
+    if not _has_proof(request, form.subcommand, form.aliases):
+        return _unproven_outcome(), None
+    fields = BUTTONS[form.subcommand].fields
+    options = {"node": form.node}
+    options |= {field.option: form.field_values[field.name] for field in fields}
+    requester = f"{request.user.get_username()} in the admin on {get_settings().node_id}"
+    result, has_failed = run_action(form.subcommand, form.aliases, asked_by=requester, **options)
+    is_logged = log_action(
+        request.user,
+        form.subcommand,
+        _describe_databases(form.aliases),
+        options["node"],
+        result.text,
+        has_failed=has_failed,
+    )
+    outcome = Outcome(result.text, has_failed, is_logged)
+    if result.file is None:
+        return outcome, None
+    return outcome, FileResponse(result.file, as_attachment=True, filename=result.filename)
+
+
+def _unproven_outcome() -> Outcome:
+    error = gettext(
+        "Nothing was done, because this machine could not confirm that you still have access. Try "
+        "again in a moment, or on another machine."
+    )
+    return Outcome(error, has_failed=True)
 
 
 def _has_proof(request: HttpRequest, subcommand: str, aliases: list[str]) -> bool:

@@ -8,6 +8,8 @@ from django.contrib import admin
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
+from tests.support.project.models import Account, Note
+
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
     "form-action 'self'; base-uri 'none'"
@@ -26,4 +28,14 @@ def strict_policy(get_response: View) -> View:
     return answer
 
 
+@admin.register(Account)
+class AccountAdmin(admin.ModelAdmin):
+    actions = ("empty",)
+
+    @admin.action
+    def empty(self, request, queryset):
+        queryset.update(balance=0)
+
+
+admin.site.register(Note)
 urlpatterns = [path("admin/", admin.site.urls)]

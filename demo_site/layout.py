@@ -77,6 +77,14 @@ def manage_command(arguments: str, *, node_id: str | None = None) -> str:
     return " ".join(words)
 
 
+def manage_command_template() -> str:
+    """Return a command that runs `manage.py` as the node `{node}`, from any directory."""
+    words = [f"{NODE_ID_VARIABLE}={{node}}"]
+    if os.environ.get(DIRECTORY_VARIABLE):
+        words.append(f"{DIRECTORY_VARIABLE}={shlex.quote(str(demo_directory()))}")
+    return " ".join([*words, shlex.join([sys.executable, str(BASE_DIR / "manage.py")])])
+
+
 def kill_command(directory: Path, node_id: str) -> str:
     """Return a shell command that kills a node's raftnode, which simulates a machine failure."""
     lock = directory / node_id / "raft" / "lock"

@@ -5,6 +5,7 @@ import uuid
 from django.contrib.contenttypes.fields import GenericForeignKey, GenericRelation
 from django.contrib.contenttypes.models import ContentType
 from django.db import models
+from treebeard.mp_tree import MP_Node
 
 
 class Base(models.Model):
@@ -77,3 +78,7 @@ class Scan(Base):
 
 class Visit(Base):
     order = models.ForeignKey(Order, models.SET_DEFAULT, null=True, default=None)
+
+
+class Section(Base, MP_Node):
+    pass

@@ -37,9 +37,9 @@ class EventAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 @admin.register(Booking)
 class BookingAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """A read-only admin for bookings.
+    """An admin in which bookings can be viewed and deleted.
 
-    Bookings must be changed through `seats.py`, which keeps `Event.seats_taken` up to date.
+    Bookings must be created through `seats.py`, which keeps `Event.seats_taken` up to date.
     """
 
     list_display = ("event", "seat", "user", "booked_at")
@@ -51,9 +51,6 @@ class BookingAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return False
 
     def has_change_permission(self, request: object, obj: Booking | None = None) -> bool:
-        return False
-
-    def has_delete_permission(self, request: object, obj: Booking | None = None) -> bool:
         return False
 
 

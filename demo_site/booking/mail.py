@@ -11,7 +11,9 @@ from demo_site.booking.models import Booking
 @shared_task
 def mail_ticket(booking_id: int) -> None:
     """Email the ticket for a paid booking to the user who made the booking."""
-    booking = Booking.objects.select_related("event", "user").get(pk=booking_id)
+    booking = Booking.objects.select_related("event", "user").filter(pk=booking_id).first()
+    if booking is None:
+        return  # The booking was canceled while this task was queued.
     send_mail(
         f"Your ticket: {booking.event}",
         f"Seat {booking.seat}, {booking.event.starts_at:%d %B %Y, %H:%M}.",

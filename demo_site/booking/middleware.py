@@ -128,7 +128,12 @@ class ClusterMiddleware:
 
 
 def _error_page(request: HttpRequest, title: str, advice: str) -> HttpResponse:
-    context = {"title": title, "advice": advice, **bar_context(_page_to_retry(request))}
+    context = {
+        "title": title,
+        "advice": advice,
+        "may_reload": request.method == "GET",
+        **bar_context(_page_to_retry(request)),
+    }
     # Don't pass the request to the template, because loading `request.user` requires a database
     # query that could also fail.
     page = render_to_string("booking/unavailable.html", context)

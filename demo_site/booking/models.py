@@ -10,6 +10,7 @@ import unicodedata
 from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from django.conf import settings
+from django.core.exceptions import ValidationError
 from django.core.validators import MaxValueValidator, MinValueValidator
 from django.db import models, transaction
 from django.db.models.signals import post_delete
@@ -121,6 +122,14 @@ class Event(models.Model):
     def get_absolute_url(self) -> str:
         return reverse("booking:event", args=[self.pk])
 
+    def clean(self) -> None:
+        """Keep every booked seat on the seating plan."""
+        if self.pk is None:
+            return
+        if last := self.bookings.filter(seat__gt=self.seats).order_by("seat").last():
+            message = f"Seat {last.seat} is booked. Keep that seat, or delete its booking first."
+            raise ValidationError({"seats": message})
+
     @property
     def seats_left(self) -> int:
         """The number of seats that can still be booked."""
@@ -137,6 +146,8 @@ class Booking(models.Model):
     )
     booked_at = models.DateTimeField(auto_now_add=True)
     paid_at = models.DateTimeField(null=True, blank=True)
+    order_key = models.UUIDField(null=True, editable=False)
+    """The idempotency key of the order that booked this seat. See `SeatsForm.order_key()`."""
 
     class Meta:
         ordering: ClassVar = ["event__starts_at", "event", "seat"]

@@ -4,6 +4,10 @@ Two visitors may try to book the same seat on different nodes at the same time. 
 write lock serializes their transactions, so the second transaction sees the booking made by the
 first. A transaction that loses the write lock, for example because the leader changes, may raise
 `TransactionConflict`. In that case, `atomic_retry` runs the function again.
+
+The same request may also arrive twice, for example after a double click. Each function therefore
+checks, inside its transaction, whether its work is already done. An order for seats is recognized
+by its `order_key`, which is saved with the bookings.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ from raftdjango.transaction import atomic_retry
 
 if TYPE_CHECKING:
     from collections.abc import Collection
+    from uuid import UUID
 
     from django.contrib.auth.models import User
 
@@ -32,9 +37,13 @@ class SeatsUnavailable(Exception):
 
 
 @atomic_retry
-def book_seats(event_id: int, user: User, seats: Collection[int]) -> list[Booking]:
+def book_seats(
+    event_id: int, user: User, seats: Collection[int], order_key: UUID | None = None
+) -> list[Booking]:
     """Book all of the given seats, or raise `SeatsUnavailable` without booking any."""
     event = Event.objects.select_for_update().get(pk=event_id)
+    if booked := _already_booked(event, user, order_key):
+        return booked
     seats = set(seats)  # A request may name the same seat more than once.
     if not seats or not all(1 <= seat <= event.seats for seat in seats):
         raise SeatsUnavailable(f"Choose seat numbers from 1 to {event.seats}.")
@@ -44,33 +53,36 @@ def book_seats(event_id: int, user: User, seats: Collection[int]) -> list[Bookin
     if taken:
         numbers = ", ".join(map(str, taken))
         raise SeatsUnavailable(f"Sorry, seats {numbers} are taken. Please choose other seats.")
-    return _create_bookings(event, user, seats)
+    _check_seats_left(event, len(seats))
+    return _create_bookings(event, user, seats, order_key)
 
 
 @atomic_retry
-def book_any_seats(event_id: int, user: User, count: int) -> list[Booking]:
+def book_any_seats(
+    event_id: int, user: User, count: int, order_key: UUID | None = None
+) -> list[Booking]:
     """Book the first `count` free seats, or raise `SeatsUnavailable` if too few are left."""
     event = Event.objects.select_for_update().get(pk=event_id)
+    if booked := _already_booked(event, user, order_key):
+        return booked
+    _check_seats_left(event, count)
     taken = set(event.bookings.values_list("seat", flat=True))
     free = [seat for seat in range(1, event.seats + 1) if seat not in taken]
-    if not free:
-        raise SeatsUnavailable("This event is sold out.")
-    if not 1 <= count <= len(free):
-        if len(free) == 1:
-            raise SeatsUnavailable("Only 1 seat is left.")
-        raise SeatsUnavailable(f"Only {len(free)} seats are left.")
-    return _create_bookings(event, user, free[:count])
+    return _create_bookings(event, user, free[:count], order_key)
 
 
 @atomic_retry
-def cancel(booking_id: int, user: User) -> Event:
-    """Cancel a booking and return its event.
+def cancel(booking_id: int, user: User) -> None:
+    """Cancel a booking, unless it is already gone.
 
-    Raise `Booking.DoesNotExist` if the booking does not exist or belongs to another user.
+    Raise `Booking.DoesNotExist` if the booking belongs to another user.
     """
-    booking = Booking.objects.get(pk=booking_id, user=user)
+    booking = Booking.objects.filter(pk=booking_id).first()
+    if booking is None:
+        return
+    if booking.user_id != user.pk:
+        raise Booking.DoesNotExist(f"{user} has no booking {booking_id}.")
     booking.delete()
-    return Event.objects.get(pk=booking.event_id)
 
 
 @atomic_retry
@@ -96,10 +108,31 @@ def expire(event_id: int) -> int:
     return deleted_count
 
 
-def _create_bookings(event: Event, user: User, seats: Collection[int]) -> list[Booking]:
+def _already_booked(event: Event, user: User, order_key: UUID | None) -> list[Booking]:
+    """Return the bookings that an earlier request with the same key has created."""
+    if order_key is None:
+        return []
+    return list(event.bookings.filter(user=user, order_key=order_key))
+
+
+def _check_seats_left(event: Event, count: int) -> None:
+    left = event.seats - event.bookings.count()
+    if left <= 0:
+        raise SeatsUnavailable("This event is sold out.")
+    if not 1 <= count <= left:
+        if left == 1:
+            raise SeatsUnavailable("Only 1 seat is left.")
+        raise SeatsUnavailable(f"Only {left} seats are left.")
+
+
+def _create_bookings(
+    event: Event, user: User, seats: Collection[int], order_key: UUID | None
+) -> list[Booking]:
     """Create bookings and update `seats_taken`. The caller must have locked the event's row."""
-    event.seats_taken += len(seats)
-    event.save(update_fields=["seats_taken"])
-    return Booking.objects.bulk_create(
-        [Booking(event=event, user=user, seat=seat) for seat in sorted(seats)]
+    bookings = Booking.objects.bulk_create(
+        [Booking(event=event, user=user, seat=seat, order_key=order_key) for seat in sorted(seats)]
     )
+    # Count instead of adding, because an undo can bring back bookings without their event's row.
+    event.seats_taken = event.bookings.count()
+    event.save(update_fields=["seats_taken"])
+    return bookings

@@ -5,27 +5,28 @@ Reads are served from this node's local database. Writes are replicated through 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+from uuid import uuid4
 
 from django.contrib import messages
-from django.contrib.auth import login
+from django.contrib.auth import authenticate, login
 from django.contrib.auth.decorators import login_required
-from django.contrib.auth.forms import UserCreationForm
 from django.contrib.auth.models import User
-from django.contrib.auth.views import redirect_to_login
+from django.contrib.auth.views import LoginView, redirect_to_login
 from django.core.paginator import Paginator
 from django.db.models import Q
 from django.http import Http404, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
 from django.utils import timezone
+from django.views import csrf
+from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_GET, require_http_methods, require_POST
 
-from demo_site.booking import live
-from demo_site.booking.forms import PairForm, SeatsForm
+from demo_site.booking.forms import PairForm, SeatsForm, SignUpForm
+from demo_site.booking.live import seating_context
 from demo_site.booking.models import Booking, City, Event, Pair, normalize_for_search
 from demo_site.booking.seats import (
     PAYMENT_TIMEOUT,
-    SEATS_PER_BOOKING_MAX,
     SeatsUnavailable,
     book_any_seats,
     book_seats,
@@ -84,32 +85,12 @@ def city_detail(request: HttpRequest, geoname_id: int) -> HttpResponse:
 
 
 @require_GET
+@never_cache  # A visitor who goes back to book more seats needs a new `page_key`.
 def event_detail(request: HttpRequest, event_id: int) -> HttpResponse:
     """Show an event with its seating plan, which `live.py` keeps up to date."""
-    # Get the log index before reading the rows, so that the live updates miss no changes.
-    log_index = live.current_index()
     event = get_object_or_404(Event.objects.select_related("city__country"), pk=event_id)
-    owners = dict(event.bookings.values_list("seat", "user_id"))
-    user_id = request.user.pk
-    seats = [
-        {"number": number, "state": _seat_state(owners.get(number), user_id)}
-        for number in range(1, event.seats + 1)
-    ]
-    context = {
-        "event": event,
-        "seats": seats,
-        "index": log_index,
-        "over": event.starts_at < timezone.now(),
-        "counts": range(1, min(SEATS_PER_BOOKING_MAX, event.seats_left) + 1),
-        "seats_max": SEATS_PER_BOOKING_MAX,
-    }
+    context = {**seating_context(event, request.user.pk), "page_key": uuid4()}
     return render(request, "booking/event.html", context)
-
-
-def _seat_state(owner: int | None, user_id: int | None) -> str:
-    if owner is None:
-        return "free"
-    return "mine" if owner == user_id else "taken"
 
 
 @require_POST
@@ -125,11 +106,14 @@ def book(request: HttpRequest, event_id: int) -> HttpResponse:
     if not form.is_valid():
         messages.error(request, form.first_error())
         return redirect(event)
+    data = form.cleaned_data
     try:
-        if form.cleaned_data["how"] == "any":
-            booked = book_any_seats(event.pk, request.user, form.cleaned_data["count"])
+        if data["how"] == "any":
+            booked = book_any_seats(event.pk, request.user, data["count"], form.order_key())
         else:
-            booked = book_seats(event.pk, request.user, form.cleaned_data["seat"])
+            booked = book_seats(event.pk, request.user, data["seat"], form.order_key())
+    except Event.DoesNotExist:
+        raise Http404("The event has just been deleted.") from None
     except SeatsUnavailable as error:
         messages.error(request, str(error))
         return redirect(event)
@@ -171,19 +155,24 @@ def cancel_booking(request: HttpRequest, booking_id: int) -> HttpResponse:
     """Cancel one of the user's bookings."""
     assert isinstance(request.user, User)
     try:
-        event = cancel(booking_id, request.user)
+        cancel(booking_id, request.user)
     except Booking.DoesNotExist:
         raise Http404("The booking was not found.") from None
-    messages.success(request, f"Your booking for {event.title} has been canceled.")
+    messages.success(request, "Your booking has been canceled.")
     return redirect("booking:bookings")
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
 def sign_up(request: HttpRequest) -> HttpResponse:
     """Create an account, which is valid on every node, and log the user in."""
-    form: UserCreationForm[Any] = UserCreationForm(request.POST or None)
-    if request.method == "POST" and form.is_valid():
-        login(request, form.save())
+    form = SignUpForm(request.POST or None)
+    user = form.create_user()
+    if form.has_error("username", "unique"):
+        # After a double click, the other request has created the account with the same password.
+        username = request.POST["username"].strip()
+        user = authenticate(request, username=username, password=request.POST.get("password1"))
+    if user is not None:
+        login(request, user)
         return redirect("booking:events")
     return render(request, "registration/sign_up.html", {"form": form})
 
@@ -200,6 +189,19 @@ def pair_list(request: HttpRequest) -> HttpResponse:
     matches = Pair.objects.live().filter(Q(key__icontains=query) | Q(value__icontains=query))
     context = {"form": form, "pairs": matches[:PAIRS_MAX], "query": query, "shown_max": PAIRS_MAX}
     return render(request, "booking/kv.html", context)
+
+
+def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:
+    """Reject a form whose CSRF token is wrong, unless it repeats a login that has succeeded.
+
+    Logging in replaces the CSRF cookie, so the second click of a slow double click can send the
+    old token with the new cookie.
+    """
+    view_name = request.resolver_match.url_name if request.resolver_match else None
+    username = request.POST.get("username", "").strip()
+    if view_name in ("login", "sign_up") and username and username == request.user.get_username():
+        return redirect(LoginView(request=request).get_success_url())
+    return csrf.csrf_failure(request, reason)
 
 
 def not_found(request: HttpRequest, exception: Exception) -> HttpResponse:

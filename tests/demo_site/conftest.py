@@ -15,6 +15,7 @@ def demo_site(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.ROOT_URLCONF = "demo_site.urls"
     settings.LOGIN_URL = "login"
     settings.LOGIN_REDIRECT_URL = settings.LOGOUT_REDIRECT_URL = "booking:events"
+    settings.CSRF_FAILURE_VIEW = "demo_site.booking.views.csrf_failure"
     settings.MIDDLEWARE = [
         "demo_site.booking.middleware.public_pages",
         "demo_site.booking.middleware.ClusterMiddleware",

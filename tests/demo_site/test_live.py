@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from typing import Any
 from unittest import mock
@@ -10,7 +11,7 @@ from django.test import TestCase
 from django.urls import reverse
 
 from demo_site.booking.seats import book_seats
-from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.exceptions import ChangesLost, ClusterUnavailable
 from tests.demo_site.world import make_event, make_user
 
 
@@ -22,30 +23,36 @@ class LiveTests(TestCase):
         self.ana = make_user()
         self.url = reverse("booking:changes", args=[self.event.pk])
 
-    def stream(self, after: int, **headers: str) -> Iterator[bytes]:
-        response: Any = self.client.get(self.url, {"after": after}, headers=headers)
+    def stream(self) -> Iterator[bytes]:
+        response: Any = self.client.get(self.url)
         messages: Iterator[bytes] = iter(response.streaming_content)
         assert next(messages).startswith(b"retry:")
         return messages
 
-    def test_stream_reports_changes_of_its_event_since_the_page_was_rendered(self) -> None:
-        index = self.client.get(self.event.get_absolute_url()).context["index"]
-        book_seats(self.other.pk, self.ana, [1])
+    def test_stream_sends_the_current_plan_and_then_each_change_of_its_event(self) -> None:
+        self.client.force_login(self.ana)
         book_seats(self.event.pk, self.ana, [1])
-        messages = self.stream(index)
-        assert [b"data:" in next(messages) for _ in range(3)] == [False, True, False]
-        last = next(messages).split()[1].decode()
-        assert b"data:" not in next(self.stream(0, last_event_id=last))
+        messages = self.stream()
+        assert "9 seats left" in html_of(next(messages))
+        book_seats(self.other.pk, self.ana, [1])
+        book_seats(self.event.pk, self.ana, [2])
+        assert next(messages) == b": heartbeat\n\n"
+        assert html_of(next(messages)).count("seat mine") == 2
+        assert next(messages) == b": heartbeat\n\n"
 
-    def test_a_page_that_is_too_old_is_fetched_again(self) -> None:
-        assert b"data: changed" in next(self.stream(0))
+    def test_stream_reports_that_its_event_was_deleted(self) -> None:
+        messages = self.stream()
+        assert f"/login/?next={self.event.get_absolute_url()}" in html_of(next(messages))
+        self.event.delete()
+        assert "This event has been removed." in html_of(next(messages))
 
-    def test_stream_rejects_an_invalid_log_index(self) -> None:
-        for after in ("", "x", "-1", "²", "9" * 30):
-            assert self.client.get(self.url, {"after": after}).status_code == 400
+    def test_stream_ends_if_it_cannot_watch_but_the_page_keeps_its_script(self) -> None:
+        for error in (ClusterUnavailable, ChangesLost):
+            with mock.patch("demo_site.booking.live.watch", side_effect=error):
+                self.assertContains(self.client.get(self.event.get_absolute_url()), "live.js")
+                assert list(self.stream()) == []
 
-    def test_the_page_needs_no_majority(self) -> None:
-        with mock.patch("demo_site.booking.live.watch", side_effect=ClusterUnavailable):
-            page = self.client.get(self.event.get_absolute_url())
-        assert page.status_code == 200
-        assert b"live.js" not in page.content
+
+def html_of(message: bytes) -> str:
+    assert message.count(b"\n") == 2
+    return str(json.loads(message.removeprefix(b"data: ")))

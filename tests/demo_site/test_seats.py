@@ -67,8 +67,23 @@ class SeatsTests(TestCase):
         (booking,) = book_seats(self.event.pk, self.ana, [2])
         cancel(booking.pk, self.ana)
         assert self.taken() == []
-        with pytest.raises(Booking.DoesNotExist):
-            cancel(booking.pk, self.ana)
+
+    def test_canceling_again_leaves_the_next_booking_of_that_seat(self) -> None:
+        (booking,) = book_seats(self.event.pk, self.ana, [2])
+        cancel(booking.pk, self.ana)
+        book_seats(self.event.pk, self.ana, [2])
+        cancel(booking.pk, self.ana)
+        assert self.taken() == [2]
+
+    def test_bookings_that_return_without_their_counter_are_counted(self) -> None:
+        """An undo that skips conflicts can do this, even after the event has lost seats."""
+        Booking.objects.bulk_create(
+            Booking(event=self.event, user=self.ben, seat=n) for n in (1, 9)
+        )
+        with pytest.raises(SeatsUnavailable, match="Only 2 seats"):
+            book_seats(self.event.pk, self.ana, [2, 3, 4])
+        book_any_seats(self.event.pk, self.ana, 1)
+        assert self.taken() == [1, 2, 9]
 
     def test_deleting_a_user_frees_their_seats(self) -> None:
         book_seats(self.event.pk, self.ana, [1, 2])
@@ -120,6 +135,12 @@ class PayTests(TestCase):
         mail_ticket(booking.pk)
         assert mail.outbox[0].subject == "Your ticket: Owls"
         assert "Seat 2" in mail.outbox[0].body
+
+    def test_no_ticket_is_mailed_for_a_booking_that_was_canceled_meanwhile(self) -> None:
+        (booking,) = book_seats(self.event.pk, self.ana, [2])
+        cancel(booking.pk, self.ana)
+        mail_ticket(booking.pk)
+        assert mail.outbox == []
 
 
 class RaceTests(TransactionTestCase):

@@ -6,8 +6,11 @@ import re
 import subprocess
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -307,3 +310,168 @@ def test_demo_keeps_its_data_across_a_restart(demo: Demo, new_page: NewPage) -> 
     page = new_page()
     until_shown(page, demo.url("n2", "kv/"), "td:has-text('still here')")
     assert page.inner_text(".machine[aria-current] strong") == "n2"
+
+
+def open_event(page: Any, demo: Demo, query: str) -> str:
+    """Open the first event that a search finds, and return its path."""
+    page.goto(demo.url("n1", f"?q={query}"))
+    page.click(".card >> nth=0")
+    page.wait_for_selector(".plan")
+    return str(page.url).removeprefix(demo.url("n1"))
+
+
+def select_seat(page: Any, number: int) -> None:
+    page.check(f".plan input[value='{number}']", force=True)
+
+
+def book_seat(page: Any, url: str, number: int) -> None:
+    page.goto(url)
+    select_seat(page, number)
+    page.click("text=Book selected seats")
+    page.wait_for_selector(f"text=You booked seat {number} for")
+
+
+def wait_for_seat(page: Any, number: int, state: str) -> None:
+    page.wait_for_selector(f".plan .seat.{state} > :text-is('{number}')")
+
+
+@pytest.mark.slow
+def test_a_selected_seat_that_another_visitor_books_fails_the_whole_booking(
+    demo: Demo, new_page: NewPage, picture: Picture
+) -> None:
+    winner, loser = new_page(), new_page()
+    log_in(winner, demo)
+    sign_up(loser, demo.url("n1", "sign-up/"), "runner-up")
+    path = open_event(loser, demo, "maps")
+    for number in (6, 7, 8):
+        select_seat(loser, number)
+    for number in (6, 7):
+        book_seat(winner, demo.url("n2", path), number)
+        wait_for_seat(loser, number, "taken")
+    picture(loser, "seat-lost")
+    loser.click(".plan .seat:has(> :text-is('6'))", force=True)
+    loser.wait_for_selector(".plan input[value='6']", state="detached")
+    loser.click("text=Book selected seats")
+    assert "seat 7 is taken" in loser.inner_text(".messages")
+    assert not loser.locator(".plan .mine").count()
+
+
+@pytest.mark.slow
+def test_a_live_update_keeps_the_number_of_seats_that_the_visitor_chose(
+    demo: Demo, new_page: NewPage
+) -> None:
+    winner, loser = new_page(), new_page()
+    log_in(winner, demo)
+    loser.context.add_cookies(winner.context.cookies())
+    # This event has eight seats. Another test books the first event of that name.
+    loser.goto(demo.url("n1", "?q=cello"))
+    loser.click(".card >> nth=1")
+    loser.select_option("[name=count]", "6")
+    for number in (1, 2, 3):
+        book_seat(winner, loser.url, number)
+    loser.wait_for_selector("text=only 5 left")
+    loser.click("text=Book any")
+    assert loser.inner_text(".messages") == "Only 5 seats are left."
+
+
+@pytest.mark.slow
+def test_a_live_update_leaves_a_message_for_the_next_page(demo: Demo, new_page: NewPage) -> None:
+    page, other = new_page(), new_page()
+    log_in(page, demo)
+    other.context.add_cookies(page.context.cookies())
+    path = open_event(page, demo, "brass")
+    # The response to the form has arrived, but the browser has yet to follow the redirect.
+    form = {"how": "picked", "csrfmiddlewaretoken": page.input_value("main [name^=csrf]")}
+    page.request.post(demo.url("n1", f"{path}book/"), form=form, max_redirects=0)
+    book_seat(other, demo.url("n2", path), 1)
+    wait_for_seat(page, 1, "mine")
+    page.reload()
+    assert page.is_visible("text=Select at least one seat")
+
+
+def double_click(page: Any, demo: Demo, selector: str) -> None:
+    """Submit a form on n1 and n2 at once, as a double click does behind a load balancer."""
+    cookies = "; ".join(f"{cookie['name']}={cookie['value']}" for cookie in page.context.cookies())
+
+    def post_to_n2(path: str, body: bytes) -> int:
+        with closing(HTTPConnection(urlsplit(demo.url("n2")).netloc, timeout=TIMEOUT_S)) as n2:
+            headers = {"Cookie": cookies, "Content-Type": "application/x-www-form-urlencoded"}
+            n2.request("POST", path, body, headers)
+            return n2.getresponse().status
+
+    def duplicate(route: Any) -> None:
+        path = urlsplit(route.request.url).path
+        duplicates.append(threads.submit(post_to_n2, path, route.request.post_data_buffer))
+        route.continue_()
+
+    duplicates: list[Future[int]] = []
+    action = page.locator(selector).evaluate("button => button.form.action")
+    with ThreadPoolExecutor() as threads, page.expect_navigation() as navigation:
+        page.route(action, duplicate, times=1)
+        page.click(selector)
+    assert [navigation.value.status, *(status.result() for status in duplicates)] == [200, 302]
+
+
+@pytest.mark.slow
+def test_a_double_click_creates_one_account(demo: Demo, new_page: NewPage) -> None:
+    page = new_page()
+    page.goto(demo.url("n1", "sign-up/"))
+    page.fill("[name=username]", "impatient")
+    for field in ("password1", "password2"):
+        page.fill(f"[name={field}]", "correct horse battery")
+    double_click(page, demo, "main button")
+    assert page.is_visible("text=Log out impatient")
+
+
+@pytest.mark.slow
+def test_a_double_click_books_once(demo: Demo, new_page: NewPage) -> None:
+    page = new_page()
+    log_in(page, demo)
+    open_event(page, demo, "silent")
+    page.select_option("[name=count]", "2")
+    double_click(page, demo, "text=Book any")
+    assert "You booked seats 1, 2 for" in page.inner_text(".messages")
+    page.reload()
+    assert page.locator("tbody tr:has-text('Silent')").count() == 2
+
+    # Going back to make the same choice again is a new order.
+    page.go_back()
+    page.select_option("[name=count]", "2")
+    page.click("text=Book any")
+    assert "You booked seats 3, 4 for" in page.inner_text(".messages")
+
+
+@pytest.mark.slow
+def test_a_double_click_cancels_once(demo: Demo, new_page: NewPage) -> None:
+    page = new_page()
+    log_in(page, demo)
+    book_seat(page, demo.url("n1", open_event(page, demo, "messenger")), 1)
+    double_click(page, demo, "tbody tr:has-text('Messenger') >> text=Cancel")
+    assert "has been canceled" in page.inner_text(".messages")
+
+
+@pytest.mark.slow
+def test_event_pages_follow_bookings_again_when_their_killed_machine_returns(
+    demo: Demo, context: Any, chromium: Any
+) -> None:
+    buyer, returning, rejected = (context.new_page() for _ in range(3))
+    log_in(buyer, demo)
+    path = open_event(buyer, demo, "rooftop")
+    returning.goto(demo.url("n3", path))
+    with chromium.new_page() as anonymous:
+        anonymous.set_default_timeout(TIMEOUT_S * 1000)
+        with killed(demo, "n3"):
+            returning.wait_for_selector("text=n3 is down.")
+            anonymous.goto(demo.url("n3", path))
+            assert rejected.goto(demo.url("n3", path)).status == 503
+            # Returning to a tab reopens its stream. A browser never retries after an error status.
+            with returning.expect_response(lambda response: response.status == 503):
+                returning.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+            book_seat(buyer, demo.url("n1", path), 1)
+        pages = {anonymous: "taken", returning: "mine", rejected: "mine"}
+        for page, state in pages.items():
+            wait_for_seat(page, 1, state)
+        book_seat(buyer, demo.url("n1", path), 2)
+        for page, state in pages.items():
+            wait_for_seat(page, 2, state)
+    buyer.wait_for_selector("text=Every machine is up")

@@ -8,8 +8,6 @@ from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.core.management.base import BaseCommand
 
-from demo_site.booking import live
-
 INITIAL_CITY_COUNT = 500
 
 
@@ -36,5 +34,3 @@ class Command(BaseCommand):
             self.stdout.write("Created the user 'admin' with the password 'admin'.")
         call_command("import_cities", limit=INITIAL_CITY_COUNT, stdout=self.stdout)
         call_command("seed_events", stdout=self.stdout)
-        # The first call is a write, for which a public page would have to wait in an outage.
-        live.current_index()

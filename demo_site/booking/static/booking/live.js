@@ -1,67 +1,66 @@
-// Keeps an event's seating plan up to date. The server (live.py) only reports that something has
-// changed. This script then fetches the page again and replaces the elements that differ.
+// Keeps an event's seating plan up to date. The server (live.py) sends the parts of the page that
+// can change, and this script replaces the elements that differ.
 "use strict";
 
 (() => {
+  const RECONNECT_DELAY_MS = 2000;
   const { changes } = document.currentScript.dataset;
-  let { index } = document.currentScript.dataset;
   let stream = null;
-  let isFetching = false;
-  let isStale = false;
+  let reconnectTimer = null;
+  let latest = null;
 
-  // Leave unchanged elements in place to preserve the visitor's seat selection and keyboard focus.
-  function replaceIfChanged(current, updated) {
-    if (current && updated && !current.isEqualNode(updated)) current.replaceWith(updated);
+  // Never drop what the visitor has chosen, or the form would book something else without notice.
+  // If the choice is no longer available, the server rejects the whole order and says why.
+  function holdsChoice(element) {
+    return element.querySelector("input:checked, option:checked:not([value=''])") !== null;
   }
 
-  function updateFrom(page) {
+  // Leave unchanged elements in place to preserve the keyboard focus.
+  function update(current, updated) {
+    if (!holdsChoice(current) && !current.isEqualNode(updated)) {
+      current.replaceWith(updated.cloneNode(true));
+    }
+  }
+
+  function show() {
+    if (!latest) return;
     const plan = document.querySelector(".plan");
-    const seats = [...page.querySelectorAll(".plan .seat")];
+    const seats = [...latest.querySelectorAll(".plan .seat")];
     const currentSeats = [...plan.children];
-    seats.forEach((seat, position) => {
-      if (currentSeats[position]) {
-        replaceIfChanged(currentSeats[position], seat);
+    plan.append(...seats.slice(currentSeats.length).map((seat) => seat.cloneNode(true)));
+    currentSeats.forEach((current, position) => {
+      const updated = seats[position];
+      if (holdsChoice(current)) {
+        current.classList.toggle("taken", !updated?.querySelector("input"));
+      } else if (updated) {
+        update(current, updated);
       } else {
-        plan.append(seat);
+        current.hidden = true; // The event has fewer seats now. Keep the others in their positions.
       }
     });
-    currentSeats.slice(seats.length).forEach((seat) => seat.remove());
-    for (const selector of ["main .left", "main .order"]) {
-      replaceIfChanged(document.querySelector(selector), page.querySelector(selector));
+    for (const selector of [".left", ".order"]) {
+      update(document.querySelector(`main ${selector}`), latest.querySelector(selector));
     }
-  }
-
-  async function refresh() {
-    isStale = true;
-    if (isFetching) return;
-    isFetching = true;
-    while (isStale) {
-      isStale = false;
-      try {
-        const response = await fetch(location.pathname, { cache: "no-store" });
-        if (response.status >= 500) throw new Error(response.statusText);
-        if (response.ok) {
-          updateFrom(new DOMParser().parseFromString(await response.text(), "text/html"));
-        }
-      } catch {
-        isStale = true;
-        await new Promise((resolve) => setTimeout(resolve, 2000));
-      }
-    }
-    isFetching = false;
   }
 
   // Browsers allow only six connections per host, so close the stream while the tab is hidden.
-  function updateStream() {
+  function connect() {
+    clearTimeout(reconnectTimer);
     stream?.close();
     if (document.hidden) return;
-    stream = new EventSource(`${changes}?after=${index}`);
+    stream = new EventSource(changes);
     stream.onmessage = (message) => {
-      index = message.lastEventId;
-      refresh();
+      latest = new DOMParser().parseFromString(JSON.parse(message.data), "text/html");
+      show();
+    };
+    // The browser reconnects by itself when a stream ends, but not after an error such as a 503.
+    stream.onerror = () => {
+      if (stream.readyState !== EventSource.CLOSED) return;
+      reconnectTimer = setTimeout(connect, RECONNECT_DELAY_MS);
     };
   }
 
-  document.addEventListener("visibilitychange", updateStream);
-  updateStream();
+  document.addEventListener("change", show);
+  document.addEventListener("visibilitychange", connect);
+  connect();
 })();

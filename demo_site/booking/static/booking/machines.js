@@ -1,4 +1,5 @@
-// Keeps the bar of machines up to date by polling the server (machines.py).
+// Keeps the bar of machines up to date by polling the server (machines.py). If the page is
+// only a notice of an outage, this script reloads it when the outage ends.
 "use strict";
 
 (() => {
@@ -7,6 +8,17 @@
   const { url } = document.currentScript.dataset;
   const bar = document.querySelector(".machines .wrap");
   let shownHtml = null;
+  let hasSeenOutage = false;
+
+  function reloadAfterOutage() {
+    if (!document.querySelector("[data-reload-after-outage]")) return;
+    if (!bar.querySelector("[aria-current][data-state=up]") || !bar.querySelector("[data-leader]")) {
+      hasSeenOutage = true;
+    } else if (hasSeenOutage) {
+      hasSeenOutage = false;
+      location.reload();
+    }
+  }
 
   async function refresh() {
     try {
@@ -26,8 +38,10 @@
 
   async function poll() {
     if (!document.hidden) await refresh();
+    reloadAfterOutage();
     setTimeout(poll, POLL_INTERVAL_MS);
   }
 
+  reloadAfterOutage();
   setTimeout(poll, POLL_INTERVAL_MS);
 })();

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from django.apps import apps
 
-from raftdjango.archive import ArchiveError
 from raftdjango.cli.arguments import ARCHIVE, TIME_EXAMPLES, TIMELINE, Argument, positive_int
 from raftdjango.cli.operation import (
     ALL_BY_DEFAULT,
@@ -17,12 +16,16 @@ from raftdjango.cli.operation import (
     NOTHING_CHANGED,
     Operation,
 )
-from raftdjango.cli.text.history import HistoryPrinter
+from raftdjango.cli.text.history import ChangePrinter, ListPrinter
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings
-from raftdjango.messages.advice import command
+from raftdjango.messages.archive import describe_missing_archive
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.history.selection import History
+from raftdjango.ops.history.changes import ChangeId, Source
+from raftdjango.ops.history.finding import find_change, split_change
+from raftdjango.ops.history.listing import Query, list_changes
+from raftdjango.ops.history.naming import user_key
+from raftdjango.ops.history.window import archived_aliases
 from raftdjango.ops.missing_rows.plan import table_name
 from raftdjango.ops.text.times import parse_index
 from raftdjango.ops.timelines.restore_points import parse_target
@@ -30,26 +33,29 @@ from raftdjango.sql.schema import fold_case, names
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser, Namespace
-    from collections.abc import Collection, Mapping
+    from collections.abc import Mapping
 
     from raftdjango.cli.context import Context
+    from raftdjango.ops.history.listing import Listing
 
-DEFAULT_SINCE = "24 hours ago"
+LABEL = "Reading the history"
 
 
 class ShowHistory(Operation):
-    """Lists past transactions, with a command to undo each deletion and update."""
+    """Lists past changes, or the commits of one change."""
 
     name = "history"
     examples = (
         "raftdjango history",
         "raftdjango history 14:02",
         'raftdjango history --model Order --since "3 days ago"',
+        "raftdjango history --user alice --origin tickets",
+        "raftdjango history --change 396",
     )
     description = (
-        "Lists the latest deletions and the largest changes of the last 24 hours, in all "
-        "databases. Under each deletion, it shows the command that restores the rows and their "
-        "uploads. It reads only the archive, and needs no running raftnode."
+        "Lists the latest and the largest changes of the last 24 hours, with the ids that 'undo' "
+        "takes. A change is everything that one request, task or process has written, in all "
+        "databases. The command reads the archive, and needs no running raftnode."
     )
     arguments = (
         Argument(
@@ -65,9 +71,16 @@ class ShowHistory(Operation):
             type=positive_int,
             default=20,
             metavar="COUNT",
-            help="Maximum number of changes to list. Changes that deleted or updated the most rows "
-            "take priority. Defaults to %(default)s.",
+            help="Maximum number of changes to list. Half are the latest, and the others the "
+            "largest. Defaults to %(default)s.",
         ),
+        Argument("--user", metavar="USER", help="List only the changes of this username or key."),
+        Argument(
+            "--origin",
+            metavar="TEXT",
+            help="List only the changes whose route, task or command contains this text.",
+        ),
+        Argument("--change", metavar="ID", help="List the commits of this change."),
         ARCHIVE,
         TIMELINE,
         Argument("--all", action="store_true", help=SUPPRESS),  # This is the default.
@@ -95,6 +108,12 @@ class ShowHistory(Operation):
     def check(cls, options: Namespace) -> None:
         if options.all and options.database:
             raise UsageError(INCOMPATIBLE_WITH_ALL)
+        filters = ("around", "since", "until", "tables", "user", "origin", "database")
+        if options.change is not None and any(getattr(options, name) for name in filters):
+            raise UsageError(
+                "--change shows one whole change, so it cannot be combined with a time, a database "
+                "or a filter. Omit those options."
+            )
         if options.all and options.json:
             raise UsageError(
                 "With --json, --all could mean one list for all databases, or a result for each "
@@ -109,30 +128,47 @@ class ShowHistory(Operation):
     def run(self) -> None:
         options = self.options
         if not (get_settings().archive or options.archive):
-            raise OperationAborted(
-                "The site keeps no history, because RAFTDJANGO['ARCHIVE'] is not set. To list the "
-                f"backups from which you can restore rows, run: {command('backups')}"
-            )
-        aliases = self.aliases
+            raise OperationAborted(describe_missing_archive())
+        source = Source(options.archive, options.timeline)
+        self.dialog.begin(LABEL)
+        if options.change is None:
+            self._list(source)
+        else:
+            self._show_change(ChangeId.parse(options.change), source)
+
+    def _list(self, source: Source) -> None:
+        options = self.options
+        aliases = self.aliases if options.database else archived_aliases(source)
         times = self._parse_times()
         self._check_usage(aliases, times)
         tables_by_name = {name: _resolve_table(name) for name in options.tables}
-        history = History(
+        query = Query(
+            aliases=aliases,
+            around=times["around"],
+            since=times["since"],
+            until=times["until"],
+            tables=set().union(*tables_by_name.values()) or None,
+            shows_routine=bool(tables_by_name),
+            user=user_key(options.user) if options.user else "",
+            origin=options.origin or "",
             limit=options.limit,
-            latest_deletions=(options.limit + 2) // 3,
-            tables=set().union(*tables_by_name.values()),
-            archive=options.archive,
+            source=source,
         )
-        if tables_by_name and len(aliases) > 1:
-            aliases = _databases_with(tables_by_name.values(), aliases)
-        failures = self._read(history, aliases, times)
-        if history.windows:
-            _check_tables_existed(history, tables_by_name)
-            printer = HistoryPrinter(history)
-            self.dialog.say("\n".join(printer.lines()))
+        listing = list_changes(query, self.dialog.step(LABEL))
+        _check_tables_exist(listing, tables_by_name)
+        self._print(ListPrinter(listing, query))
+        if listing.failures:
+            raise OperationAborted("\n".join(listing.failures))
+
+    def _show_change(self, change_id: ChangeId, source: Source) -> None:
+        change = find_change(change_id, source=source, progress=self.dialog.step(LABEL))
+        self._print(ChangePrinter(change, split_change(change, source=source), source))
+
+    def _print(self, printer: ListPrinter | ChangePrinter) -> None:
+        if self.options.json:
             self.dialog.report(printer.as_json())
-        if failures:
-            raise OperationAborted("\n".join(failures))
+        else:
+            self.dialog.say("\n".join(printer.lines()))
 
     def _parse_times(self) -> dict[str, str | None]:
         """Return the `around`, `since` and `until` arguments, each joined into a single string."""
@@ -145,8 +181,6 @@ class ShowHistory(Operation):
             if not around and _ends_with_second_time(words):
                 around.append(words.pop())
         times = {"around": around, "since": since, "until": until}
-        if not any(times.values()):
-            times["since"] = [DEFAULT_SINCE]
         return {name: " ".join(words) if words else None for name, words in times.items()}
 
     def _check_usage(self, aliases: list[str], times: Mapping[str, str | None]) -> None:
@@ -156,27 +190,6 @@ class ShowHistory(Operation):
                 "Log indexes and timelines are specific to one database. Add --database with one "
                 f"of these: {', '.join(aliases)}."
             )
-
-    def _read(
-        self, history: History, aliases: list[str], times: Mapping[str, str | None]
-    ) -> list[str]:
-        """Read as many databases as possible, and return the errors of the others."""
-        aliases_by_error: dict[str, list[str]] = {}
-        for alias in aliases:
-            label = f"Reading the history of {alias}"
-            self.dialog.begin(label)
-            try:
-                history.read(alias, self.options.timeline, times, self.dialog.step(label))
-            except (OperationAborted, ArchiveError) as error:
-                if len(aliases) == 1:
-                    raise
-                aliases_by_error.setdefault(str(error), []).append(alias)
-        return [
-            error
-            if failed == aliases
-            else f"The history of {', '.join(failed)} is not shown. {error}"
-            for error, failed in aliases_by_error.items()
-        ]
 
 
 def _ends_with_second_time(words: list[str]) -> bool:
@@ -191,30 +204,24 @@ def _is_valid_time(words: list[str]) -> bool:
     return True
 
 
-def _check_tables_existed(history: History, tables: Mapping[str, set[str]]) -> None:
-    """Raise `OperationAborted` if `--model` names a table that the databases did not have."""
-    known = history.known_tables.union(*map(_current_tables, history.windows))
-    unknown = [name for name in tables if known.isdisjoint(tables[name])]
-    if unknown and known:
-        raise OperationAborted(
-            f"There was no table or model {unknown[0]} at that time. Specify a model such as "
-            "auth.User, or a table such as auth_user."
-        )
+def _check_tables_exist(listing: Listing, tables: Mapping[str, set[str]]) -> None:
+    """Raise `OperationAborted` if `--model` names neither a model nor a present or past table."""
+    if not tables:
+        return
+    known = listing.tables.union(*map(_current_tables, listing.timelines))
+    known.update(fold_case(model._meta.db_table) for model in apps.get_models())
+    for name in tables:
+        if known.isdisjoint(tables[name]):
+            raise OperationAborted(
+                f"There is no table or model {name}. Specify a model such as auth.User, or a table "
+                "such as auth_user."
+            )
 
 
 def _resolve_table(name: str) -> set[str]:
     """Return the case-folded tables that a name may mean. A model's app label is optional."""
     models = [model for model in apps.get_models() if model._meta.model_name == name.lower()]
     return set(map(fold_case, [table_name(name), *(model._meta.db_table for model in models)]))
-
-
-def _databases_with(requested: Collection[set[str]], aliases: list[str]) -> list[str]:
-    """Return the databases that may have the requested tables, because a replay is slow."""
-    current = {alias: _current_tables(alias) for alias in aliases}
-    matches = [{alias for alias in aliases if current[alias] & tables} for tables in requested]
-    if not all(matches):
-        return aliases  # A dropped table could have been in any database.
-    return sorted(set().union(*matches), key=aliases.index)
 
 
 def _current_tables(alias: str) -> set[str]:

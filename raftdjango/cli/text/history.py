@@ -4,265 +4,265 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from django.apps import apps
-from django.utils.translation import ngettext
-
-from raftdjango.conf import main_alias
+from raftdjango.archive import open_archive
+from raftdjango.conf import group_of
 from raftdjango.messages.advice import follow_up_command
-from raftdjango.ops.history.counting import TableCount
-from raftdjango.ops.history.selection import likelihood
-from raftdjango.ops.history.summary import describe_change
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.history.changes import OWN_HISTORY, ChangeKind, CommitRange
+from raftdjango.ops.history.naming import TableNames, describe_origin, user_names
+from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.text.escaping import escape_unprintable
-from raftdjango.ops.text.tables import format_table
+from raftdjango.ops.text.tables import UNKNOWN, format_table
 from raftdjango.ops.text.times import format_time, local_time
+from raftdjango.ops.timelines.local_cluster import own_timeline, writes_to
+from raftdjango.ops.timelines.restore_points import now_ms
+from raftdjango.sql.schema import fold_case
 from raftdjango.storage.tables import FILE_TABLE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Sequence
 
-    from raftdjango.ops.history.reading import Change
-    from raftdjango.ops.history.selection import History, ListedChange
+    from raftdjango.archive import Timeline
+    from raftdjango.ops.history.changes import Change, Source
+    from raftdjango.ops.history.listing import Listing, Query
 
-HEADINGS = ["database", "index", "time", "machine", "object", "inserted", "updated", "deleted", ""]
+PHRASES_MAX = 4
+"""The number of phrases such as "64 tickets updated" that the list shows for one change."""
+FILES_MAX = 20
+UNCERTAINTY = (
+    'Where the log does not record which rows a statement has changed, the count says "up to" or '
+    '"an unknown number". The preview of an undo has the exact rows.'
+)
 
 
-class HistoryPrinter:
-    """Formats the selected changes as text or JSON.
+class _Printer:
+    def __init__(self, changes: Sequence[Change], *, is_own: bool) -> None:
+        """`is_own` is false if the changes are another cluster's, whose users and rows differ."""
+        self._changes = changes
+        self._is_own = is_own
+        self._names = TableNames()
+        self._never_undone = never_undone_tables()
+        self._users = (
+            user_names(change.origin.user for change in changes if change.origin) if is_own else {}
+        )
 
-    The text begins with the change that is most likely to be the mistake.
-    """
+    def _user(self, change: Change) -> str:
+        key = change.origin.user if change.origin else ""
+        return self._users.get(key, key)
 
-    def __init__(self, history: History) -> None:
-        self._history = history
-        self._window = next(iter(history.windows.values()))
-        self._shown = [item for item in history.changes if not item.is_internal]
-        self._shown.sort(key=likelihood, reverse=True)
+    def _can_undo(self, change: Change) -> bool:
+        has_rows = not self._never_undone.issuperset(map(fold_case, change.tables))
+        return self._is_own and change.kind is ChangeKind.WRITE and has_rows
+
+    def _uncertainty(self) -> Iterator[str]:
+        counts = (count for change in self._changes for count in change.tables.values())
+        if any(count.may_be_fewer or count.may_be_more for count in counts):
+            yield UNCERTAINTY
+
+    def _change_json(self, change: Change) -> dict[str, Any]:
+        origin = change.origin
+        return {
+            "id": str(change.id),
+            "database": change.id.alias,
+            "index": change.id.index,
+            "time": local_time(change.time_ms).isoformat(),
+            "last_index": change.commits[change.id.alias][-1],
+            "last_time": local_time(change.last_time_ms).isoformat(),
+            "transactions": change.commit_count,
+            "machine": change.machine or None,
+            "kind": change.kind.value,
+            "origin": describe_origin(change) or None,
+            "origin_kind": origin.kind.name.lower() if origin else None,
+            "user": self._user(change) or None,
+            "tables": {name: count._asdict() for name, count in sorted(change.tables.items())},
+            "named": [
+                {"table": FILE_TABLE, "name": name, **count._asdict()}
+                for name, count in sorted(change.files.items())
+            ],
+            "is_whole": change.is_whole,
+            "undone_by": str(change.undone_by) if change.undone_by else None,
+            "is_partly_undone": change.is_partly_undone,
+            "undo": follow_up_command("undo", change.id) if self._can_undo(change) else None,
+        }
+
+
+class ListPrinter(_Printer):
+    """Formats a list of changes as text or JSON."""
+
+    def __init__(self, listing: Listing, query: Query) -> None:
+        is_own = all(_is_own_timeline(*item, query.source) for item in listing.timelines.items())
+        super().__init__(listing.changes, is_own=is_own)
+        self._listing = listing
+        self._query = query
 
     def lines(self) -> Iterator[str]:
-        """Yield the lines of the text output."""
-        history = self._history
-        window = self._window
-        since, until = (format_time(ms - ms % 1000) for ms in (window.since_ms, window.until_ms))
-        noun = "transaction" if history.transactions == 1 else "transactions"
-        yield f"From {since} to {until}: {history.transactions:,} {noun}."
-        if self._shown:
-            yield from ["", *self._table(), ""]
+        """Yield the lines of the text output, in which the latest change comes first."""
+        listing = self._listing
+        since, until = (format_time(ms - ms % 1000) for ms in (listing.since_ms, listing.until_ms))
+        noun = "change" if listing.total == 1 else "changes"
+        yield f"From {since} to {until}: {listing.total:,} {noun}."
+        if self._changes:
+            headings = ["id", "time", "user", "origin", "changes"]
+            yield from ["", format_table(headings, list(map(self._row, self._changes))), ""]
         else:
             yield "No changes were found. To look further back, use --since."
         yield from self._omissions()
-        yield from map(escape_unprintable, self._notes())
-        for problem in self._per_database(history.problems):
+        yield from self._uncertainty()
+        yield from map(escape_unprintable, listing.notes)
+        for problem in listing.problems:
             yield f"Some entries were skipped. {escape_unprintable(problem)}"
-        yield from self._advice()
+        if self._changes and not self._is_own:
+            yield "These changes are not in this site's current timeline, so they cannot be undone."
+        elif any(map(self._can_undo, self._changes)):
+            details = follow_up_command("history", "--change", "ID")
+            yield f"To list the commits of a change, run: {details}"
+            yield f"To undo a change, after a preview, run: {follow_up_command('undo', 'ID')}"
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the JSON output, in which the oldest change comes first."""
+        listing = self._listing
+        timeline, *others = listing.timelines.values()
+        return {
+            "since": local_time(listing.since_ms).isoformat(),
+            "until": local_time(listing.until_ms).isoformat(),
+            **({} if others else {"timeline": timeline.name}),
+            "total": listing.total,
+            "transactions": listing.commits,
+            "changes": list(map(self._change_json, reversed(self._changes))),
+            "notes": listing.notes,
+            "problems": listing.problems,
+        }
+
+    def _row(self, change: Change) -> list[str]:
+        phrases = self._phrases(change)
+        if len(phrases) > PHRASES_MAX:
+            phrases[PHRASES_MAX - 1 :] = [f"and {len(phrases) - PHRASES_MAX + 1:,} more"]
+        return [
+            str(change.id),
+            _short_time(change.time_ms),
+            self._user(change) or UNKNOWN,
+            describe_origin(change) or UNKNOWN,
+            _summary(change, phrases),
+        ]
+
+    def _phrases(self, change: Change) -> list[str]:
+        """Describe the whole change, which an undo takes back, but the requested tables first."""
+        phrases = self._names.describe(change)
+        if self._query.tables is None:
+            return phrases
+        return list(dict.fromkeys(self._names.describe(change, self._query.tables) + phrases))
+
+    def _omissions(self) -> Iterator[str]:
+        listing = self._listing
+        if omitted := listing.total - len(self._changes):
+            yield (
+                f"These are the latest and the largest changes. To find one of the other "
+                f"{omitted:,}, use --user, --origin, --model, --since or --limit."
+            )
+        if listing.hidden and self._query.tables is None:
+            yield (
+                "Changes that affect only logins, sessions, tasks, locks or the cache are hidden: "
+                f"{listing.hidden:,}. To list them, name their model with --model."
+            )
+
+
+class ChangePrinter(_Printer):
+    """Formats one change and its commits as text or JSON."""
+
+    def __init__(self, change: Change, commits: Iterable[Change], source: Source) -> None:
+        super().__init__([change], is_own=source == OWN_HISTORY)
+        self._change = change
+        self._commits = commits
+
+    def lines(self) -> Iterator[str]:
+        """Yield the lines of the text output."""
+        change = self._change
+        details = {
+            "Change": str(change.id),
+            "Time": format_time(change.time_ms),
+            "User": self._user(change),
+            "Origin": describe_origin(change),
+            "Machine": change.machine,
+            "Changes": _summary(change, self._names.describe(change)),
+            "Files": _file_names(change),
+        }
+        for label, text in details.items():
+            if text:
+                yield f"{label + ':':9}{escape_unprintable(text)}"
+        rows = [
+            [
+                str(commit.id),
+                local_time(commit.time_ms).strftime("%Y-%m-%d %H:%M:%S"),
+                _summary(commit, self._names.describe(commit), has_remarks=False),
+            ]
+            for commit in self._commits
+        ]
+        yield from ["", format_table(["commit", "time", "changes"], rows), ""]
+        yield from self._uncertainty()
+        if self._can_undo(change):
+            yield from self._advice()
 
     def as_json(self) -> dict[str, Any]:
         """Return the JSON output."""
-        history = self._history
-        return {
-            "since": local_time(self._window.since_ms).isoformat(),
-            "until": local_time(self._window.until_ms).isoformat(),
-            **({"timeline": self._window.timeline.name} if len(history.windows) == 1 else {}),
-            "transactions": history.transactions,
-            "changes": [
-                _change_json(item.change)
-                | {
-                    "database": item.alias,
-                    "undo": self._undo(item),
-                    "undo_update": self._undo_update(item),
-                }
-                for item in history.changes
-            ],
-            "notes": self._notes(),
-            "problems": self._per_database(history.problems),
-        }
-
-    def _table(self) -> Iterator[str]:
-        rows: list[list[str]] = []
-        remarks_by_line = {}
-        for item in self._shown:
-            rows += self._rows(item)
-            remarks_by_line[len(rows)] = self._remarks(item)
-        numbers = {"index", "inserted", "updated", "deleted"}
-        for number, line in enumerate(format_table(HEADINGS, rows, numbers).split("\n")):
-            yield line
-            yield from remarks_by_line.get(number, ())
-
-    def _rows(self, item: ListedChange) -> Iterator[list[str]]:
-        """Yield a row for each changed object. Only the first row identifies the change."""
-        change = item.change
-        time = local_time(change.time_ms).replace(tzinfo=None).isoformat(" ", "milliseconds")
-        if local_time(self._window.since_ms).date() == local_time(self._window.until_ms).date():
-            time = time.partition(" ")[2]
-        cells = [item.alias, str(change.index), time, change.machine or "?"]
-        remarks = [] if change.kind == "write" else [change.kind]
-        if change.transactions > 1:
-            remarks.append(f"{change.transactions:,} transactions, up to {change.last_index}")
-        remark = ", ".join(remarks)
-        for name, count in self._describe(change):
-            yield [*cells, self._label(name), *_count_cells(count, remark)]
-            cells = [""] * len(cells)
-            remark = ""
-
-    def _describe(self, change: Change) -> list[tuple[str, TableCount]]:
-        history = self._history
-        lines = describe_change(change, history.tables)
-        if change.kind != "migration" or history.tables:
-            return lines
-        # The tables that a deploy creates and fills would bury the other changes.
-        losses = [line for line in lines if _may_have_lost_data(line[1])]
-        others = len(lines) - len(losses)
-        noun = ngettext("table", "tables", others)
-        return (
-            [*losses, (f"{others:,} {noun} created, altered or filled", TableCount())]
-            if others
-            else lines
-        )
-
-    def _remarks(self, item: ListedChange) -> Iterator[str]:
-        change = item.change
-        if undo := self._undo(item):
-            if change.earlier_updates:
-                names = ", ".join(map(self._label, sorted(change.earlier_updates)))
-                yield (
-                    f"    {escape_unprintable(names)} was updated just before the deletion, "
-                    f"starting at index {min(change.earlier_updates.values())}. The deleted rows "
-                    "will return as they were before that update."
-                )
-            purpose = "restore only files" if item.deleted_from == [FILE_TABLE] else "undo"
-            yield f"    To {purpose}: {undo}"
-        if undo := self._undo_update(item):
-            if change.transactions > 1 and not change.is_loop:
-                yield (
-                    "    The next command undoes every update that this request or script has made "
-                    f"to these columns from index {change.index} to {change.last_index}."
-                )
-            purpose = "undo" if change.total.updated == change.total.rows else "undo the update"
-            yield f"    To {purpose}: {undo}"
-        elif columns := self._undoable_columns(item):
-            yield (
-                f"    Several requests have also updated {escape_unprintable(', '.join(columns))}. "
-                "To get the commands that undo those updates, list a few requests at a time with "
-                "--since and --until."
-            )
-
-    def _undo(self, item: ListedChange) -> str | None:
-        if not item.deleted_from:
-            return None
-        change = item.change
-        indexes = f"{change.index}-{change.last_index}"
-        tables = map(self._label, item.deleted_from)
-        return follow_up_command(
-            "restore",
-            change.restore_point,
-            "--deleted-by",
-            indexes,
-            "--missing-rows",
-            *tables,
-            *self._source_options(item),
-        )
-
-    def _undoable_columns(self, item: ListedChange) -> list[str]:
-        if item.change.index < self._history.replaced_at.get(item.alias, 0):
-            return []
-        return [f"{self._label(table)}.{column}" for table, column in item.updated_columns]
-
-    def _undo_update(self, item: ListedChange) -> str | None:
-        change = item.change
-        columns = self._undoable_columns(item)
-        if not (columns and change.origin):
-            return None
-        indexes = f"{change.index}-{change.last_index}"
-        return follow_up_command(
-            "restore",
-            change.index - 1,
-            "--updated-by",
-            indexes,
-            "--columns",
-            *columns,
-            *self._source_options(item),
-        )
-
-    def _source_options(self, item: ListedChange) -> list[str]:
-        options = {
-            "--database": None if item.alias == main_alias() else item.alias,
-            "--archive": self._history.archive,
-            "--timeline": item.timeline,
-        }
-        return [word for name, value in options.items() if value for word in (name, value)]
-
-    def _label(self, table: str) -> str:
-        """Return the name under which a table appears."""
-        for model in apps.get_models():
-            if model._meta.db_table == table and not model._meta.proxy:
-                return str(model._meta.label)
-        return table
-
-    def _omissions(self) -> Iterator[str]:
-        history = self._history
-        if history.internal_transactions:
-            yield (
-                "Transactions that only updated raftdjango's internal records of uploads, tasks, "
-                f"locks or the cache: {history.internal_transactions:,}."
-            )
-        shown = sum(item.change.transactions for item in self._shown)
-        if omitted := history.transactions - history.internal_transactions - shown:
-            yield (
-                f"Transactions not shown: {omitted:,}. To see them, use --model, --since or "
-                "--limit."
-            )
+        commits = [
+            {
+                "id": str(commit.id),
+                "time": local_time(commit.time_ms).isoformat(),
+                "tables": {name: count._asdict() for name, count in sorted(commit.tables.items())},
+            }
+            for commit in self._commits
+        ]
+        return self._change_json(self._change) | {"commits": commits}
 
     def _advice(self) -> Iterator[str]:
-        if any(item.deleted_from or self._undo_update(item) for item in self._shown):
-            yield (
-                "Each command shows a preview first. It restores only what its change deleted or "
-                "overwrote, and keeps all later writes."
-            )
-        if any(item.deleted_from for item in self._shown):
-            yield (
-                "To restore every row that has been deleted from those tables since then, omit "
-                "--deleted-by."
-            )
-
-    def _notes(self) -> list[str]:
-        notes = {}
-        for position, (alias, window) in enumerate(self._history.windows.items()):
-            # A line for each new or idle shard would bury the list.
-            skipped = window.range_notes if position else []
-            notes[alias] = [note for note in window.notes if note not in skipped]
-        return self._per_database(notes)
-
-    def _per_database(self, messages: Mapping[str, Iterable[str]]) -> list[str]:
-        return [f"Database {alias}: {message}" for alias in messages for message in messages[alias]]
+        change = self._change
+        indexes = change.commits[change.id.alias]
+        if len(indexes) > 1:
+            some = CommitRange(change.id.alias, *indexes[-2:])
+            example = follow_up_command("undo", "--commits", some)
+            yield f"To undo only some commits, give their range, for example: {example}"
+        yield f"To undo the change, after a preview, run: {follow_up_command('undo', change.id)}"
 
 
-def _may_have_lost_data(count: TableCount) -> bool:
-    return bool(count.updated or count.deleted) or count.schema == "dropped"
+def _is_own_timeline(alias: str, timeline: Timeline, source: Source) -> bool:
+    """Return whether the ids in a timeline are those that `undo` looks up."""
+    archive = open_archive(group_of(alias), source.archive)
+    if not writes_to(archive):
+        return False
+    if len(archive.timeline_names()) == 1 and not source.timeline:
+        return True
+    try:
+        own = own_timeline(alias, archive)
+    except OperationAborted:
+        return False
+    return own is not None and own.name == timeline.name
 
 
-def _count_cells(count: TableCount, remark: str) -> list[str]:
-    """Return the cells for the inserted, updated and deleted counts and for the remarks."""
-    cells = [
-        f"{number:,}" if number else "" for number in (count.inserted, count.updated, count.deleted)
-    ]
-    remarks = [remark] if remark else []
-    if count.schema:
-        remarks.append(f"table {count.schema}")
-    return [*cells, "; ".join(remarks)]
+def _summary(change: Change, phrases: list[str], *, has_remarks: bool = True) -> str:
+    text = ", ".join(phrases) or "no lasting effect"
+    remarks = list(_remarks(change)) if has_remarks else []
+    return f"{text} ({'; '.join(remarks)})" if remarks else text
 
 
-def _change_json(change: Change) -> dict[str, Any]:
-    return {
-        "index": change.index,
-        "time": local_time(change.time_ms).isoformat(),
-        "last_index": change.last_index,
-        "last_time": local_time(change.last_time_ms).isoformat(),
-        "transactions": change.transactions,
-        "machine": change.machine or None,
-        "kind": change.kind,
-        "tables": {name: count._asdict() for name, count in sorted(change.tables.items())},
-        "named": [
-            {"table": table, "name": name, **count._asdict()}
-            for (table, name), count in sorted(change.counts_by_row_name.items())
-        ],
-        "earlier_updates": change.earlier_updates,
-    }
+def _remarks(change: Change) -> Iterator[str]:
+    if change.kind is ChangeKind.MIGRATION:
+        yield "migration"
+    if change.last_time_ms - change.time_ms >= 60_000:
+        yield f"until {_short_time(change.last_time_ms)}"
+    if not change.is_whole:
+        yield "may have more commits"
+    if change.undone_by:
+        yield f"{'partly undone' if change.is_partly_undone else 'undone'} by {change.undone_by}"
+
+
+def _file_names(change: Change) -> str:
+    names = sorted(change.files)
+    if len(names) > FILES_MAX:
+        names[FILES_MAX:] = [f"and {len(names) - FILES_MAX:,} more"]
+    return ", ".join(names)
+
+
+def _short_time(time_ms: int) -> str:
+    time = local_time(time_ms)
+    is_today = time.date() == local_time(now_ms()).date()
+    return time.strftime("%H:%M" if is_today else "%Y-%m-%d %H:%M")

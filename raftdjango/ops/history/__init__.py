@@ -1,12 +1,13 @@
-"""Implements `history`, which lists the changes made during a time range.
+"""Lists and finds past changes. It reads only the archive's entries, and replays nothing.
 
-* `window.py` finds the log entries in the time range.
-* `reading.py` replays the archive, because many entries do not record which rows they change.
-* `counting.py` counts the changed rows during the replay.
-* `changed_columns.py` finds the columns that each entry changes.
-* `earlier_updates.py` finds the deletions that began with an update in an earlier transaction.
-* `series.py` merges the transactions that belong together into one change.
-* `terms.py` describes the rows of raftdjango's own tables as files, tasks and shard keys.
-* `summary.py` describes a change, and decides which of its deletions and updates can be undone.
-* `selection.py` selects the changes that an operator is most likely to be looking for.
+* `changes.py` defines a change and its id.
+* `window.py` chooses a database's timeline, and finds the entries of a period.
+* `commits.py` reads the applied commits, and notes the gaps between them.
+* `writes.py` tells what a commit has written, and `statements.py` does so for raw SQL.
+* `counting.py` turns those writes into their net effect on each table.
+* `collecting.py` assembles commits into changes, and marks the changes that have been undone.
+* `finding.py` finds one change by its id.
+* `listing.py` selects the changes of a period, with the help of `ranking.py`.
+* `tables.py` defines the tables that are never undone.
+* `naming.py` describes changes in the user's terms.
 """

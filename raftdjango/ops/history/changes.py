@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -15,7 +15,7 @@ from raftdjango.ops.errors import UsageError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from raftdjango.entries import Origin
+    from raftdjango.entries.origins import Origin
 
 _RANGE_PATTERN = re.compile(r"(?:(.+):)?([1-9][0-9]{0,17})(?:-([1-9][0-9]{0,17}))?")
 PARTIAL_PREFIX = "part of "
@@ -139,6 +139,8 @@ class Change:
     """The log indexes of the applied commits in ascending order, by alias."""
     counts: Mapping[str, Mapping[str, TableCount]]
     """The counts by alias and table, including the tables that are never undone."""
+    files: Mapping[str, TableCount] = field(default_factory=dict)
+    """What happened to each uploaded file, by its name."""
     is_whole: bool = True
     """False if the origin may have other commits, which were not selected or not read."""
     undone_by: ChangeId | None = None
@@ -166,6 +168,9 @@ class Source(NamedTuple):
 
     archive: str | None = None
     timeline: str = ""
+
+
+OWN_HISTORY = Source()
 
 
 def undo_name(changes: Iterable[Change], *, is_partial: bool = False) -> str:

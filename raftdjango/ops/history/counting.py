@@ -1,229 +1,158 @@
-"""Uses TEMP triggers to count the rows that each entry inserts, updates and deletes."""
+"""Counts the net effect of a change's commits on the tables of one database.
+
+A row counts once, however often the change wrote it. For example, a row that was inserted and then
+updated is an inserted row. That requires the rows' keys, which a write by condition does not have.
+If such a write may have touched the same rows as another, the count is marked as an upper bound.
+"""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from typing import TYPE_CHECKING, NamedTuple
+from collections import Counter, defaultdict
+from typing import TYPE_CHECKING
 
-from raftdjango.entries import Statement
-from raftdjango.ops.history.changed_columns import ChangedColumns, Overwrite
-from raftdjango.ops.history.earlier_updates import EarlierUpdates
-from raftdjango.ops.history.terms import TERMS_BY_TABLE
-from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import fold_case, names, objects
-from raftdjango.sql.tokenizer import tokenize
-from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
-from raftdjango.system_tables.schema import is_project_name
+from raftdjango.entries import decode_apply_result
+from raftdjango.entries.operations import BLIND_INSERT, INSERT, UPDATE
+from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows, unpack_row
+from raftdjango.ops.history.changes import TableCount
+from raftdjango.ops.history.writes import Bound
 
 if TYPE_CHECKING:
-    import sqlite3
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
-    from raftdjango.entries import WriteSet
-    from raftdjango.entries.feed import FeedEntry
-    from raftdjango.ops.backups.replay import Replay
-    from raftdjango.sql.schema import SchemaObject
+    from raftdjango.entries import entry_pb2 as pb
+    from raftdjango.ops.history.writes import Outline, Write
+    from raftdjango.sql.values import Row
 
-COUNTS_TABLE = "raft_history_counts"
-"""Name of the TEMP table that collects the counts.
-
-The name cannot start with `raftdjango_`, because the applier does not allow statements to access
-such tables, even through a trigger.
-"""
-INDEX_FUNCTION = "raft_history_index"
-"""Name of the SQL function that returns the log index of the entry being applied."""
-_COLUMNS_BY_EVENT = {"INSERT": "inserted", "UPDATE": "updated", "DELETE": "deleted"}
-
-
-class TableCount(NamedTuple):
-    """The changes made to one table. The field names are keys in `raftctl history --json`."""
-
-    inserted: int = 0
-    updated: int = 0
-    deleted: int = 0
-    schema: str = ""
-    """The schema change: "created", "altered", "dropped", or an empty string if there was none."""
-
-    @property
-    def rows(self) -> int:
-        """The total number of rows inserted, updated or deleted."""
-        return self.inserted + self.updated + self.deleted
-
-    def plus(self, other: TableCount) -> TableCount:
-        """Return the sum of the two counts. A schema change in `other` takes precedence."""
-        return TableCount(
-            self.inserted + other.inserted,
-            self.updated + other.updated,
-            self.deleted + other.deleted,
-            other.schema or self.schema,
-        )
+KEYS_MAX = 50_000
+"""The number of keys to remember for one change. Any further rows count as if they had no keys."""
+_NET_VERBS = {
+    ("INSERT", "UPDATE"): "INSERT",
+    ("INSERT", "DELETE"): "",
+    ("DELETE", "INSERT"): "UPDATE",
+}
+"""The effect of two writes to a row, where it differs from that of the second write alone."""
+_TEMPORARY = "created and dropped"
+_NET_SCHEMAS = {
+    ("created", "altered"): "created",
+    ("created", "dropped"): _TEMPORARY,
+    ("dropped", "created"): "altered",
+}
+_SCHEMAS_BY_VERB = {"CREATE": "created", "ALTER": "altered", "DROP": "dropped"}
 
 
-class Counts(NamedTuple):
-    """The changes made by one entry."""
+class _TableTally:
+    def __init__(self) -> None:
+        self.verbs_by_key: dict[Row, str] = {}
+        self.keyless: Counter[str] = Counter()
+        self.schema = ""
+        self._has_live_rows = False
+        self._may_be_fewer = False
+        self._may_be_more = False
 
-    tables: dict[str, TableCount]
-    counts_by_row_name: dict[tuple[str, str], TableCount]
-    """A breakdown of the counts for the tables in `TERMS_BY_TABLE`, keyed by table and row name."""
-    earlier_updates: dict[str, int]
-    """The tables that were updated ahead of the entry's deletions, with the first such index."""
-    overwrite: Overwrite
-
-
-class RowCounter:
-    """Applies entries through a `Replay` and counts the rows that they change.
-
-    The counts are stored in a table, so changes that are rolled back are not counted.
-    """
-
-    def __init__(self, replay: Replay) -> None:
-        self._replay = replay
-        self._connection = replay.connection
-        self._earlier_updates = EarlierUpdates(replay.connection, f"{INDEX_FUNCTION}()")
-        self._changed_columns = ChangedColumns(replay)
-        self._tables: dict[str, SchemaObject] = {}
-        self._counted_tables: list[str] = []
-        """Names of the tables that have triggers. `COUNTS_TABLE` refers to them by list index."""
-        # SQLite can use the primary key for a lookup only if the function is deterministic.
-        # Marking the function as deterministic is safe, because its result never changes during a
-        # statement.
-        self._connection.create_function(
-            INDEX_FUNCTION, 0, replay.current_index, deterministic=True
-        )
-        self._connection.execute(
-            f"CREATE TEMP TABLE {COUNTS_TABLE} (entry, number, name, inserted, updated, deleted,"
-            " PRIMARY KEY (entry, number, name)) WITHOUT ROWID"
-        )
-        self._sync_triggers()
-
-    def apply(self, entries: Sequence[FeedEntry]) -> dict[int, Counts]:
-        """Apply entries that contain no SQL statements, and return their counts by log index."""
-        self._earlier_updates.watch(entries)
-        self._changed_columns.watch()
-        counts_by_index = self._apply(entries)
-        for index, updates in self._earlier_updates.collect().items():
-            counts_by_index[index].earlier_updates.update(updates)
-        for index, overwrite in self._changed_columns.collect().items():
-            counts_by_index[index] = counts_by_index[index]._replace(overwrite=overwrite)
-        return counts_by_index
-
-    def _apply(self, entries: Sequence[FeedEntry]) -> dict[int, Counts]:
-        self._replay.apply(entries)
-        counts_by_index: dict[int, Counts] = defaultdict(lambda: Counts({}, {}, {}, Overwrite()))
-        rows = self._connection.execute(f"SELECT * FROM temp.{COUNTS_TABLE}").fetchall()
-        self._connection.execute(f"DELETE FROM temp.{COUNTS_TABLE}")
-        for index, table_number, row_name, inserted, updated, deleted in rows:
-            table = self._counted_tables[table_number]
-            count = TableCount(inserted, updated, deleted)
-            tables, counts_by_row_name, *_ = counts_by_index[index]
-            tables[table] = tables[table].plus(count) if table in tables else count
-            if row_name:
-                counts_by_row_name[table, row_name] = count
-        return counts_by_index
-
-    def apply_statements(self, entry: FeedEntry, write_set: WriteSet) -> Counts:
-        """Apply an entry that contains SQL statements, and return its counts."""
-        # The triggers miss rows removed by REPLACE, and changes to tables that are virtual, new,
-        # rebuilt or dropped. Comparing the table sizes before and after reveals the net effect.
-        possible_table_names = _possible_table_names(write_set)
-        old_tables = self._tables
-        old_sizes = self._count_rows(possible_table_names)
-        if possible_table_names.isdisjoint({"alter", "create", "drop"}):
-            counts = self.apply([entry])[entry.index]
+    def add(self, write: Write, keys: Sequence[Row] | None) -> None:
+        verb = write.verb
+        if keys is None:
+            may_overlap = self._has_live_rows and write.rows > 0
+            self.keyless[verb] += write.rows
         else:
-            self._earlier_updates.pause()
-            self._changed_columns.pause()
-            counts = self._apply([entry])[entry.index]
-        self._sync_triggers()
-        new_sizes = self._count_rows(possible_table_names)
-        for name in sorted({*old_sizes, *new_sizes}):
-            count = counts.tables.get(name, TableCount())
-            growth = new_sizes.get(name, 0) - old_sizes.get(name, 0)
-            uncounted_growth = growth - count.inserted + count.deleted
-            schema = _schema_change(old_tables.get(name), self._tables.get(name))
-            if uncounted_growth or schema:
-                counts.tables[name] = count.plus(count_from_growth(uncounted_growth, schema))
-        return counts
+            may_overlap = bool(self.keyless["INSERT"] or self.keyless["UPDATE"])
+            for key in keys:
+                earlier = self.verbs_by_key.get(key, "")
+                self.verbs_by_key[key] = _NET_VERBS.get((earlier, verb), verb)
+        self._has_live_rows |= verb != "DELETE" and write.rows > 0
+        self._may_be_fewer |= write.bound is Bound.UPPER or (may_overlap and verb != "INSERT")
+        self._may_be_more |= write.bound is Bound.LOWER
 
-    def _count_rows(self, folded_names: set[str]) -> dict[str, int]:
+    def count(self) -> TableCount:
+        rows = self.keyless + Counter(self.verbs_by_key.values())
+        return TableCount(
+            rows["INSERT"],
+            rows["UPDATE"],
+            rows["DELETE"],
+            self.schema,
+            may_be_fewer=self._may_be_fewer and any(map(rows.get, ("INSERT", "UPDATE", "DELETE"))),
+            may_be_more=self._may_be_more,
+        )
+
+
+class Tally:
+    """Accumulates commits, which must be added in log order."""
+
+    def __init__(self, keys_max: float = KEYS_MAX) -> None:
+        self._tables: defaultdict[str, _TableTally] = defaultdict(_TableTally)
+        self._free_keys = keys_max
+
+    def add(self, outline: Outline) -> None:
+        """Add the writes of a commit."""
+        returned_rows = iter(decode_apply_result(outline.entry.apply_result).rows)
+        for write in outline.writes():
+            if write.verb == "RENAME":
+                self._rename(write.table, write.new_name)
+            elif write.verb in _SCHEMAS_BY_VERB:
+                self._change_schema(write.table, _SCHEMAS_BY_VERB[write.verb])
+            else:
+                self._add_rows(write, outline.header, returned_rows)
+
+    def counts(self) -> dict[str, TableCount]:
+        """Return the count of each table that has changed."""
+        counts = {name: table.count() for name, table in self._tables.items()}
         return {
-            name: self._connection.execute(f"SELECT count(*) FROM main.{quote(name)}").fetchone()[0]
-            for name, table in self._tables.items()
-            if fold_case(name) in folded_names and not _is_fts_table_without_content(table)
+            name: count
+            for name, count in counts.items()
+            if any(count) and count.schema != _TEMPORARY
         }
 
-    def _sync_triggers(self) -> None:
-        """Recreate the counting triggers if the tables have changed or a trigger is missing."""
-        tables = _project_tables(self._connection)
-        triggers = [
-            name
-            for name in names(self._connection, "trigger", database="temp")
-            if name.startswith(COUNTS_TABLE)
-        ]
-        expected_trigger_count = len(_COLUMNS_BY_EVENT) * len(self._counted_tables)
-        if tables == self._tables and len(triggers) == expected_trigger_count:
-            return
-        for name in triggers:
-            self._connection.execute(f"DROP TRIGGER temp.{name}")
-        self._tables = tables
-        self._counted_tables = [
-            name for name, table in tables.items() if not table.is_virtual_table
-        ]
-        for number, name in enumerate(self._counted_tables):
-            self._create_triggers(name, number)
+    def verbs_by_key(self, table: str) -> Mapping[Row, str]:
+        """Return the net effect on each known row: INSERT, UPDATE, DELETE, or "" for none."""
+        return self._tables[table].verbs_by_key
 
-    def _create_triggers(self, table: str, number: int) -> None:
-        term = TERMS_BY_TABLE.get(table)
-        for event, column in _COLUMNS_BY_EVENT.items():
-            name_sql = "''"
-            if term and event in term.events:
-                name_sql = term.name_sql.format(row="OLD" if event == "DELETE" else "NEW")
-            condition = f"entry = {INDEX_FUNCTION}() AND number = {number} AND name = {name_sql}"
-            # INSERT OR IGNORE cannot be used here, because the conflict clause of the statement
-            # that fires the trigger would override it.
-            self._connection.execute(
-                f"CREATE TEMP TRIGGER {COUNTS_TABLE}_{column}_{number} AFTER {event}"
-                f" ON main.{quote(table)} BEGIN"
-                f" INSERT INTO {COUNTS_TABLE} SELECT {INDEX_FUNCTION}(), {number}, {name_sql},"
-                f" 0, 0, 0 WHERE NOT EXISTS (SELECT 1 FROM {COUNTS_TABLE} WHERE {condition});"
-                f" UPDATE {COUNTS_TABLE} SET {column} = {column} + 1 WHERE {condition}; END"
-            )
+    def _add_rows(self, write: Write, header: pb.WriteSet, returned_rows: Iterator[Row]) -> None:
+        operation = write.operation
+        returned: Row = ()
+        if operation.returning or operation.returning_names:
+            returned = next(returned_rows, ())
+        keys = None
+        if write.rows <= self._free_keys and not operation.sql:
+            keys = _keys(write, header.tables[operation.table].key[:], returned)
+        table = self._tables[write.table]
+        self._free_keys += len(table.verbs_by_key)
+        table.add(write, keys)
+        self._free_keys -= len(table.verbs_by_key)
+
+    def _change_schema(self, name: str, schema: str) -> None:
+        table = self._tables[name]
+        table.schema = _NET_SCHEMAS.get((table.schema, schema), schema)
+
+    def _rename(self, name: str, new_name: str) -> None:
+        table = self._tables.pop(name, None) or _TableTally()
+        if table.schema == "created" and new_name in self._tables:
+            # Django alters a table by dropping it and renaming a copy. The copied rows are not new.
+            self._change_schema(new_name, "created")
+        else:
+            table.schema = table.schema or "altered"
+            self._tables[new_name] = table
 
 
-def count_from_growth(growth: int, schema: str) -> TableCount:
-    """Return the counts for a table when only its net change in size is known."""
-    return TableCount(inserted=max(growth, 0), deleted=max(-growth, 0), schema=schema)
+def _keys(write: Write, positions: Sequence[int], returned: Row) -> Sequence[Row] | None:
+    """Return the primary keys of a write's rows, or None if the entry does not identify them."""
+    operation = write.operation
+    if operation.kind == INSERT:
+        rows = iterate_rows(operation.new, COLUMNS_MAX)
+        return [tuple([row[position] for position in positions]) for row in rows]
+    if operation.kind == BLIND_INSERT:
+        return _inserted_key(operation, positions, returned)
+    if write.verb == "UPDATE" and not set(positions).isdisjoint(operation.columns):
+        return None  # Later writes would use the row's new key.
+    keys = list(iterate_rows(operation.key, COLUMNS_MAX))
+    # If only some of a blind write's rows existed, the log does not say which.
+    is_complete = operation.kind == UPDATE or len(set(keys)) == write.rows
+    return keys if is_complete else None
 
 
-def _project_tables(connection: sqlite3.Connection) -> dict[str, SchemaObject]:
-    """Return the project's tables by name, excluding the shadow tables of virtual tables."""
-    shadows = shadow_tables(virtual_tables(connection))
-    return {
-        table.name: table
-        for table in objects(connection, "table")
-        if is_project_name(table.name) and table.name not in shadows
-    }
-
-
-def _possible_table_names(write_set: WriteSet) -> set[str]:
-    """Return every token in the write-set's statements, since any token could be a table name."""
-    statements = {
-        operation.sql for operation in write_set.operations if isinstance(operation, Statement)
-    }
-    return {fold_case(token.unquoted) for sql in statements for token in tokenize(sql)}
-
-
-def _is_fts_table_without_content(table: SchemaObject) -> bool:
-    """Return whether this is a contentless or external-content full-text table.
-
-    Counting the rows of such a table may fail.
-    """
-    return table.is_virtual_table and table.declares("CONTENT =")
-
-
-def _schema_change(before: SchemaObject | None, after: SchemaObject | None) -> str:
-    if before is None:
-        return "created"
-    if after is None:
-        return "dropped"
-    return "" if before == after else "altered"
+def _inserted_key(
+    operation: pb.Operation, positions: Sequence[int], returned: Row
+) -> Sequence[Row] | None:
+    values = dict(zip(operation.columns, unpack_row(operation.new), strict=True))
+    values.update(zip(operation.returning, returned, strict=False))
+    key = tuple(map(values.get, positions))
+    return None if None in key else [key]

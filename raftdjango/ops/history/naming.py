@@ -12,7 +12,7 @@ from django.db import Error
 from django.utils.translation import gettext, ngettext
 
 from raftdjango.consistency import local
-from raftdjango.ops.history.changes import ChangeKind
+from raftdjango.ops.history.changes import PARTIAL_PREFIX, ChangeKind
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.shards.databases import KEYS_TABLE
 from raftdjango.sql.schema import fold_case
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from django.db.models import Model
 
+    from raftdjango.entries.origins import Origin
     from raftdjango.ops.history.changes import Change, TableCount
 
 
@@ -73,7 +74,7 @@ class TableNames:
         undone are omitted, unless the change has written to no other table.
         """
         if change.kind is ChangeKind.RESTORE:
-            return [gettext("database %(alias)s restored") % {"alias": change.id.alias}]
+            return [gettext("data replaced by a restore")]
         tables = change.tables
         if only is None:
             only = set(map(fold_case, tables)) - self._never_undone or set(map(fold_case, tables))
@@ -82,7 +83,7 @@ class TableNames:
         for table in sorted(counts, key=lambda table: -counts[table].rows):
             phrases += _describe_rows(self.noun(table), counts[table])
         if not phrases and change.kind is ChangeKind.MIGRATION:
-            return [gettext("migration")]
+            return [gettext("schema changed")]
         return phrases
 
 
@@ -116,11 +117,17 @@ def _describe_rows(noun: Noun, count: TableCount) -> Iterator[str]:
 
 def describe_origin(change: Change) -> str:
     """Return the name of a change's request, task or process, or "" if it was not recorded."""
-    if change.origin is None:
-        return ""
-    if change.origin.undoes:
-        return gettext("undo of %(ids)s") % {"ids": change.origin.name}
-    return change.origin.name
+    return name_of(change.origin) if change.origin else ""
+
+
+def name_of(origin: Origin) -> str:
+    """Return the name under which an origin is listed."""
+    if not origin.undoes:
+        return origin.name
+    ids = origin.name.removeprefix(PARTIAL_PREFIX)
+    if ids != origin.name:
+        return gettext("partial undo of %(ids)s") % {"ids": ids}
+    return gettext("undo of %(ids)s") % {"ids": ids}
 
 
 def user_names(keys: Iterable[str]) -> dict[str, str]:

@@ -6,12 +6,16 @@ stale cache entry or falsify an audit trail.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from django.apps import apps
 from django.conf import settings
+from django.core.cache.backends.db import DatabaseCache
+from django.utils.module_loading import import_string
 
-from raftdjango.apps import DATABASE_CACHE
 from raftdjango.backends.sqlite3.fences import LOCK_TABLES
 from raftdjango.ops.inert import OTHER_QUEUES
+from raftdjango.shards.databases import KEYS_TABLE
 from raftdjango.sql.schema import fold_case
 from raftdjango.storage.tables import CHUNK_TABLE, UNUSED_TABLE
 from raftdjango.system_tables.site_tables import HOSTING_TABLES
@@ -36,7 +40,9 @@ _FIXED_TABLES = frozenset(
     {
         "django_session",
         "django_admin_log",
+        "raft_undo_job",
         MIGRATIONS_TABLE,
+        KEYS_TABLE,  # Processes cache a key's shard forever, and later rows depend on it.
         *_TASK_TABLES,
         *LOCK_TABLES,
         *TRANSIENT_TABLES,
@@ -52,11 +58,12 @@ def never_undone_tables() -> frozenset[str]:
 
     The chunks of uploads are among them, because they return only as a part of their file.
     """
-    caches = [
-        config.get("LOCATION", "")
-        for config in settings.CACHES.values()
-        if config.get("BACKEND") == DATABASE_CACHE
-    ]
+    caches = []
+    for config in settings.CACHES.values():
+        with suppress(ImportError):
+            backend = import_string(config.get("BACKEND", ""))
+            if isinstance(backend, type) and issubclass(backend, DatabaseCache):
+                caches.append(config.get("LOCATION", ""))
     # Importing the base class of session models would fail unless their app is installed.
     sessions = [
         model._meta.db_table

@@ -1,15 +1,27 @@
-"""Finds the range of archived log entries that covers a time range."""
+"""Chooses the timeline of a database, and finds the log entries that cover a time range."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
+from raftdjango.archive import open_archive
 from raftdjango.archive.time_index import TimeIndex
+from raftdjango.conf import backed_up_aliases, group_of, main_alias
+from raftdjango.exceptions import ReplicationError
+from raftdjango.messages.advice import instruction
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.history.changes import OWN_HISTORY
+from raftdjango.ops.local_node import node_client
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
-from raftdjango.ops.timelines.local_cluster import is_archive_behind
+from raftdjango.ops.timelines.local_cluster import (
+    archive_status,
+    cluster_state,
+    has_tables,
+    is_archive_behind,
+)
 from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
 from raftdjango.ops.timelines.restore_points import local_clock, other_timelines
 
@@ -18,11 +30,14 @@ if TYPE_CHECKING:
 
     from raftdjango.archive import Archive, PointInTime, Timeline
     from raftdjango.archive.time_index import LookupResult
+    from raftdjango.ops.history.changes import Source
 
 WINDOW_MARGIN_MS = 5 * 60_000
 """How far the window extends before and after a single requested time."""
 DEFAULT_WINDOW_DURATION_MS = 60 * 60_000
 """Length of the window if no start time is given."""
+REFRESH_TIMEOUT_S = 1.0
+"""How long to wait for the leader. Without a leader, nothing has been committed a moment ago."""
 
 
 class Window(NamedTuple):
@@ -38,6 +53,8 @@ class Window(NamedTuple):
     notes: list[str]
     range_notes: list[str]
     """The `notes` that only say where the archive begins or ends."""
+    is_open_ended: bool
+    """Whether the window also covers any entries that are archived later."""
 
 
 class _Bounds(NamedTuple):
@@ -54,6 +71,71 @@ class _Bounds(NamedTuple):
     """Whether the window includes the last archived entry, regardless of the entry's timestamp."""
 
 
+def archived_aliases(source: Source = OWN_HISTORY) -> list[str]:
+    """Return the databases that can have a history, beginning with the main database."""
+    main, *others = sorted(backed_up_aliases(), key=lambda alias: alias != main_alias())
+    used = [
+        alias
+        for alias in others
+        if has_tables(alias) or open_archive(group_of(alias), source.archive).timeline_names()
+    ]
+    return [main, *used]
+
+
+def committed_index(alias: str) -> int:
+    """Return the log index of the latest commit on any machine, as far as it can be determined."""
+    if archive_status(alias):
+        with suppress(ReplicationError):
+            return node_client(alias).refresh(timeout_s=REFRESH_TIMEOUT_S)
+    state = cluster_state(alias)
+    return state.applied_index if state else 0
+
+
+def current_timeline(
+    alias: str, source: Source = OWN_HISTORY, index: int | None = None
+) -> Timeline:
+    """Return a database's newest timeline as soon as it has the entry at `index`.
+
+    `index` defaults to the latest commit. Raise `OperationAborted` if the archive stays behind.
+    """
+    resolver = TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)
+    timeline = resolver.timelines(alias, open_archive(group_of(alias), source.archive)).newest()
+    if is_archive_behind(alias, timeline, committed_index(alias) if index is None else index):
+        raise OperationAborted(
+            gettext(
+                "The archive of the database %(alias)s ends at %(time)s, and is missing later "
+                "writes. To find out why, %(advice)s. Try again when the archive has caught up."
+            )
+            % {
+                "alias": alias,
+                "time": format_time(timeline.end.latest_ms),
+                "advice": instruction("status"),
+            }
+        )
+    resolver.check_entries(alias, timeline, timeline.end.last)
+    return timeline
+
+
+def catch_up(alias: str, window: Window, source: Source, index: int | None = None) -> Window:
+    """Wait for the entry at `index` to be archived, and extend the window if it is open-ended."""
+    timeline = window.timeline
+    end_ms = timeline.end.latest_ms
+    if is_archive_behind(alias, timeline, index):
+        message = gettext(
+            "The archive ends at %(time)s. This machine has later entries that are not in the "
+            "archive."
+        )
+        window.notes.insert(0, message % {"time": format_time(end_ms)})
+    elif timeline.end.latest_ms < window.since_ms:
+        message = gettext("The last entry in the archive was written at %(time)s.")
+        window.notes.append(_add_range_note(window, message, end_ms))
+    if not window.is_open_ended or timeline.end.last <= window.last:
+        return window
+    resolver = TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)
+    resolver.check_entries(alias, timeline, timeline.end.last)
+    return window._replace(last=timeline.end.last)
+
+
 def find_window(
     alias: str,
     archive: Archive,
@@ -63,7 +145,10 @@ def find_window(
     since: str | None = None,
     until: str | None = None,
 ) -> Window:
-    """Return the requested window. `around`, `since` and `until` can be times or log indexes."""
+    """Return the requested window. `around`, `since` and `until` can be times or log indexes.
+
+    Pass the result to `catch_up()`. You can read its entries first, which shortens the wait.
+    """
     resolver = TimelineResolver(Scope.DATABASE, timeline_name=timeline_name)
     timelines = resolver.timelines(alias, archive)
 
@@ -82,8 +167,8 @@ def find_window(
         timeline = timelines.newest()
     else:
         timeline = timelines.running_at(bounds.until_ms)
-    reaches_end = bounds.is_open_ended or bounds.until_ms >= timeline.times()[1]
-    is_behind = reaches_end and is_archive_behind(alias, timeline)
+    if not bounds.is_open_ended and bounds.until_ms >= timeline.times()[1]:
+        is_archive_behind(alias, timeline)  # The window may end among the entries that arrive.
 
     time_index = TimeIndex(timeline, bounds.since_ms - 1, bounds.until_ms, local_clock=clock)
     start = time_index.look_up(bounds.since_ms - 1)
@@ -93,10 +178,17 @@ def find_window(
     resolver.check_entries(alias, timeline, last)
 
     window = Window(
-        bounds.since_ms, bounds.until_ms, timeline, after, last, notes=[], range_notes=[]
+        bounds.since_ms,
+        bounds.until_ms,
+        timeline,
+        after,
+        last,
+        notes=[],
+        range_notes=[],
+        is_open_ended=bounds.is_open_ended,
     )
     ambiguity = start.ambiguity or end.ambiguity
-    window.notes.extend(_notes(archive, window, ambiguity, is_behind=is_behind))
+    window.notes.extend(_notes(archive, window, ambiguity))
     return window
 
 
@@ -169,25 +261,14 @@ def _index_range(
     return after, last
 
 
-def _notes(
-    archive: Archive, window: Window, ambiguity: str | None, *, is_behind: bool
-) -> Iterator[str]:
+def _notes(archive: Archive, window: Window, ambiguity: str | None) -> Iterator[str]:
     """Yield warnings that the window may omit relevant entries or include unrelated entries."""
     timeline = window.timeline
     remaining_timelines = other_timelines(archive, timeline)
     yield from _concurrent_timeline_notes(window, remaining_timelines)
-    end_ms = timeline.end.latest_ms
-    if is_behind:
-        yield gettext(
-            "The archive ends at %(time)s. This machine has later entries that are not in the "
-            "archive."
-        ) % {"time": format_time(end_ms)}
-    elif end_ms < window.since_ms:
-        message = gettext("The last entry in the archive was written at %(time)s.")
-        yield _add_range_note(window, message, end_ms)
     if ambiguity:
         consequence = gettext(
-            "The list includes every transaction that may fall within the time range, regardless "
+            "The list includes every commit that may fall within the time range, regardless "
             "of which clock was correct."
         )
         yield f"{ambiguity} {consequence}"
@@ -213,5 +294,5 @@ def _concurrent_timeline_notes(
         if other.times()[0] <= window.until_ms and other.times()[1] >= window.since_ms:
             yield gettext(
                 "Another cluster also wrote to the archive during this period. To see its "
-                "transactions, add: --timeline %(name)s"
+                "changes, add: --timeline %(name)s"
             ) % {"name": other.name}

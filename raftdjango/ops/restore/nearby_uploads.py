@@ -13,6 +13,7 @@ referred to, and any other place counts only if the same row refers to the file 
 from __future__ import annotations
 
 import hashlib
+import math
 import sqlite3
 from collections import defaultdict
 from contextlib import ExitStack, closing, contextmanager
@@ -22,6 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.applier import open_for_editing
 from raftdjango.archive import ArchiveError, open_archive
+from raftdjango.archive.writing import is_restore
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import get_settings, group_of, main_alias
 from raftdjango.fileio.locations import is_alias
@@ -31,22 +33,27 @@ from raftdjango.ops.backups.manifest import CLUSTER_ID_DIGITS, local_cluster_id
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import Replay, replay_to
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.history.reading import HistoryReader
-from raftdjango.ops.history.window import find_window
+from raftdjango.ops.history.changes import Source
+from raftdjango.ops.history.commits import Meter, is_commit, read_entries
+from raftdjango.ops.history.counting import Tally
+from raftdjango.ops.history.window import catch_up, find_window
+from raftdjango.ops.history.writes import Outline
 from raftdjango.ops.restore.source import local_copy
 from raftdjango.ops.text.times import format_time
 from raftdjango.ops.timelines.restore_points import now_ms
 from raftdjango.sql.schema import has_table
-from raftdjango.storage.tables import FILE_TABLE, SCHEMA, display_name
+from raftdjango.storage.tables import FILE_TABLE, SCHEMA
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
+    from raftdjango.entries.feed import FeedEntry
     from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.history.window import Window
     from raftdjango.ops.missing_rows.files import Upload
     from raftdjango.ops.restore.listener import SourceListener
     from raftdjango.ops.restore.source import Origin, SourceFile
+    from raftdjango.sql.values import Row
 
     Finder = Callable[[sqlite3.Connection, Collection[Upload]], None]
     """A function that adds as many of the uploads as it can to a database."""
@@ -226,6 +233,8 @@ def _copy_from_archive(
         since=format_time(min(origin.time_ms, rows_time_ms) - BEFORE_MS),
         until=format_time(until_ms) if until_ms < now_ms() else None,
     )
+    if window.is_open_ended:
+        window = catch_up(alias, window, Source(origin.source.archive, origin.timeline))
     indexes = {
         upload: index
         for upload, events in _read_events(window, uploads, rows_time_ms, progress).items()
@@ -246,23 +255,28 @@ class FileEvent(NamedTuple):
 def _read_events(
     window: Window, uploads: Iterable[Upload], rows_time_ms: int, progress: ProgressCallback
 ) -> dict[Upload, list[FileEvent]]:
-    uploads_by_key = {(FILE_TABLE, display_name(*upload)): upload for upload in uploads}
+    uploads_by_key: dict[Row, Upload] = {tuple(upload): upload for upload in uploads}
     events: dict[Upload, list[FileEvent]] = defaultdict(list)
-    with scratch_directory() as directory:
-        reader = HistoryReader(window.timeline, directory)
-        with closing(reader.changes(window.after, window.last, progress)) as changes:
-            for change in changes:
-                # On the other side of a restore, the same names may belong to other rows.
-                if change.kind == "restore":
-                    if change.time_ms > rows_time_ms:
-                        break
-                    events.clear()
-                for key in change.counts_by_row_name.keys() & uploads_by_key.keys():
-                    count = change.counts_by_row_name[key]
-                    balance = count.inserted - count.deleted
-                    event = FileEvent(change.index, change.time_ms, balance <= 0, balance >= 0)
-                    events[uploads_by_key[key]].append(event)
+    entries = read_entries(window.timeline, window.after + 1, window.last, gaps=[])
+    for entry in filter(is_commit, Meter(progress, window.last - window.after)(entries)):
+        # On the other side of a restore, the same names may belong to other rows.
+        if is_restore(entry):
+            if entry.time_ms > rows_time_ms:
+                break
+            events.clear()
+        for key, verb in _file_verbs(entry).items():
+            if verb and key in uploads_by_key:
+                event = FileEvent(entry.index, entry.time_ms, verb != "INSERT", verb != "DELETE")
+                events[uploads_by_key[key]].append(event)
     return events
+
+
+def _file_verbs(entry: FeedEntry) -> Mapping[Row, str]:
+    outline = Outline.of(entry)
+    tally = Tally(keys_max=math.inf)
+    if any(table.name == FILE_TABLE for table in outline.header.tables):
+        tally.add(outline)
+    return tally.verbs_by_key(FILE_TABLE)
 
 
 def choose_version(events: Sequence[FileEvent], rows_time_ms: int) -> int | None:

@@ -213,17 +213,18 @@ class _Flusher:
             self._flushed_aliases.add(alias)
 
 
-def is_archive_behind(alias: str, timeline: Timeline) -> bool:
+def is_archive_behind(alias: str, timeline: Timeline, index: int | None = None) -> bool:
     """Wait for `timeline` to catch up with the local database. Return whether it is still behind.
 
-    Return False without waiting if the local cluster does not write to `timeline`.
+    Return False without waiting if the local cluster does not write to `timeline`. `index` is as
+    for `wait_for_archive()`.
     """
     state = cluster_state(alias)
     if state is None or state.cluster_id != timeline.cluster_id:
         return False
     status = archive_status(alias)
     is_own = status is None or status["timeline"] in {None, timeline.name}
-    return is_own and not wait_for_archive(alias, timeline)
+    return is_own and not wait_for_archive(alias, timeline, index)
 
 
 def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -> bool:

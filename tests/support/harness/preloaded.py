@@ -45,7 +45,7 @@ MODULES = (
     "raftdjango.node.replica.node",
     "raftdjango.ops.autobackup.retention",
     "raftdjango.ops.backups.catalog",
-    "raftdjango.ops.history.summary",
+    "raftdjango.ops.history.counting",
     "raftdjango.ops.history.window",
     "raftdjango.ops.missing_rows.migrating",
     "raftdjango.ops.repair.resync",

@@ -16,7 +16,6 @@ from raftdjango.ops.backups import paths, storage
 from raftdjango.ops.backups.paths import scratch_directory
 from raftdjango.ops.backups.replay import replay_to
 from raftdjango.ops.errors import OutOfSpace
-from raftdjango.ops.history.reading import HistoryReader
 from raftdjango.web.downloads import ASGIDownload, WSGIDownload
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop
@@ -53,7 +52,7 @@ def data_disk(disk, monkeypatch):
 def test_a_replay_does_not_blame_the_archive(disk, tmp_path, monkeypatch, mebibytes, is_in_base):
     monkeypatch.setenv("TMPDIR", str(disk))
     with closing(Shop(tmp_path)) as shop:
-        large = shop.write(sql(f"INSERT INTO shop_order VALUES (1, zeroblob({mebibytes * MIB}))"))
+        shop.write(sql(f"INSERT INTO shop_order VALUES (1, zeroblob({mebibytes * MIB}))"))
         shop.flush()
         if is_in_base:
             shop.base()
@@ -62,8 +61,6 @@ def test_a_replay_does_not_blame_the_archive(disk, tmp_path, monkeypatch, mebiby
     message = r"^There is not enough disk space: \S.* set TMPDIR to a .*sudo env TMPDIR="
     with pytest.raises(OutOfSpace, match=message), scratch_directory() as directory:
         replay_to(shop.timeline, last, directory / "replayed")
-    with pytest.raises(OutOfSpace, match=message), scratch_directory() as directory:
-        list(HistoryReader(shop.timeline, directory).changes(large, last, no_progress))
     assert not list(disk.iterdir())
 
     monkeypatch.setenv("TMPDIR", str(tmp_path))

@@ -22,7 +22,8 @@ class RawText(bytes):
     __slots__ = ()
 
 
-def _decode_text(data: bytes) -> str | RawText:
+def decode_text(data: bytes) -> str | RawText:
+    """Decode a TEXT value. This is a `text_factory` that accepts any text."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -40,7 +41,7 @@ def read_any_text(connection: sqlite3.Connection, read: Callable[[], T]) -> tupl
     except sqlite3.OperationalError as error:
         if not str(error).startswith("Could not decode"):
             raise
-    _TEXT_FACTORY.__set__(connection, _decode_text)
+    _TEXT_FACTORY.__set__(connection, decode_text)
     try:
         return read(), True
     finally:

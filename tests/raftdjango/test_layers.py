@@ -61,6 +61,7 @@ NODE_LAYERS = [
 OPS_LAYERS = [
     "autobackup",
     "alerts",
+    "undo",
     "restore",
     "clone",
     "history",

@@ -76,6 +76,10 @@ class Replay:
         """Return the index of the entry that is being applied, or 0 if there is none."""
         return self._applier.current[0] if self._applier.current else 0
 
+    def take_changed_tables(self) -> set[str]:
+        """Return the tables that entries may have changed since the previous call."""
+        return self._applier.take_changed_tables()
+
     def advance(
         self, timeline: Timeline, index: int, progress: ProgressCallback = no_progress
     ) -> None:

@@ -1,0 +1,134 @@
+"""Fills a plan with the rows that a change has written to one table, and with their conflicts."""
+
+from __future__ import annotations
+
+from itertools import dropwhile
+from math import inf
+from typing import TYPE_CHECKING
+
+from raftdjango.ops.history.changes import ChangeId
+from raftdjango.ops.undo.net_effect import Obstacle, RowRules
+from raftdjango.ops.undo.rows import Action, Conflict, Reason, Row, RowId
+from raftdjango.ops.undo.writes import Kind
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftdjango.ops.missing_rows.trees import Tree
+    from raftdjango.ops.undo.net_effect import Effect
+    from raftdjango.ops.undo.store import Store
+    from raftdjango.ops.undo.undone import EffectiveWrites
+    from raftdjango.ops.undo.writes import Write
+
+CONTENT_TYPES_TABLE = "django_content_type"
+"""Django creates its rows on first use, and every process caches them, so they must stay."""
+
+
+class Collector:
+    """Collects the rows of one table."""
+
+    def __init__(self, writes: EffectiveWrites, table: str, store: Store) -> None:
+        self._writes = writes
+        self._journal = writes.journal
+        self._table = table
+        self._log = self._journal.logs[table]
+        self._store = store
+        self._rules = RowRules(
+            writes.auto_now.get(table, ()),
+            lambda index: self._journal.commit(index).named.get(table, ()),
+        )
+
+    def collect(self, tick: Callable[[], None]) -> None:
+        """Add the rows to the store, and call `tick` for each row that the change has written."""
+        journal = self._journal
+        for history in self._log.histories(of_own_rows=True):
+            tick()
+            key = history[0].key
+            is_watched = self._table not in journal.unwatched
+            now = journal.row(self._log.table, key) if is_watched else None
+            effect = self._rules.net_effect(self._effective(history), now)
+            if effect and not (self._table == CONTENT_TYPES_TABLE and effect.before is None):
+                row_id = RowId(journal.alias, self._table, key)
+                self._add(Row(row_id, effect.action, effect.before, effect.after, now), effect)
+
+    def _effective(self, history: list[Write]) -> list[Write]:
+        since = next(write.commit for write in history if write.is_own)
+        return self._writes.filter(self._table, history, since)
+
+    def _add(self, row: Row, effect: Effect) -> None:
+        own = effect.own
+        step = own[0].step if row.action is Action.REMOVE else own[-1].step
+        number = self._store.add(row, own[0].commit, step)
+        if self._table in self._journal.migrated:
+            self._store.leave(
+                number, Conflict(row.id, Reason.MIGRATED, detail=self._log.table.name)
+            )
+        elif obstacle := effect.obstacle or self._follow_key_changes(number, own):
+            self._leave(number, row.id, obstacle)
+
+    def _leave(self, number: int, row: RowId, obstacle: Obstacle) -> None:
+        later = ChangeId(row.alias, obstacle.commit) if obstacle.commit else None
+        self._store.leave(number, Conflict(row, obstacle.reason, obstacle.columns, later=later))
+
+    def _follow_key_changes(self, number: int, own: list[Write]) -> Obstacle | None:
+        """Group a row with the row that has its new key, which must not have been deleted."""
+        for write in own:
+            while write.changes_key:
+                is_old_key = write.kind is Kind.DELETE
+                step = write.step + 1 if is_old_key else write.step
+                self._store.join_group(number, self._journal.alias, step)
+                if not is_old_key:
+                    break
+                history = self._effective(self._log.history(self._log.at_step(step).key))
+                deletions = [w for w in history if w.kind is Kind.DELETE and w.step > step]
+                if not deletions:
+                    break
+                write = deletions[0]
+                if not write.is_own:
+                    return Obstacle(Reason.DELETED, write.commit)
+        return None
+
+    # Trees
+
+    def group_tree(self, tree: Tree) -> None:
+        """Make the structural writes to a tree's table stand or fall together."""
+        if self._table in self._journal.migrated:
+            return
+        member = None
+        for item in self._store.items(self._journal.alias, self._table):
+            if item.alters(tree.columns):
+                self._store.join_group(item.number, self._journal.alias, self._table)
+                member = member or item
+        if member and (commit := self._find_later_rearrangement(tree)):
+            self._leave(member.number, member.row.id, Obstacle(Reason.TREE_CHANGED, commit))
+
+    def _find_later_rearrangement(self, tree: Tree) -> int | None:
+        """Return the last later commit that the columns of the plan's rows may not reveal."""
+        first_commit_by_root: dict[object, int] = {}
+        commits = []
+        for history in self._log.histories(of_own_rows=True):
+            writes = [write for write in self._effective(history) if _is_structural(write, tree)]
+            for write in dropwhile(lambda write: not write.is_own, writes):
+                if write.is_own:
+                    for root in self._log.kept_values(write.step, tree.root_column):
+                        first = first_commit_by_root.get(root, write.commit)
+                        first_commit_by_root[root] = min(first, write.commit)
+                elif write.kind is Kind.DELETE and writes[0].kind is Kind.INSERT:
+                    # The undo of the other rows assumes that this node is removed with them.
+                    commits.append(write.commit)
+        if tree.has_nested_sets:
+            commits += self._renumberings(tree, first_commit_by_root)
+        return max(commits, default=None)
+
+    def _renumberings(self, tree: Tree, first_commit_by_root: dict[object, int]) -> Iterator[int]:
+        since = min(first_commit_by_root.values())
+        for history in self._log.histories(of_own_rows=False):
+            for write in self._writes.filter(self._table, history, since):
+                if not write.is_own and _is_structural(write, tree):
+                    roots = self._log.kept_values(write.step, tree.root_column)
+                    if any(first_commit_by_root.get(root, inf) < write.commit for root in roots):
+                        yield write.commit
+
+
+def _is_structural(write: Write, tree: Tree) -> bool:
+    return write.kind is not Kind.UPDATE or not write.new.keys().isdisjoint(tree.columns)

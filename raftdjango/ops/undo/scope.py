@@ -1,0 +1,126 @@
+"""Decides where the replay of a database starts, and which of its tables are watched."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from django.utils.translation import gettext
+
+from raftdjango.archive.time_index import TimeIndex
+from raftdjango.entries import BlindInsert, Insert, InsertStaged, WriteSet
+from raftdjango.messages.advice import instruction
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.history.changes import ChangeId
+from raftdjango.ops.history.tables import never_undone_tables
+from raftdjango.ops.missing_rows.trees import find_trees
+from raftdjango.ops.undo.commits import applied_command, row_tables, statement_effects
+from raftdjango.sql.schema import ROW_CHANGING_ACTIONS, fold_case, foreign_keys
+
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Sequence
+
+    from raftdjango.archive import Timeline
+    from raftdjango.entries.feed import FeedEntry
+    from raftdjango.ops.history.changes import Change
+    from raftdjango.ops.undo.references import Reference
+
+
+class Scope:
+    """The part of one database's log that concerns some changes, which may have no commit in it."""
+
+    def __init__(
+        self,
+        alias: str,
+        timeline: Timeline,
+        changes: Sequence[Change],
+        references: Sequence[Reference],
+    ) -> None:
+        """Read the changes' commits. Raise `OperationAborted` if one of them cannot be undone."""
+        self.alias = alias
+        self.commits = {index for change in changes for index in change.commits.get(alias, ())}
+        self.last_commit_by_table: dict[str, int] = {}
+        self._tables_with_new_rows: set[str] = set()
+        self._references = references
+        self._never_undone = never_undone_tables()
+        starts = []
+        if self.commits:
+            starts.append(min(self.commits) - 1)
+            for entry in timeline.entries(min(self.commits), max(self.commits)):
+                if entry.index in self.commits:
+                    self._read(entry)
+        first = min(changes, key=lambda change: change.time_ms)
+        is_referenced = any(item.child_alias != item.parent_alias == alias for item in references)
+        is_first = first.commits.keys() == {alias}
+        if not starts or (is_referenced and not is_first):
+            starts.append(_index_before(timeline, first.time_ms))
+        self.start = min(starts)
+        """The log index of the last entry before the changes."""
+
+    def _read(self, entry: FeedEntry) -> None:
+        command = applied_command(entry)
+        body = command.body if command else None
+        # A request may create tables, for example when it stores the site's first upload.
+        if not isinstance(body, WriteSet) or body.fence or any(statement_effects(body)):
+            raise not_undoable(ChangeId(self.alias, entry.index))
+        tables = row_tables(body) - self._never_undone
+        self.last_commit_by_table.update(dict.fromkeys(tables, entry.index))
+        self._tables_with_new_rows |= row_tables(body, Insert, InsertStaged, BlindInsert) & tables
+
+    def watched_tables(
+        self, connection: sqlite3.Connection
+    ) -> tuple[set[str], dict[str, set[str]]]:
+        """Return the tables that the changes may have written, and the linked columns by table.
+
+        The second result has all tables to watch. All names are case-folded.
+        """
+        written = _with_cascades(connection, set(self.last_commit_by_table)) - self._never_undone
+        columns: dict[str, set[str]] = defaultdict(set, {table: set() for table in written})
+        for child_alias, parent_alias, link in self._references:
+            if parent_alias == self.alias and (
+                child_alias != self.alias or not written.isdisjoint({link.child, link.parent})
+            ):
+                columns[link.parent].update(map(fold_case, link.parent_columns))
+            # This only serves to name the change that has added a reference to an inserted row.
+            if child_alias == self.alias and link.parent in self._tables_with_new_rows:
+                columns[link.child].update(map(fold_case, link.child_columns))
+        for table, tree in find_trees().items():
+            if table in written:
+                columns[table].add(fold_case(tree.root_column))
+        return written, dict(columns)
+
+
+def not_undoable(commit: ChangeId) -> OperationAborted:
+    """Return the error for an attempt to undo a migration or a restore."""
+    restore = instruction("restore", commit.index - 1, "--database", commit.alias)
+    return OperationAborted(
+        gettext(
+            "Nothing was changed. Commit %(id)s is a migration or a restore, which cannot be "
+            "undone row by row. To reverse a migration, run migrate with the name of the previous "
+            "one. To return the whole database to its earlier state and lose all later writes, "
+            "%(restore)s."
+        )
+        % {"id": commit, "restore": restore}
+    )
+
+
+def _index_before(timeline: Timeline, time_ms: int) -> int:
+    """Return the last log index before a time, or the first one if the database is younger."""
+    found = TimeIndex(timeline, time_ms - 1).look_up(time_ms - 1)
+    earliest = min((span.first for span in timeline.spans()), default=0)
+    return max(found.indexes[0] if found.last else 0, earliest)
+
+
+def _with_cascades(connection: sqlite3.Connection, tables: set[str]) -> set[str]:
+    """Add the tables that foreign key actions may change, which a blind write does not list."""
+    children = defaultdict(set)
+    for key in foreign_keys(connection):
+        if not ROW_CHANGING_ACTIONS.isdisjoint({key.on_delete, key.on_update}):
+            children[fold_case(key.parent)].add(fold_case(key.child))
+    pending = list(tables)
+    while pending:
+        new_tables = children[pending.pop()] - tables
+        tables |= new_tables
+        pending += new_tables
+    return tables

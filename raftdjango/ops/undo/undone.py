@@ -1,0 +1,117 @@
+"""Decides which writes no longer count, because an undo has taken them back.
+
+An undo records the origins that it undoes, but it may have skipped rows, or covered only some of an
+origin's commits. The decision is therefore made for each row: the undo's writes cancel the latest
+writes of those origins if together they leave the row as it was. The latest undo goes first, so an
+undo that has been undone cancels nothing.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+from raftdjango.ops.history.changes import ChangeId
+from raftdjango.ops.undo.writes import Kind, is_same
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping, Sequence
+
+    from raftdjango.ops.undo.commits import Undo
+    from raftdjango.ops.undo.journal import Journal
+    from raftdjango.ops.undo.rows import Key, Values
+    from raftdjango.ops.undo.writes import Write
+
+
+class EffectiveWrites:
+    """Filters the histories of a journal's rows. It is valid until the journal advances."""
+
+    def __init__(self, journal: Journal, auto_now: Mapping[str, Collection[str]]) -> None:
+        self.journal = journal
+        self.auto_now = auto_now
+        self._undos_by_origin: dict[bytes, list[Undo]] = defaultdict(list)
+        self._undone_origins: set[bytes] = set()
+        for undo in reversed(journal.undos.values()):
+            for origin_id in (undo.origin_id, *undo.undoes):
+                self._undos_by_origin[origin_id].append(undo)
+            if undo.origin_id not in self._undone_origins:
+                self._undone_origins.update(undo.undoes)
+
+    def of_row(self, table: str, key: Key, since: int = 0) -> list[Write]:
+        """Return the writes to a row that count, from a commit onward."""
+        return self.filter(table, self.journal.logs[table].history(key), since)
+
+    def last_writer(self, table: str, key: Key, columns: Iterable[str]) -> ChangeId | None:
+        """Return the last commit of someone else that changed any of a row's columns, if known."""
+        if table in self.journal.logs and table not in self.journal.unwatched:
+            for write in reversed(self.of_row(table, key)):
+                if not write.is_own and not write.new.keys().isdisjoint(columns):
+                    return ChangeId(self.journal.alias, write.commit)
+        return None
+
+    def counts(self, table: str, write: Write, since: int) -> bool:
+        """Return whether a write counts, when seen from a commit that is not later than it."""
+        is_suspect = self.journal.commit(write.commit).origin_id in self._undos_by_origin
+        return not is_suspect or write in self.of_row(table, write.key, since)
+
+    def filter(self, table: str, history: Sequence[Write], since: int = 0) -> list[Write]:
+        """Return the writes that count among a row's whole history, from a commit onward.
+
+        The undo of someone else's write before `since` counts, because it changes the row from what
+        it was at that commit.
+        """
+        cancelled: set[int] = set()
+        for group in self._cancelled_groups(table, history) if self._undos_by_origin else ():
+            if group[0].commit >= since or any(write.is_own for write in group):
+                cancelled.update(write.step for write in group)
+        return [write for write in history if write.commit >= since and write.step not in cancelled]
+
+    def _cancelled_groups(self, table: str, history: Sequence[Write]) -> Iterable[list[Write]]:
+        origins = {write.step: self.journal.commit(write.commit).origin_id for write in history}
+        undos = {
+            undo for key in set(origins.values()) for undo in self._undos_by_origin.get(key, ())
+        }
+        for undo in sorted(undos, key=lambda undo: -undo.first_commit):
+            writes = [write for write in history if origins.get(write.step) == undo.origin_id]
+            # Even a complete undo does not write a row that the change left as it was.
+            if not writes and (undo.is_partial or undo.origin_id in self._undone_origins):
+                continue
+            candidates = [
+                write
+                for write in history
+                if origins.get(write.step) in undo.undoes and write.commit < undo.first_commit
+            ]
+            if undone := _find_undone(candidates, writes, undo, self.auto_now.get(table, ())):
+                for write in undone + writes:
+                    del origins[write.step]
+                yield undone + writes
+
+
+def _find_undone(
+    candidates: list[Write], writes: list[Write], undo: Undo, auto_now: Collection[str]
+) -> list[Write]:
+    """Return the latest candidates that the undo's `writes` have taken back.
+
+    These are as many as possible, or as few as possible if the undo was partial.
+    """
+    history = candidates + writes
+    before: Values = {}
+    after: Values = {}
+    start = len(candidates)
+    position = len(history)
+    for _, commit in groupby(reversed(history), lambda write: write.commit):
+        for write in commit:
+            before.update(write.old)
+            after = write.new | after
+            position -= 1
+        existed = history[position].kind is not Kind.INSERT
+        is_as_before = existed == (history[-1].kind is not Kind.DELETE) and (
+            not existed
+            or all(is_same(before[name], after[name]) for name in before.keys() - auto_now)
+        )
+        if position < len(candidates) and is_as_before:
+            start = position
+            if undo.is_partial:
+                break
+    return candidates[start:]

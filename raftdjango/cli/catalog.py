@@ -96,9 +96,8 @@ GROUPS = {
         Entry("backup", "backup.Backup", "Download a backup of the whole site."),
         Entry("backups", "backups.Backups", "List the backups that you can restore."),
         Entry("history", "history.ShowHistory", "Show when rows were changed or deleted."),
-        Entry(
-            "restore", "restore.Restore", "Restore the whole site, or undo a deletion or an update."
-        ),
+        Entry("undo", "undo.Undo", "Take back what one request, task or command has written."),
+        Entry("restore", "restore.Restore", "Restore the whole site, or only deleted rows."),
         Entry("verify", "repairs.Verify", "Check that all machines have the same data."),
         Entry(
             "recover",
@@ -184,7 +183,7 @@ SYNONYMS = {
     "manage createsuperuser": "createsuperuser",
     "secrets": "env config",
     "backup": "dump export download",
-    "history": "undo undelete",
+    "undo": "undelete",
     "--version": "version",
 }
 """The words that people know from other tools, by the command that they probably want."""

@@ -3,12 +3,11 @@
 The archive is too slow to consult while other writers wait. Each transaction therefore goes through
 these steps:
 
-1. It takes the write lock, and reads from the database when the plan's tables were last written.
-2. If that was after the journal's end, it gives the journal the missing entries, which it gets from
-   the raftnode, and makes the plan again.
+1. It takes the write lock.
+2. It gives the journal the entries that it lacks, which come from the raftnode. If they concern the
+   plan, it makes the plan again.
 3. It stops unless the operator has accepted every write and every conflict of that plan.
-4. It writes. If the lock is lost and one of those tables is written, the query of step 1 no longer
-   has the same result, so the transaction fails and starts over.
+4. It writes. If it has lost the lock meanwhile, and a new entry concerns the plan, it starts over.
 
 The undo's own commits reach the journal in the same way, after which their rows count as done. A
 large undo thus continues exactly as a repeated command would after an interruption.
@@ -19,7 +18,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
@@ -27,9 +26,10 @@ from django.db import DatabaseError, connections
 from django.utils.translation import gettext
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.client.local_database import local_state
 from raftdjango.client.origins import originating
 from raftdjango.client.socket import SocketClient
-from raftdjango.conf import main_alias
+from raftdjango.conf import database_path, main_alias
 from raftdjango.entries.origins import OriginKind
 from raftdjango.exceptions import CommitUncertain, TransactionConflict, TransactionTooLarge
 from raftdjango.fileio.progress import no_progress
@@ -69,6 +69,8 @@ QUICK_PLAN_S = 1.0
 """How long planning may take without counting as slow."""
 ENTRIES_TIMEOUT_S = 1.0
 """How long to wait for the raftnode to return recent entries."""
+AFTER_THE_ARCHIVE_MS = 2**62
+"""The time of the raftnode's entries, which have none. It only has to be later than the change."""
 
 
 class PlanChanged(OperationAborted):
@@ -209,15 +211,16 @@ class _Undo:
         plan = self._plan
         alias = stage.alias
         with locked_transaction(plan, alias) as cursor:
-            if not self._read_recent_entries(alias) or (self._is_stale and not may_plan):
-                raise _StartOver
-            self._update_plan()
+            self._verify_plan(alias, may_plan=may_plan)
             steps = filter(stage.includes, plan.steps(alias))
             # A trigger could change a row that an earlier transaction has written.
             has_triggers = bool(project_triggers(plan, alias))
             batch = list(steps) if has_triggers else take_batch(steps, batch_bytes_max(alias))
             has_more = next(steps, None) is not None
             altered = write_steps(cursor, batch, has_triggers=has_triggers)
+            # If the lock was lost, someone may have saved the same values, which changes no table.
+            if not self._read_locked_database(alias) or self._is_stale:
+                raise _StartOver
             rows = [step.row for step in batch if not step.is_temporary]
             # After an interruption, the history must not claim that the whole change is undone.
             is_partial = self._is_partial or len(rows) < plan.total.writes
@@ -242,23 +245,46 @@ class _Undo:
 
     # Keeping the plan current
 
+    def _verify_plan(self, alias: str, *, may_plan: bool) -> None:
+        """Take the write lock, and make sure that the plan reflects every write before it."""
+        checked_tables = self._plan_tables()
+        if not self._read_recent_entries(alias) or (self._is_stale and not may_plan):
+            raise _StartOver
+        self._update_plan()
+        if not self._plan_tables() <= checked_tables:
+            raise _StartOver
+
+    def _plan_tables(self) -> set[tuple[str, str]]:
+        plan = self._plan
+        return {(alias, table) for alias in plan.indexes for table in plan.tables(alias)}
+
     def _catch_up_from_archive(self) -> None:
         self._plan.catch_up(self._progress)
         self._check_accepted()
 
     def _read_recent_entries(self, locked_alias: str | None = None) -> bool:
-        """Bring the journal up to date. Return False if that requires the archive."""
-        plan = self._plan
-        # The locked database comes first, because its query waits for the lock.
-        for alias in sorted(plan.indexes, key=lambda alias: alias != locked_alias):
-            if alias != locked_alias:
-                replication_of(connections[alias]).refresh()
-            last = _last_write(alias, plan.tables(alias))
-            while plan.indexes[alias] < last:
-                entries = recent_entries(alias, plan.indexes[alias])
-                if not entries:
-                    return False
-                self._is_stale |= plan.advance(alias, entries)
+        """Bring the journals up to date. Return False if that requires the archive."""
+        if locked_alias and not self._read_locked_database(locked_alias):
+            return False
+        return all(
+            self._read_entries(alias, replication_of(connections[alias]).refresh())
+            for alias in self._plan.indexes
+            if alias != locked_alias
+        )
+
+    def _read_locked_database(self, alias: str) -> bool:
+        _hold_tables(alias, self._plan.tables(alias))
+        # Entries that write nothing advance this index even under the lock, so reading it in the
+        # transaction would cause needless conflicts.
+        state = local_state(database_path(alias))
+        return state is not None and self._read_entries(alias, state.applied_index)
+
+    def _read_entries(self, alias: str, last: int) -> bool:
+        while (index := self._plan.indexes[alias]) < last:
+            entries = recent_entries(alias, index)
+            if not entries:
+                return False
+            self._is_stale |= self._plan.advance(alias, entries)
         return True
 
     def _update_plan(self) -> None:
@@ -315,14 +341,18 @@ class _Undo:
             record_event(alias, "restore", text, asked_by=asked_by)
 
 
-def _last_write(alias: str, tables: frozenset[str]) -> int:
-    """Return the log index of the last entry that wrote to any of these tables or to the schema."""
+def _hold_tables(alias: str, tables: frozenset[str]) -> None:
+    """Wait for the write lock. Make the transaction fail if someone else changes these tables.
+
+    That can only happen if the lock is lost. The backend then repeats the transaction's queries,
+    and raises `TransactionConflict` if this one has another result.
+    """
     sql = (
-        f"SELECT max(schema_version, (SELECT ifnull(max(log_index), 0) FROM {CHANGES}"
-        f" WHERE name IN ({', '.join(['%s'] * len(tables))}))) FROM {STATE}"
+        f"SELECT schema_version, (SELECT max(log_index) FROM {CHANGES}"
+        f" WHERE name IN ({', '.join(['%s'] * len(tables))})) FROM {STATE}"
     )
     with connections[alias].cursor() as cursor:
-        return int(cursor.execute(sql, sorted(tables)).fetchall()[0][0])
+        cursor.execute(sql, sorted(tables)).fetchall()
 
 
 def recent_entries(alias: str, after: int) -> list[FeedEntry]:
@@ -334,4 +364,5 @@ def recent_entries(alias: str, after: int) -> list[FeedEntry]:
             encoded = client.encoded_entries(after, timeout_s=ENTRIES_TIMEOUT_S)
         except DatabaseError:
             return []
-    return decode_entries(Entries.FromString(encoded))
+    entries = decode_entries(Entries.FromString(encoded))
+    return [replace(entry, time_ms=AFTER_THE_ARCHIVE_MS) for entry in entries]

@@ -1,8 +1,6 @@
 """Describes what an undo cannot do by writing rows: files in other storages, and triggers.
 
-A row stores only the name of its file. If the file was deleted from a directory, a later upload can
-have taken the name, and the row would expose someone else's file. That is a conflict. A remote
-storage would need a request for each row, so its files only get a note.
+Only the files on this machine's disk are looked up. A remote storage would need a request for each.
 """
 
 from __future__ import annotations

@@ -24,6 +24,12 @@ CONTENT_TYPES_TABLE = "django_content_type"
 """Django creates its rows on first use, and every process caches them, so they must stay."""
 
 
+def leave_unrecorded_table(store: Store, alias: str, table: str) -> None:
+    """Add a conflict that stands for the unknown rows of a table."""
+    row = Row(RowId(alias, table, ()), Action.REVERT, {}, {}, None)
+    store.leave(store.add(row, 0, 0), Conflict(row.id, Reason.UNRECORDED, detail=table))
+
+
 class Collector:
     """Collects the rows of one table."""
 
@@ -47,7 +53,9 @@ class Collector:
             is_watched = self._table not in journal.unwatched
             now = journal.row(self._log.table, key) if is_watched else None
             effect = self._rules.net_effect(self._effective(history), now)
-            if effect and not (self._table == CONTENT_TYPES_TABLE and effect.before is None):
+            is_gone = is_watched and now is None
+            may_remove = self._table != CONTENT_TYPES_TABLE and not is_gone
+            if effect and (effect.action is not Action.REMOVE or may_remove):
                 row_id = RowId(journal.alias, self._table, key)
                 self._add(Row(row_id, effect.action, effect.before, effect.after, now), effect)
 
@@ -59,12 +67,15 @@ class Collector:
         own = effect.own
         step = own[0].step if row.action is Action.REMOVE else own[-1].step
         number = self._store.add(row, own[0].commit, step)
+        deletion = self._follow_key_changes(number, own)
         if self._table in self._journal.migrated:
             self._store.leave(
                 number, Conflict(row.id, Reason.MIGRATED, detail=self._log.table.name)
             )
-        elif obstacle := effect.obstacle or self._follow_key_changes(number, own):
+        elif obstacle := effect.obstacle or deletion:
             self._leave(number, row.id, obstacle)
+        elif row.action is Action.REVERT and row.now is None:  # REPLACE fires no triggers.
+            self._leave(number, row.id, Obstacle(Reason.DELETED, None))
 
     def _leave(self, number: int, row: RowId, obstacle: Obstacle) -> None:
         later = ChangeId(row.alias, obstacle.commit) if obstacle.commit else None

@@ -10,18 +10,14 @@ from raftdjango.entries import BlindUpdate, ChangeWhere, Statement, WriteSet, de
 from raftdjango.entries.origins import read_origin
 from raftdjango.entries.packed import has_operation
 from raftdjango.ops.history.changes import PARTIAL_PREFIX
+from raftdjango.ops.history.statements import target_of
 from raftdjango.sql.schema import fold_case
-from raftdjango.sql.tokenizer import tokenize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.entries import Command
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.sql.tokenizer import Token
-
-_DATA_KEYWORDS = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"})
-_DELETE_FROM = ["DELETE", "FROM"]
 
 
 class Commit(NamedTuple):
@@ -45,8 +41,11 @@ class Undo(NamedTuple):
 class StatementEffects(NamedTuple):
     """The case-folded tables that the SQL statements of a commit may have affected."""
 
+    created: set[str]
     altered: set[str]
     written: set[str]
+    replaced: set[str]
+    """The tables among `written` that may have lost rows to REPLACE, which fires no triggers."""
 
 
 def applied_command(entry: FeedEntry) -> Command | None:
@@ -54,8 +53,8 @@ def applied_command(entry: FeedEntry) -> Command | None:
     return decode_command(entry.command) if entry.command and entry.is_applied else None
 
 
-def is_migration(write_set: WriteSet) -> bool:
-    """Return whether `migrate` or a schema editor has made a commit."""
+def may_be_migration(write_set: WriteSet) -> bool:
+    """Return whether `migrate` has made a commit, or whether it may change the schema."""
     return bool(write_set.fence) or has_operation(write_set, Statement)
 
 
@@ -102,29 +101,22 @@ def row_tables(write_set: WriteSet, *kinds: type) -> set[str]:
 
 
 def statement_effects(write_set: WriteSet) -> StatementEffects:
-    """Find the tables that a commit's statements alter, drop or write to."""
-    effects = StatementEffects(set(), set())
-    for sql in {item.sql for item in write_set.operations if isinstance(item, Statement)}:
-        tokens = list(tokenize(sql))
-        symbols = [token.symbol for token in tokens]
-        if symbols[:2] in (["ALTER", "TABLE"], ["DROP", "TABLE"]):
-            names = [token for token in tokens[2:] if token.symbol not in {"IF", "EXISTS"}]
-            effects.altered.add(fold_case(_table_at(names)))
-        elif not _DATA_KEYWORDS.isdisjoint(symbols[:1]):
-            effects.written.update(_targets(tokens))
+    """Find the tables that a commit's SQL statements affect.
+
+    An ordinary transaction has statements too, for example if it writes text that is not UTF-8.
+    """
+    effects = StatementEffects(set(), set(), set(), set())
+    if not has_operation(write_set, Statement):
+        return effects
+    statements = {item.sql for item in write_set.operations if isinstance(item, Statement)}
+    for target in filter(None, map(target_of, statements)):
+        table = fold_case(target.table)
+        if target.verb == "CREATE":
+            effects.created.add(table)
+        elif target.verb in {"ALTER", "RENAME", "DROP"}:
+            effects.altered.add(table)
+        else:
+            effects.written.add(table)
+        if target.replaces:
+            effects.replaced.add(table)
     return effects
-
-
-def _targets(tokens: list[Token]) -> Iterator[str]:
-    symbols = [token.symbol for token in tokens]
-    for position, symbol in enumerate(symbols):
-        if symbol in {"INTO", "UPDATE"} or symbols[position - 1 : position + 1] == _DELETE_FROM:
-            has_conflict_clause = symbols[position + 1 : position + 2] == ["OR"]
-            start = position + (3 if has_conflict_clause else 1)
-            yield fold_case(_table_at(tokens[start : start + 3]))
-
-
-def _table_at(tokens: list[Token]) -> str:
-    """Return the table name at the start of some tokens, which may follow a schema name."""
-    has_schema = len(tokens) > 2 and tokens[1].symbol == "."
-    return tokens[2 if has_schema else 0].unquoted if tokens else ""

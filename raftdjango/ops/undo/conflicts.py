@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext
 
 from raftdjango.messages.advice import instruction
+from raftdjango.ops.undo.display import format_value, is_secret
 from raftdjango.ops.undo.rows import Reason
 
 if TYPE_CHECKING:
@@ -21,8 +22,16 @@ _UNDOABLE_REASONS = frozenset(Reason) - {Reason.SAVED_AGAIN, Reason.MIGRATED}
 
 def name_row(row: RowId, names: TableNames) -> str:
     """Return a phrase such as "ticket 7"."""
-    key = ", ".join(value.hex() if isinstance(value, bytes) else str(value) for value in row.key)
-    return f"{names.noun(row.table).singular} {key}"
+    model = names.model(row.table)
+    column = str(model._meta.pk.column) if model else "key"
+    values = [
+        # A key can be a credential, such as an API token.
+        str(value)
+        if isinstance(value, str) and not is_secret(row.table, column, value)
+        else format_value(row.table, column, value)
+        for value in row.key
+    ]
+    return f"{names.noun(row.table).singular} {', '.join(values)}".rstrip()
 
 
 def describe_conflict(conflict: Conflict, name: Callable[[RowId], str]) -> str:
@@ -45,10 +54,18 @@ def describe_conflict(conflict: Conflict, name: Callable[[RowId], str]) -> str:
             "it referred to before."
         ),
         Reason.REFERENCED: gettext("%(row)s: %(other)s refers to it."),
+        Reason.FILE_REPLACED: gettext(
+            "%(row)s: the file that it had in %(columns)s has been replaced, perhaps by someone "
+            "else's upload."
+        ),
         Reason.TREE_CHANGED: gettext("%(row)s: %(later)s has rearranged its tree."),
         Reason.MIGRATED: gettext(
             "%(row)s: a later migration has altered or written to the table %(detail)s, so the "
             "earlier values may no longer fit."
+        ),
+        Reason.UNRECORDED: gettext(
+            "The earlier rows of the table %(detail)s are unknown, because it is a virtual table or "
+            "a view, or because the change used REPLACE on it."
         ),
         Reason.DEPENDS: gettext(
             "%(row)s: it can only be undone together with %(other)s, which has a conflict."
@@ -82,21 +99,22 @@ def advise(conflict: Conflict, first_commit: int) -> str:
             "id": later,
             "undo": instruction("undo", str(later)),
         }
+    alias, table, _ = conflict.row
+    point = first_commit - 1
+    export = gettext(
+        "To write the earlier data to an SQLite file from which you can copy values, %(export)s."
+    ) % {"export": instruction("backup", "FILE", "--as-of", point, "--database", alias)}
     if conflict.reason is Reason.MIGRATED:
-        alias = conflict.row.alias
-        point = first_commit - 1
-        table = conflict.row.table
-        return gettext(
-            "To migrate the deleted rows and restore them, %(restore)s. To write the earlier data "
-            "to an SQLite file from which you can copy values, %(export)s."
-        ) % {
-            "restore": instruction("restore", point, "--missing-rows", table, "--database", alias),
-            "export": instruction("backup", "FILE", "--as-of", point, "--database", alias),
+        restore = gettext("To migrate the deleted rows and restore them, %(restore)s.") % {
+            "restore": instruction("restore", point, "--missing-rows", table, "--database", alias)
         }
+        return f"{restore} {export}"
     messages = {
+        Reason.UNRECORDED: export,
         Reason.SAVED_AGAIN: gettext("Check the row, and edit it if its values are wrong."),
         Reason.CONSTRAINT: gettext("Change or delete the row that has the same unique values."),
         Reason.REFERENCED: gettext("Delete the referring row, or give it another parent."),
+        Reason.FILE_REPLACED: gettext("Move the newer file elsewhere."),
         Reason.NOT_SELECTED: gettext("Select that model too."),
     }
     return messages.get(conflict.reason, "")

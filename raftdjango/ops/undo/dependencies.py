@@ -60,7 +60,7 @@ class Dependencies:
     def check(self, alias: str, table: str, tick: Callable[[], None]) -> None:
         """Check the rows of one table, and call `tick` for each of them."""
         journal = self._writes_in(alias).journal
-        if table in journal.unwatched:
+        if table in journal.unwatched or table in journal.unrecorded_tables():
             return
         outgoing = _Outgoing(journal.logs[table].table, self._outgoing[alias, table])
         for item in self._store.items(alias, table):

@@ -32,7 +32,7 @@ from raftdjango.ops.timelines.restore_points import now_ms
 from raftdjango.ops.undo.commits import (
     Commit,
     applied_command,
-    is_migration,
+    may_be_migration,
     read_commit,
     row_tables,
     statement_effects,
@@ -160,6 +160,10 @@ class Journal:
         ((time_ms, origin_id, named),) = self.copy.execute(sql, (index,))
         return Commit(time_ms, origin_id, json.loads(named))
 
+    def unrecorded_tables(self) -> set[str]:
+        """Return the tables that the change has written in a way that the journal cannot follow."""
+        return self._scope.unrecorded_tables(self.tables) - self.unwatched
+
     def first_commit_since(self, time_ms: int) -> int:
         """Return the log index from which the recorded writes are not earlier than a time."""
         sql = f"SELECT log_index FROM {PREFIX}_commits WHERE time_ms >= ? ORDER BY time_ms LIMIT 1"
@@ -196,11 +200,11 @@ class Journal:
         if isinstance(body, Restore):
             reason = gettext("the database was restored in change %(id)s")
             raise self._cannot_undo(reason % {"id": ChangeId(self.alias, entry.index)})
-        return entry.index if isinstance(body, WriteSet) and is_migration(body) else 0
+        return entry.index if isinstance(body, WriteSet) and may_be_migration(body) else 0
 
     def _apply(self, group: Sequence[Decoded]) -> None:
         entry, command = group[0]
-        if command and isinstance(command.body, WriteSet) and is_migration(command.body):
+        if command and isinstance(command.body, WriteSet) and may_be_migration(command.body):
             self._apply_migration(entry, command.body)
         else:
             self._replay.apply([entry for entry, _ in group])
@@ -260,13 +264,14 @@ class Journal:
         A migration can convert a column without changing each value, as from 0 euros to 0 cents.
         Any write to a table therefore counts for all its rows.
         """
-        altered, written = statement_effects(write_set)
+        created, altered, written, _ = statement_effects(write_set)
         logs = {table: self.logs[table] for table in altered & self.logs.keys() - self.unwatched}
         # The triggers would prevent a migration from dropping their columns.
         self._drop_triggers(log.name for log in logs.values())
         fingerprints = {table: self._fingerprint(log) for table, log in logs.items()}
         self._replay.apply([entry])
-        if entry.index not in self._scope.commits:
+        is_own = entry.index in self._scope.commits
+        if not is_own and (write_set.fence or created or altered):
             self.migrated |= written | row_tables(write_set)
         for table, log in logs.items():
             if self._fingerprint(log) == fingerprints[table]:
@@ -275,8 +280,11 @@ class Journal:
                 self._stop_watching(table, entry.index)
         if has_operation(write_set, Statement):
             for table in self._watch_new_tables():
-                if self.copy.execute(f"SELECT 1 FROM main.{quote(table)} LIMIT 1").fetchall():
-                    self._stop_watching(table, entry.index)
+                # The commit that created a table may also have filled it.
+                self._replay.connection.execute(
+                    self.logs[table].backfill_sql(), (entry.index, is_own)
+                )
+                self._recorded_commits.add(entry.index)
 
     def _fingerprint(self, log: WriteLog) -> object:
         """Return a value that changes if a migration affects what a log describes."""
@@ -324,6 +332,8 @@ class Journal:
                 is_complete=name in self.written_tables,
             )
         self.copy.execute("COMMIT")
+        # A trigger does not look for tables that another connection has created.
+        names(self._replay.connection, "table", database="journal")
         for name in new_tables:
             self._create_triggers(self.logs[name])
         if FILE_TABLE in self.written_tables and {FILE_TABLE, CHUNK_TABLE} <= self.tables.keys():

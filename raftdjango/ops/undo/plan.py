@@ -30,8 +30,9 @@ from raftdjango.ops.history.window import current_timeline
 from raftdjango.ops.missing_rows.trees import find_trees
 from raftdjango.ops.undo import conflicts
 from raftdjango.ops.undo.applying import apply_plan
-from raftdjango.ops.undo.collecting import Collector
+from raftdjango.ops.undo.collecting import Collector, leave_unrecorded_table
 from raftdjango.ops.undo.dependencies import Dependencies
+from raftdjango.ops.undo.disk_files import leave_replaced_files
 from raftdjango.ops.undo.journal import Journal
 from raftdjango.ops.undo.references import auto_now_columns, find_references
 from raftdjango.ops.undo.rows import Counts, Step
@@ -244,6 +245,7 @@ class UndoPlan:
         store = self._store
         store.clear()
         self._collect([writes_in(alias) for alias in self._written_aliases()], progress)
+        leave_replaced_files(store, min(change.time_ms for change in self.changes))
         dependencies = Dependencies(store, self.references, writes_in)
         tick = _ticker(progress(gettext("Checking the references")), len(store))
         for alias, table in store.tables():
@@ -277,7 +279,11 @@ class UndoPlan:
         estimate = sum(count.rows for change in self.changes for count in change.tables.values())
         tick = _ticker(progress(gettext("Comparing the rows")), estimate)
         for writes in databases:
-            for table in sorted(writes.journal.written_tables & writes.journal.logs.keys()):
+            journal = writes.journal
+            unrecorded = journal.unrecorded_tables()
+            for table in sorted(unrecorded):
+                leave_unrecorded_table(self._store, journal.alias, table)
+            for table in sorted(journal.written_tables & journal.logs.keys() - unrecorded):
                 collector = Collector(writes, table, self._store)
                 collector.collect(tick)
                 if table in trees:

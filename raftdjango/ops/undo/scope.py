@@ -19,12 +19,13 @@ from raftdjango.sql.schema import ROW_CHANGING_ACTIONS, fold_case, foreign_keys
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from raftdjango.archive import Timeline
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.ops.history.changes import Change
     from raftdjango.ops.undo.references import Reference
+    from raftdjango.sql.schema import TableDefinition
 
 
 class Scope:
@@ -42,6 +43,8 @@ class Scope:
         self.commits = {index for change in changes for index in change.commits.get(alias, ())}
         self.last_commit_by_table: dict[str, int] = {}
         self._tables_with_new_rows: set[str] = set()
+        self._statement_tables: set[str] = set()
+        self._replaced_tables: set[str] = set()
         self._references = references
         self._never_undone = never_undone_tables()
         starts = []
@@ -62,11 +65,22 @@ class Scope:
         command = applied_command(entry)
         body = command.body if command else None
         # A request may create tables, for example when it stores the site's first upload.
-        if not isinstance(body, WriteSet) or body.fence or any(statement_effects(body)):
+        if not isinstance(body, WriteSet) or body.fence or statement_effects(body).altered:
             raise not_undoable(ChangeId(self.alias, entry.index))
-        tables = row_tables(body) - self._never_undone
+        effects = statement_effects(body)
+        tables = (row_tables(body) | effects.written) - self._never_undone
+        self._statement_tables |= effects.written & tables
+        self._replaced_tables |= effects.replaced & tables
         self.last_commit_by_table.update(dict.fromkeys(tables, entry.index))
         self._tables_with_new_rows |= row_tables(body, Insert, InsertStaged, BlindInsert) & tables
+
+    def unrecorded_tables(self, tables: Mapping[str, TableDefinition]) -> set[str]:
+        """Return the tables in which triggers cannot see all that the changes did."""
+        return self._replaced_tables | {
+            name
+            for name in self._statement_tables
+            if name not in tables or not tables[name].key or tables[name].has_conflict_clause
+        }
 
     def watched_tables(
         self, connection: sqlite3.Connection

@@ -2,8 +2,8 @@
 
 An undo records the origins that it undoes, but it may have skipped rows, or covered only some of an
 origin's commits. The decision is therefore made for each row: the undo's writes cancel the latest
-writes of those origins if together they leave the row as it was. The latest undo goes first, so an
-undo that has been undone cancels nothing.
+writes of those origins if together they leave the row as it was. The undo of an undo is considered
+first, so an undo that has been undone cancels nothing.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ class EffectiveWrites:
                 self._undos_by_origin[origin_id].append(undo)
             if undo.origin_id not in self._undone_origins:
                 self._undone_origins.update(undo.undoes)
+        self._ranks = _rank(list(journal.undos.values()))
 
     def of_row(self, table: str, key: Key, since: int = 0) -> list[Write]:
         """Return the writes to a row that count, from a commit onward."""
@@ -72,7 +73,7 @@ class EffectiveWrites:
         undos = {
             undo for key in set(origins.values()) for undo in self._undos_by_origin.get(key, ())
         }
-        for undo in sorted(undos, key=lambda undo: -undo.first_commit):
+        for undo in sorted(undos, key=self._ranks.__getitem__):
             writes = [write for write in history if origins.get(write.step) == undo.origin_id]
             # Even a complete undo does not write a row that the change left as it was.
             if not writes and (undo.is_partial or undo.origin_id in self._undone_origins):
@@ -86,6 +87,25 @@ class EffectiveWrites:
                 for write in undone + writes:
                     del origins[write.step]
                 yield undone + writes
+
+
+def _rank(undos: Sequence[Undo]) -> dict[Undo, int]:
+    """Number the undos in log order, but put each of them after the undos that undo it."""
+    undoers = defaultdict(list)
+    for undo in undos:
+        for origin_id in undo.undoes:
+            undoers[origin_id].append(undo)
+    ranks: dict[Undo, int] = {}
+
+    def visit(undo: Undo) -> None:
+        if undo not in ranks:
+            for later in undoers[undo.origin_id]:
+                visit(later)
+            ranks[undo] = len(ranks)
+
+    for undo in undos:
+        visit(undo)
+    return ranks
 
 
 def _find_undone(

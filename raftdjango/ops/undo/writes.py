@@ -148,6 +148,18 @@ class WriteLog:
             f" {kind:d}, {changed}, {', '.join([*key, *values])});"
         )
 
+    def backfill_sql(self) -> str:
+        """Return SQL that records each row as inserted, given a log index and `is_own`."""
+        values = [
+            *map(quote, self.table.key_names),
+            *["NULL"] * len(self.columns),
+            *map(quote, self.columns),
+        ]
+        return (
+            f"INSERT INTO {self.name} SELECT ?, {PREFIX}_step(), ?, {Kind.INSERT:d}, NULL,"
+            f" {', '.join(values)} FROM main.{quote(self.table.name)}"
+        )
+
     def add_unchanged(self, commit: int, step: int, key: Key) -> None:
         """Record an update without changes, which the applier does not execute."""
         self._connection.execute(

@@ -1,0 +1,1 @@
+"""A small help desk whose models have every kind of reference."""

@@ -1,0 +1,205 @@
+"""A row returns only to the parent that it had, and rows that need each other go together."""
+
+from __future__ import annotations
+
+import pytest
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+
+from raftdjango.ops.errors import UsageError
+from raftdjango.ops.undo.plan import plan_undo
+from raftdjango.ops.undo.rows import Counts
+from tests.raftdjango.ops.undo.site import dump, query, uses_desk
+
+pytestmark = [pytest.mark.extended, uses_desk]
+
+CHILDREN = {
+    "foreign key": lambda m, team: m.Ticket.objects.create(id=1, team=team),
+    "to_field": lambda m, team: m.Ticket.objects.create(id=1, sponsor=team),
+    "no constraint": lambda m, team: m.Watch.objects.create(id=1, team=team),
+    "generic": lambda m, team: m.Note.objects.create(id=1, target=team),
+    "other database": lambda m, team: m.Invoice.objects.create(id=1, team=team),
+}
+with_each_reference = pytest.mark.parametrize("add_child", CHILDREN.values(), ids=CHILDREN)
+
+
+def register(m):
+    return m.Team.objects.create(slug="a", code="x")
+
+
+def reasons(site, change, **options):
+    return [reason for *_, reason in site.conflicts(change, **options)]
+
+
+def test_a_stranger_who_registers_the_slug_does_not_get_the_teams_tickets(site, m):
+    m.Ticket.objects.create(id=1, team=register(m))
+    mistake = site.run(m.Team.objects.all().delete)
+    site.run(lambda: register(m))
+    assert site.conflicts(mistake) == [("team", "a", "key_taken"), ("ticket", 1, "depends")]
+    assert site.undo(mistake, skip=True) == Counts(left=2)
+    site.run(m.Team.objects.all().delete)
+    assert site.undo(mistake) == Counts(restore=2)
+
+
+@with_each_reference
+def test_a_child_returns_only_to_the_very_row_that_was_its_parent(site, m, add_child):
+    mistake = site.run(add_child(m, register(m)).delete)
+    site.run(lambda: m.Team.objects.update(motto="new"))
+    assert reasons(site, mistake) == []
+    deletion = site.run(m.Team.objects.all().delete)
+    assert reasons(site, mistake) == ["parent_gone"]
+    stranger = site.run(lambda: register(m))
+    assert reasons(site, mistake) == ["parent_replaced"]
+    site.undo(stranger)
+    site.undo(deletion)
+    assert site.undo(mistake) == Counts(restore=1)
+
+
+@with_each_reference
+def test_a_later_child_keeps_an_inserted_parent(site, m, add_child):
+    mistake = site.run(lambda: register(m))
+    later = site.run(lambda: add_child(m, m.Team.objects.get()))
+    assert reasons(site, mistake) == ["referenced"]
+    site.undo(later)
+    assert site.undo(mistake) == Counts(remove=1)
+
+
+@with_each_reference
+def test_a_parent_and_its_child_go_and_return_together(site, m, add_child):
+    mistake = site.run(lambda: add_child(m, register(m)))
+    assert site.undo(mistake) == Counts(remove=2)
+    assert site.undo(site.last) == Counts(restore=2)
+
+
+def test_a_value_that_has_moved_to_another_row_is_another_parent(site, m):
+    teams = m.Team.objects
+    teams.create(slug="b")
+    mistake = site.run(CHILDREN["to_field"](m, register(m)).delete)
+    site.run(lambda: teams.filter(slug="a").update(code="y"))
+    site.run(lambda: teams.filter(slug="b").update(code="x"))
+    assert reasons(site, mistake) == ["parent_replaced"]
+    site.run(lambda: teams.update(code=None), lambda: teams.filter(slug="a").update(code="x"))
+    assert reasons(site, mistake) == []
+
+
+def test_a_dangling_reference_returns_unless_it_would_get_a_parent(site, m):
+    mistake = site.run(m.Watch.objects.create(team_id="a").delete)
+    assert reasons(site, mistake) == []
+    site.run(lambda: register(m))
+    assert reasons(site, mistake) == ["parent_replaced"]
+
+
+def test_a_returning_row_does_not_adopt_the_orphan_of_a_stranger(site, m):
+    mistake = site.run(register(m).delete)
+    site.run(lambda: m.Watch.objects.create(team=register(m)), m.Team.objects.all().delete)
+    assert reasons(site, mistake) == ["referenced"]
+
+
+def test_a_parent_that_was_deleted_before_its_child_returns_with_it(site, m):
+    m.Watch.objects.create(team=register(m))
+    before = dump()
+    site.undo(site.run(m.Team.objects.all().delete, m.Watch.objects.all().delete))
+    assert dump() == before
+
+
+def test_a_row_without_one_of_its_children_is_incomplete(site, m):
+    ticket = m.Ticket.objects.create(team=register(m))
+    ticket.tags.set([m.Tag.objects.create(id=1), m.Tag.objects.create(id=2)])
+    mistake = site.run(m.Team.objects.all().delete)
+    site.run(m.Tag.objects.filter(id=1).delete)
+    assert site.undo(mistake, skip=True) == Counts(restore=3, left=1, incomplete=2)
+    assert list(m.Ticket.objects.values_list("tags", flat=True)) == [2]
+
+
+def test_an_inserted_row_that_stays_keeps_its_parent_and_its_children(site, m):
+    with site.request():
+        m.Comment.objects.create(ticket=m.Ticket.objects.create(team=register(m)))
+        m.Tag.objects.create()
+    mistake = site.last
+    site.run(lambda: m.Ticket.objects.update(status="paid"))
+    assert site.undo(mistake, skip=True) == Counts(remove=1, left=3)
+
+
+def test_a_conflict_spreads_along_a_long_chain(site, m):
+    ticket = m.Ticket.objects.create()
+    m.Comment.objects.bulk_create(
+        m.Comment(id=key, ticket=ticket, reply_to_id=key - 1 or None) for key in range(1, 2001)
+    )
+    mistake = site.sql("DELETE FROM desk_comment")
+    site.run(lambda: m.Comment.objects.create(id=2, ticket=ticket))
+    assert site.undo(mistake, skip=True) == Counts(restore=1, left=1999, incomplete=1)
+
+
+def test_the_tables_of_one_object_go_together(site, m):
+    incidents = m.Incident.objects
+    incidents.create(id=1)
+    incidents.create(id=2)
+    mistake = site.run(lambda: incidents.update(status="closed", severity=0))
+    site.run(lambda: incidents.filter(id=1).update(severity=5))
+    site.undo(mistake, skip=True)
+    assert list(incidents.values_list("status", "severity")) == [("closed", 5), ("open", 1)]
+
+
+def test_a_model_brings_its_inherited_tables_links_and_children(site, m):
+    tag = m.Tag.objects.create()
+    for ticket in (m.Incident.objects.create(id=1), m.Ticket.objects.create(id=2)):
+        ticket.tags.add(tag)
+        m.Comment.objects.create(ticket=ticket)
+    register(m)
+    before = dump()
+    mistake = site.run(m.Ticket.objects.all().delete, m.Team.objects.all().delete)
+    assert site.undo(mistake, models=("desk.Incident",)) == Counts(restore=4)
+    assert site.undo(mistake, models=("desk_ticket",)) == Counts(restore=3)
+    assert site.undo(mistake) == Counts(restore=1)
+    assert dump() == before
+
+
+def test_a_subclass_selects_the_updates_of_its_inherited_columns(site, m):
+    m.Incident.objects.create(id=1)
+    m.Ticket.objects.create(id=2)
+    site.undo(site.run(lambda: m.Ticket.objects.update(price=0)), models=("desk.Incident",))
+    assert dict(m.Ticket.objects.values_list("id", "price")) == {1: 10, 2: 0}
+
+
+def test_a_child_does_not_return_without_its_parents_model(site, m):
+    m.Ticket.objects.create(team=register(m))
+    mistake = site.run(m.Team.objects.all().delete)
+    assert reasons(site, mistake, models=("desk.Ticket",)) == ["not_selected"]
+    assert reasons(site, mistake, models=("desk.Ticket", "desk.Team")) == []
+    with pytest.raises(UsageError, match=r"no model or table 'desk\.Tikcet'"):
+        site.conflicts(mistake, models=("desk.Tikcet",))
+
+
+def test_inserted_children_can_go_without_their_parent(site, m):
+    mistake = site.run(lambda: m.Ticket.objects.create(team=register(m)))
+    assert site.undo(mistake, models=("desk.Ticket",)) == Counts(remove=1)
+
+
+@pytest.fixture
+def storage(site, settings):
+    config = {"BACKEND": "raftdjango.storage.ReplicatedStorage", "OPTIONS": {"database": "default"}}
+    settings.STORAGES = {**settings.STORAGES, "default": config}
+    yield default_storage
+    for suffix in ("", "_piece", "_unused"):
+        query(f"DROP TABLE IF EXISTS raft_file{suffix}")
+
+
+def test_the_sites_first_upload_goes_with_its_row(site, m, storage):
+    mistake = site.run(lambda: m.Scan.objects.create(file=ContentFile(b"x", "a.txt")))
+    assert site.undo(mistake, models=("desk.Scan",)) == Counts(remove=2)
+    assert not storage.exists("a.txt")
+
+
+def test_a_row_never_returns_with_the_file_of_a_stranger(site, m, storage):
+    mistake = site.run(m.Scan.objects.create(file=ContentFile(b"mine", "a.txt")).delete)
+    site.run(lambda: storage.delete("a.txt"), lambda: storage.save("a.txt", ContentFile(b"theirs")))
+    assert reasons(site, mistake) == ["parent_replaced"]
+
+
+def test_the_purged_chunks_of_a_deleted_file_are_kept(site, m, storage):
+    storage.save("a.txt", ContentFile(b"mine"))
+    mistake = site.run(lambda: storage.delete("a.txt"))
+    site.sql("DELETE FROM raft_file_piece")
+    with plan_undo([mistake]) as plan:
+        (row,) = plan.rows()
+        assert list(plan.chunks("default", row.before["content"])) == [(0, b"mine")]

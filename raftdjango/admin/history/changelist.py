@@ -85,7 +85,7 @@ def list_context(access: Access, parameters: QueryDict) -> dict[str, Any]:
         return {"filters": filters}
     values = filters.cleaned_data
     context = {"filters": filters, "day": values["day"]}
-    if not visible.aliases:
+    if not visible.models:
         return context
     page = values["page"] or 1
     listing = list_changes(

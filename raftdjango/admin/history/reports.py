@@ -35,6 +35,7 @@ from raftdjango.ops.undo.rows import Action
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from contextlib import AbstractContextManager
 
     from raftdjango.admin.history.jobs import Job
     from raftdjango.ops.history.changes import Change
@@ -54,13 +55,13 @@ CONTEXT_LENGTH = 60
 
 def preview(job: Job) -> None:
     """Preview the undo of a job's change."""
-    with _planning(job) as plan:
+    with _reporting_errors(job), _plan(job) as plan:
         job.finish(Stage.PREVIEWED, preview=_describe_plan(plan))
 
 
 def undo(job: Job, *, user: Any, skip_conflicts: bool, empties_cache: bool) -> None:
     """Undo a job's change, if that writes exactly what the job's preview has shown."""
-    with _planning(job) as plan:
+    with _reporting_errors(job), _plan(job) as plan:
         # The user's permissions were checked against the preview.
         if plan.digest != job.report["preview"]["digest"]:
             job.finish(Stage.PREVIEWED, preview=_describe_plan(plan), has_changed=True)
@@ -87,15 +88,18 @@ def undo(job: Job, *, user: Any, skip_conflicts: bool, empties_cache: bool) -> N
         job.finish(Stage.UNDONE, result=summary)
 
 
+def _plan(job: Job) -> AbstractContextManager[UndoPlan]:
+    change = find_change(ChangeId.parse(job.report["id"]), progress=job.progress)
+    job.report["change"] = _describe_change(change)
+    return plan_undo([change], progress=lambda title: job.progress)
+
+
 @contextmanager
-def _planning(job: Job) -> Iterator[UndoPlan]:
-    """Yield the plan for a job's change. An expected error ends the job."""
+def _reporting_errors(job: Job) -> Iterator[None]:
+    """Run a block in the user's language, and end the job if the block fails."""
     with translation.override(job.report["language"]):
         try:
-            change = find_change(ChangeId.parse(job.report["id"]))
-            job.report["change"] = _describe_change(change)
-            with plan_undo([change], progress=lambda title: job.progress) as plan:
-                yield plan
+            yield
         except (ArchiveError, OperationAborted, UsageError) as error:
             job.finish(Stage.FAILED, error=_printable("", "", str(error), length_max=2000))
         except Exception as error:

@@ -110,7 +110,19 @@ def open_change(site: Site, page: Any, text: str) -> None:
     link = page.locator(".raft-changes a", has_text=text).first
     wait_until(lambda: page.goto(site.url(HISTORY)) and link.count(), f"{text!r} in the history")
     link.click()
-    page.wait_for_selector(".raft-undo")
+    await_job(page, "This preview was made")
+
+
+def await_job(page: Any, expected: str) -> None:
+    """Wait until a preview or an undo has ended, and check the page that follows."""
+    page.wait_for_selector(".raft-history:not(:has(progress, .raft-filters))")
+    assert expected in text(page)
+
+
+def confirm(page: Any, expected: str) -> None:
+    with page.expect_navigation():
+        page.click(".raft-undo [type=submit]")
+    await_job(page, expected)
 
 
 def text(page: Any) -> str:
@@ -136,7 +148,7 @@ def test_a_deletion_is_undone_on_another_machine_and_the_undo_is_undone(site, lo
     for name in ("n2", "n3"):  # A double click, behind a load balancer.
         assert page.request.post(site.url(urlsplit(page.url).path, name), form=form).ok
     page.reload()
-    page.wait_for_selector("text=3 rows were undone.")
+    await_job(page, "3 rows were undone.")
     look(page, "result")
     assert site.balances("<b>") == "7"
     result_url = page.url
@@ -151,8 +163,8 @@ def test_a_deletion_is_undone_on_another_machine_and_the_undo_is_undone(site, lo
 
     page.goto(result_url)
     page.click("text=Undo this undo")
-    page.click(".raft-undo [type=submit]")
-    page.wait_for_selector("text=3 rows were undone.")
+    await_job(page, "delete 2 notes")
+    confirm(page, "3 rows were undone.")
     assert site.balances("<b>") == ""
 
 
@@ -164,8 +176,7 @@ def test_a_late_conflict_needs_a_new_and_deliberate_confirmation_without_javascr
     act(site, page, "empty", "late 1", "late 2", "late 3")
     open_change(site, page, "3 accounts updated")
     site.run("Account.objects.filter(name='late 2').update(balance=50)")
-    page.click(".raft-undo [type=submit]")
-    page.wait_for_selector("text=the data has changed since your preview")
+    confirm(page, "the data has changed since your preview")
     assert site.balances("late") == "0 50 0"
     assert "has changed balance" in page.inner_text(".raft-conflicts")
     assert page.locator(".raft-conflicts a", has_text="See change").count() == 1
@@ -173,8 +184,7 @@ def test_a_late_conflict_needs_a_new_and_deliberate_confirmation_without_javascr
     look(page, "conflict")
 
     page.check("[name=skip_conflicts]")
-    page.click(".raft-undo [type=submit]")
-    page.wait_for_selector("text=The change was partly undone")
+    confirm(page, "The change was partly undone")
     assert site.balances("late") == "1 50 3"
 
 
@@ -200,8 +210,7 @@ def test_each_permission_shows_and_allows_only_its_part(site, log_in):
     open_change(site, editor, "1 account added")
     assert "you may not view all of it" in text(editor)
     open_change(site, editor, "1 account updated")
-    editor.click(".raft-undo [type=submit]")
-    editor.wait_for_selector("text=1 row was undone.")
+    confirm(editor, "1 row was undone.")
     assert site.balances("shared") == "5"
 
 

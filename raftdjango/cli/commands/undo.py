@@ -16,9 +16,10 @@ from raftdjango.messages.advice import command, instruction
 from raftdjango.messages.archive import describe_missing_archive
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.status import get_status
-from raftdjango.ops.history.changes import ChangeId, CommitRange
+from raftdjango.ops.history.changes import ChangeId, ChangeKind, CommitRange
 from raftdjango.ops.history.finding import find_change, find_commits
 from raftdjango.ops.history.tables import never_undone_tables
+from raftdjango.ops.missing_rows.plan import table_name
 from raftdjango.ops.undo.plan import plan_undo
 from raftdjango.sql.schema import fold_case
 
@@ -127,12 +128,13 @@ class Undo(Operation):
         with plan_undo(changes, options.models, self.dialog.step) as plan:
             printer = UndoPrinter(plan, self.dialog)
             printer.preview(lists_all=options.dry_run)
+            # Writing the plan removes the rows that are done from it.
+            report = printer.as_json() if options.json else {}
             try:
                 self._carry_out(plan, printer)
             finally:
                 # A script needs the conflicts most when they have stopped the undo.
-                if options.json:
-                    self.dialog.report(printer.as_json())
+                self.dialog.report({**report, "result": printer.result_as_json()})
 
     def _find_changes(self) -> list[Change]:
         ids = list(map(_parse_id, self.options.ids))
@@ -159,6 +161,7 @@ class Undo(Operation):
         if plan.total.left:
             self._decide_about_conflicts(plan)
         if not plan.total.writes:
+            _check_wrote_to_models(plan)
             self.dialog.say("There is nothing left to undo. Nothing was changed.")
             return
         if options.dry_run:
@@ -221,9 +224,20 @@ def _parse_id(text: str) -> ChangeId:
 
 def _check_has_undoable_tables(change: Change) -> None:
     tables = change.tables
-    if tables and never_undone_tables().issuperset(map(fold_case, tables)):
+    is_routine = tables and never_undone_tables().issuperset(map(fold_case, tables))
+    if is_routine and change.kind is ChangeKind.WRITE:
         raise OperationAborted(
             f"Nothing was changed, because change {change.id} wrote only to tables that are never "
             f"undone: {', '.join(sorted(tables))}. To find another change, "
             f"{instruction('history')}."
+        )
+
+
+def _check_wrote_to_models(plan: UndoPlan) -> None:
+    """Raise `OperationAborted` if a plan is empty only because it selects the wrong models."""
+    written = {fold_case(table) for change in plan.changes for table in change.tables}
+    if plan.models and written.isdisjoint(fold_case(table_name(name)) for name in plan.models):
+        raise OperationAborted(
+            f"Nothing was changed, because there are no writes to {', '.join(plan.models)} to "
+            "undo. To see which models were affected, replace --model with --dry-run."
         )

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.cli.text.restore import describe_cache_error, describe_emptied_cache
 from raftdjango.cli.text.rows import CACHE_KEPT
 from raftdjango.conf import main_alias
-from raftdjango.messages.advice import command, follow_up_command
+from raftdjango.messages.advice import command, follow_up_command, instruction
+from raftdjango.messages.wording import format_duration
 from raftdjango.ops.history.naming import TableNames, describe_origin, user_names
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.tables import format_number, format_table
@@ -33,6 +34,7 @@ ADVICE_SHOWN_MAX = 5
 EXAMPLES_MAX = 8
 EXAMPLES_PER_TABLE = 2
 COLUMNS_SHOWN_MAX = 5
+LONG_CHANGE_S = 10
 LINES_PER_MESSAGE = 500
 """Each message to the operator's computer has a cost, and a list of conflicts can be very long."""
 
@@ -82,6 +84,13 @@ class UndoPrinter:
         parts.append(f"at {format_time(change.time_ms)}")
         subject = "Change" if change.is_whole else "Commits starting with"
         yield f"{subject} {change.id}: {', '.join(parts)}"
+        # The operator may think of one statement, although a whole shell session is selected.
+        if (duration_s := (change.last_time_ms - change.time_ms) / 1000) >= LONG_CHANGE_S:
+            listing = instruction("history", "--change", change.id)
+            yield (
+                f"    It has {change.commit_count:,} commits over {format_duration(duration_s)}. "
+                f"To undo only some of them, first {listing}."
+            )
         if phrases := self._names.describe(change):
             yield f"    {', '.join(phrases)}"
 
@@ -203,7 +212,7 @@ class UndoPrinter:
     # JSON
 
     def as_json(self) -> dict[str, Any]:
-        """Return the output of `--json`. It has no values, apart from the rows' keys."""
+        """Return the preview for `--json`. It has no values, apart from the rows' keys."""
         plan = self._plan
         return {
             "changes": [
@@ -221,7 +230,6 @@ class UndoPrinter:
             ],
             "conflicts": list(map(self._conflict_json, plan.conflicts())),
             "notes": self._notes,
-            "result": self._result_json(),
         }
 
     def _conflict_json(self, conflict: Conflict) -> dict[str, Any]:
@@ -235,7 +243,8 @@ class UndoPrinter:
             "text": describe_conflict(conflict, self._name),
         }
 
-    def _result_json(self) -> dict[str, Any] | None:
+    def result_as_json(self) -> dict[str, Any] | None:
+        """Return the result for `--json`, or None unless the undo has been completed."""
         result = self._result
         if result is None or result.id is None:
             return None

@@ -8,15 +8,11 @@ logs copy hashes into other columns. The results are plain text, which the calle
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
 
 from django.contrib.auth.hashers import get_hashers
 from django.utils.translation import gettext, ngettext
 
 from raftdjango.sql.raw_text import RawText
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _SECRET_NAME = re.compile(
     r"passw(or)?d|passphrase|secret|token|(api|private|session)_?key|session_data|(^|_)t?otp(_|$)",
@@ -56,9 +52,3 @@ def format_value(table: str, column: str, value: object, *, length_max: int = 60
             return f'"{value}"'
         case _:
             return str(value)
-
-
-def format_key(table: str, columns: Sequence[str], key: Sequence[object]) -> str:
-    """Return a primary key as text. A key can be a credential too, such as an API token."""
-    pairs = zip(columns, key, strict=True)
-    return ", ".join(format_value(table, column, value) for column, value in pairs)

@@ -240,8 +240,8 @@ def test_undo_and_import(site):
     container.run("raftdjango backup /tmp/backup")
     container.shell("Note.objects.filter(key='upload').delete()")
     history = container.run("raftdjango history")
-    command = re.search(r"raftdjango restore .*notes\.Note.*", history)[0]
-    container.run(f"{command} --yes")
+    change = re.search(r"^ *(\d+) .* 1 note deleted", history, re.MULTILINE)[1]
+    container.run(f"raftdjango undo {change} --yes")
     assert container.get("file?key=upload").text == "upload"
     container.run("raftdjango autobackup")
     assert "raftdjango restore --run" in container.run("raftdjango backups")

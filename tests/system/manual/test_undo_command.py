@@ -1,7 +1,7 @@
-"""The command that `raftdjango history` prints undoes a deletion with its uploads, or an update."""
+"""From the developer's computer, `undo` takes back a deletion with its uploads, and an update."""
 
+import json
 import re
-import shlex
 import sys
 from contextlib import ExitStack
 from functools import partial
@@ -30,28 +30,25 @@ tables.UNUSED_RETENTION_S = 0  # The contents must come from the archive.
 album = albums.create(title="holiday")
 albums.create(title="unwanted")
 default_storage.save("unrelated", ContentFile(b"x"))
-after, before, *_ = [photos.create(album=album, file=n, preview=n) for n in names]
+after, *_ = [photos.create(album=album, file=n, preview=n) for n in names]
 for name in names:
     after.preview.storage.save(name, ContentFile(name.upper()))
-    if name != "late":
-        default_storage.save(name, ContentFile(name))
+    default_storage.save(name, ContentFile(name))
 default_storage.delete("unrelated")
-before.file.delete(save=False)
-before.preview.delete(save=False)
 """
 DELETE = """
-albums.create(title="meanwhile")
-default_storage.save("late", ContentFile("late"))
+before = photos.get(file="before")
+before.file.delete(save=False)
+before.preview.delete(save=False)
 photos.get(file="cleared").file.delete()
 albums.filter(title="holiday").update(title="throwaway")
 albums.filter(title="throwaway").delete()
 for name in ("after", "late"):
     default_storage.delete(name)
 Photo.preview.field.storage.delete("after")
-albums.create(title="later")
 """
 CHECK = """
-assert sorted(map(str, albums)) == ["holiday", "later", "meanwhile"]
+assert sorted(map(str, albums)) == ["holiday", "later"]
 assert default_storage.listdir("")[1] == names, default_storage.listdir("")
 assert [photo.file.read().decode() for photo in photos.order_by("pk")] == names
 assert all(photo.preview.read().decode() == photo.file.name.upper() for photo in photos)
@@ -67,6 +64,11 @@ def succeed(*words):
     result = raftdjango(*words)
     assert result.status == 0, result.stdout + result.stderr
     return result.stdout
+
+
+def find_change(phrase):
+    (change,) = re.findall(rf"^ *(\S+) .* {phrase}", succeed("history"), re.MULTILINE)
+    return change
 
 
 @pytest.mark.parametrize(
@@ -105,17 +107,20 @@ def test_a_deletion_and_then_an_update_are_undone(tmp_path, monkeypatch, setting
         python(DELETE)
         wait_for_archive()
 
-        (command,) = re.findall(r"To undo: raftdjango (.*--deleted-by.*)", succeed("history"))
-        python('albums.get(title="unwanted").delete()')
-        succeed(*shlex.split(command), "--yes")
+        change = find_change("1 album deleted")
+        python('albums.get(title="unwanted").delete(); albums.create(title="later")')
+        succeed("undo", change, "--yes")
 
         python(CHECK)
 
         python('albums.update(title="")')
         python('albums.filter(pk=albums.latest("pk").pk).update(title="renamed")')
-        command, *_ = re.findall(r"To undo: raftdjango (.*--updated-by.*)", succeed("history"))
-        assert "title has since been changed to 'renamed'" in succeed(
-            *shlex.split(command), "--yes"
-        )
-        python('assert sorted(map(str, albums)) == ["holiday", "meanwhile", "renamed"]')
+        change = find_change("2 albums updated")
+        stopped = raftdjango("undo", change, "--yes", "--json")
+        assert (stopped.status, len(json.loads(stopped.stdout)["conflicts"])) == (1, 1)
+        assert "Pass --skip-conflicts" in stopped.stderr
+        output = succeed("undo", change, "--yes", "--skip-conflicts")
+        python('assert sorted(map(str, albums)) == ["holiday", "renamed"]')
+        succeed(*output.splitlines()[-1].split()[1:], "--yes")
+        python('assert sorted(map(str, albums)) == ["", "renamed"]')
         assert host.actions() == [], "The site keeps running."

@@ -1,6 +1,5 @@
 """The cases that a random history would reach too rarely, and copies on a developer's computer."""
 
-import json
 import re
 import shutil
 import subprocess
@@ -23,17 +22,16 @@ def site(tmp_path_factory):
         yield site
 
 
-def test_the_index_from_history_brings_back_files_that_were_deleted_first(site):
+def test_the_index_before_a_deletion_brings_back_files_that_were_deleted_first(site):
     names = site.call("upload", 60)
     visitor = site.worker("n1")
     site.call("delete_files", names)
     visitor.call("upload", 1)
+    index = site.index()
     site.call("delete_rows", names)
     site.await_archive()
-    changes = json.loads(site.raftctl("n1", "history", "--json"))["changes"]
-    index = max(change["index"] for change in changes if "Document" in (change["undo"] or ""))
 
-    output = site.output("restore", index - 1, "--hold-tasks", "--yes")
+    output = site.output("restore", index, "--hold-tasks", "--yes")
     assert "restore point omits: 60\n" in output
     assert not site.missing_files(output)
     assert set(names) <= set(site.call("documents"))

@@ -45,7 +45,7 @@ def test_everyday_commands(site: QuietShop) -> None:
     assert "raftdjango restore --node n1 --run" in site.type(None, "raftdjango backups")
 
 
-def test_deletion_is_undone_by_the_command_that_history_prints(site: QuietShop) -> None:
+def test_deletion_is_undone_by_the_id_that_history_prints(site: QuietShop) -> None:
     site.python(
         "invoice = Invoice.objects.get(document='first.pdf')\n"
         "invoice.document.delete(save=False)\n"
@@ -54,8 +54,9 @@ def test_deletion_is_undone_by_the_command_that_history_prints(site: QuietShop) 
     site.add_invoice("after-the-deletion.pdf")
 
     history = site.type(None, "raftdjango history")
+    change = re.search(r"^ *(\d+) .* 1 invoice deleted", history, re.MULTILINE)[1]
     with nothing_restarts(site):
-        site.type(None, re.search(r"raftdjango restore .*Invoice.*", history)[0])
+        site.type(None, f"raftdjango undo {change}")
 
 
 def test_full_restore_holds_a_finished_task_and_is_undone(site: QuietShop) -> None:

@@ -9,27 +9,29 @@ from tests.system.hosts.deployment import current_release
 from tests.system.hosts.host import NAS
 from tests.system.hosts.procedures import ORDERS, ManualSite, printed, python, query
 
-UNDO = "guides/restore#Undo a deletion"
+UNDO = "guides/undo#Undo it"
 WHOLE_SITE = "guides/restore#Restore the whole site"
 BACK_UP_ON_MACHINE = "sudo mysite-manage raftctl backup /srv/mysite/data/backup --all"
 RESTORE_ON_MACHINE = "sudo mysite-manage raftctl restore /srv/mysite/data/backup --all"
 
 
-def make_mistake(site: ManualSite, code: str) -> str:
-    """Run the code, and return the restore point that `history` shows for it."""
-    host = site.hosts[0]
-    python(host, code)
+def make_mistake(site: ManualSite, code: str) -> int:
+    """Run the code, and return the id that `history` shows for it."""
+    python(site.hosts[0], code)
     site.wait_until_archived()
-    command = printed(UNDO, "raftdjango history")
-    output = site.type(None, f"{command} {printed(UNDO, '--model')}")
-    return str(max(map(int, re.findall(r"^default +(\d+) ", output, re.MULTILINE))) - 1)
+    command = printed("guides/undo#Find the change", "raftdjango history")
+    output = site.type(None, f"{command} --model shop.Order")
+    return max(map(int, re.findall(r"^ *(\d+) ", output, re.MULTILINE)))
+
+
+def undo(site: ManualSite, change: int) -> None:
+    site.type(None, printed(UNDO, "$ raftdjango undo").replace("396", str(change)))
 
 
 def test_deleted_rows_are_restored(site: ManualSite) -> None:
-    index = make_mistake(site, "Order.objects.all().delete()")
+    change = make_mistake(site, "Order.objects.all().delete()")
     site.add_order()
-    command = printed(UNDO, "$ raftdjango restore")
-    site.type(None, command.replace("26 --deleted-by 27", f"{index} --deleted-by {int(index) + 1}"))
+    undo(site, change)
 
 
 def test_deleted_file_is_restored_with_its_row(site: ManualSite) -> None:
@@ -43,17 +45,14 @@ def test_deleted_file_is_restored_with_its_row(site: ManualSite) -> None:
 
 
 def test_overwritten_values_are_restored(site: ManualSite) -> None:
-    index = make_mistake(site, "assert Order.objects.update(name='wrong')")
-    command = printed("guides/restore#Undo an update", "$ raftdjango restore")
-    command = command.replace("40 --updated-by 41", f"{index} --updated-by {int(index) + 1}")
-    site.type(None, command.replace("shop.Product.price", "shop.Order.name"))
+    undo(site, make_mistake(site, "assert Order.objects.update(name='wrong')"))
 
 
 def test_database_is_rolled_back_and_the_restore_is_undone(site: ManualSite) -> None:
     command = printed(WHOLE_SITE, "14:02:59")
     host = site.hosts[0]
     before = datetime.now(UTC).isoformat()
-    index = make_mistake(site, "Order.objects.update(name='wrong')")
+    index = str(make_mistake(site, "Order.objects.update(name='wrong')") - 1)
 
     output = site.type(None, command.replace("14:02:59", index))
     site.assert_has_data(host)

@@ -1,0 +1,1 @@
+"""`raftdjango undo` on a running site."""

@@ -1,1 +1,0 @@
-"""Wrong updates on a running site, and the commands that undo them."""

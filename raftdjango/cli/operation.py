@@ -21,7 +21,7 @@ from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.site_databases import omits_uploads
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from typing import IO
 
     from django_stubs_ext import StrOrPromise
@@ -109,6 +109,10 @@ class AdminResult(NamedTuple):
     text: str
     file: IO[bytes] | None = None
     filename: str = ""
+    await_result: Callable[[float], str | None] | None = None
+    """For work that continues in the background, a function that waits until the given
+    `time.monotonic()`. It returns the message that replaces `text`, returns None if the work is
+    unfinished, or raises `OperationAborted`."""
 
 
 class Operation(Command):
@@ -290,7 +294,7 @@ class Operation(Command):
     def run_in_admin(self) -> AdminResult:
         """Run the operation during an admin request.
 
-        Long-running operations override this method to start the work without waiting for it.
+        Long-running operations override this method to start the work, and set `await_result`.
         """
         self.run()
         return AdminResult("\n".join(self.dialog.messages))

@@ -37,6 +37,11 @@ ON_DEMAND_USERS = "_users"
 ALERT_SERVICE = "_alert-service"
 # Touched when an application process emails ADMINS about an outage. See the same module.
 OUTAGE_EMAIL = "_outage-email"
+# Stores the result of an action in the admin. The placeholder identifies the submitted form. See
+# admin/submissions.py.
+ADMIN_ACTION = "_admin-action-{}"
+# Accompanies `EXIT_REASON` if the cluster has removed this node. See data_dir/lock.py.
+REMOVED = "_removed"
 # Marks the directory as belonging to a replica. See data_dir/replica_marker.py.
 REPLICA_MARKER = "_replica"
 # Records whether unencrypted peers are still admitted. See data_dir/plain_peers.py.

@@ -34,8 +34,8 @@ from raftdjango.ops.repair.recover import (
     rehearse,
 )
 from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
-from raftdjango.ops.repair.resync import begin_resync, resync
-from raftdjango.ops.repair.verify import begin_verify, compare_members
+from raftdjango.ops.repair.resync import await_resync, begin_resync, resync
+from raftdjango.ops.repair.verify import await_comparisons, begin_verify, compare_members
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
@@ -109,12 +109,21 @@ class Verify(Operation):
     def run_in_admin(self) -> AdminResult:
         options = self.options
         index = begin_verify(self.alias, timeout_s=options.timeout, asked_by=options.asked_by)
+
+        def await_result(until: float) -> str | None:
+            comparisons = await_comparisons(
+                self.alias, index, timeout_s=options.timeout, until=until
+            )
+            if comparisons is None:
+                return None
+            self._check_comparisons(comparisons)
+            return gettext("All members have the same data.")
+
         message = gettext(
-            "The members are comparing their databases as of entry %(index)s. If a member's "
-            "database has diverged, that member will be taken out of service and this page will "
-            "show the reason."
+            "The members are still comparing their data. If this page stays healthy, they have "
+            "found no difference."
         )
-        return AdminResult(message % {"index": index})
+        return AdminResult(message, await_result=await_result)
 
 
 def _describe_comparison(comparison: MemberComparison) -> str:
@@ -194,8 +203,14 @@ class Resync(Operation):
     def run_in_admin(self) -> AdminResult:
         options = self.options
         begin_resync(self.alias, options.node, timeout_s=options.timeout, asked_by=options.asked_by)
-        message = gettext("Node %(node)s is resyncing its database from another member.")
-        return AdminResult(message % {"node": options.node})
+
+        def await_result(until: float) -> str | None:
+            if not await_resync(self.alias, options.node, timeout_s=options.timeout, until=until):
+                return None
+            return gettext("Node %s has been resynced and is back in service.") % options.node
+
+        message = gettext("Node %s is still resyncing, and will return to service by itself.")
+        return AdminResult(message % options.node, await_result=await_result)
 
 
 class Reject(Operation):

@@ -247,7 +247,7 @@ class ProblemKind(Enum):
     EVICTED = Row(Severity.NOT_READY, _ALL_TRAFFIC)
     YIELDS = Row(Severity.NOT_READY, _ALL_TRAFFIC | Blocks.WRITES | Blocks.ARCHIVE)
     ASKS_FOR_OTHER_CLUSTERS = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_CHECK_LOG_ADVICE)
-    RESYNCING = Row(Severity.DIVERGED, _ALL_USE_OF_DATA, next_step=_CHECK_LOG_ADVICE)
+    RESYNCING = Row(Severity.NOT_READY, _ALL_USE_OF_DATA, next_step=_CHECK_LOG_ADVICE)
     DIFFERS = Row(Severity.DIVERGED, _ALL_USE_OF_DATA | Blocks.SERVICE)
     CANNOT_FOLLOW = Row(Severity.NOT_READY, _ALL_USE_OF_DATA, next_step=_CHECK_LOG_ADVICE)
     NO_SOURCE = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_CHECK_LOG_ADVICE)
@@ -542,5 +542,5 @@ class ProblemKind(Enum):
         return self.row.severity, self.value
 
 
-DIVERGED_KINDS = tuple(kind for kind in ProblemKind if kind.row.severity is Severity.DIVERGED)
+DIVERGED_KINDS = (ProblemKind.RESYNCING, ProblemKind.DIFFERS)
 """The kinds of problem indicating that a member's data cannot be trusted."""

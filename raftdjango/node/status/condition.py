@@ -60,16 +60,25 @@ class ApplyDelay:
 
 
 def evaluate_condition(
-    reason: Problem | None, warnings: Sequence[Problem], *, is_behind: bool
+    reason: Problem | None,
+    warnings: Sequence[Problem],
+    *,
+    is_behind: bool,
+    has_diverged: bool = False,
 ) -> Condition:
-    """Return a node's condition. `reason` is the problem that blocks readiness, or None."""
+    """Return a node's condition. `reason` is the problem that blocks readiness, or None.
+
+    `has_diverged` distinguishes the repair of a diverged node from the resync of a healthy node.
+    """
     if reason is None:
         # While an entry is stuck, all members are equally late, so none of them counts as behind.
         is_stuck = any(warning.kind is ProblemKind.STUCK_ENTRY for warning in warnings)
         state = MemberState.BEHIND if is_behind and not is_stuck else MemberState.UP
         return Condition(state, list(warnings))
 
-    state = MemberState.DIFFERS if reason.severity is Severity.DIVERGED else MemberState.NOT_READY
+    is_being_repaired = has_diverged and reason.kind is ProblemKind.RESYNCING
+    is_diverged = is_being_repaired or reason.severity is Severity.DIVERGED
+    state = MemberState.DIFFERS if is_diverged else MemberState.NOT_READY
     problems = [warning for warning in warnings if warning.kind.row.superseded_by != reason.code]
     # Leave `NO_LEADER` to `summary.py`, which can distinguish a cluster that has no leader from a
     # node that cannot reach the leader.

@@ -67,7 +67,7 @@ class RaftStatus(Component):
             # These keys duplicate some problems for backward compatibility. New kinds of problem
             # appear only under `health`.
             "disk_low": problems[ProblemKind.DISK_LOW] or problems[ProblemKind.DISK_FULL],
-            "differs": problems[ProblemKind.RESYNCING] or problems[ProblemKind.DIFFERS],
+            "differs": problems[ProblemKind.DIFFERS],
             "damage": self._describe_corruption(),
             "other_cluster": problems[ProblemKind.OTHER_CLUSTER],
             "old_worker": problems[ProblemKind.OLD_WORKER],

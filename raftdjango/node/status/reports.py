@@ -253,7 +253,12 @@ class MemberReports(Component):
         is_late = self._apply_delay.is_late(now, self._commit_index, state.applied_index)
         is_catching_up = self._own_report.state != MemberState.UP and lag > LAG_ENTRIES_MAX
         warnings = [*state.problems.warnings(), *self._network_problems(status)]
-        condition = evaluate_condition(reason, warnings, is_behind=is_late or is_catching_up)
+        condition = evaluate_condition(
+            reason,
+            warnings,
+            is_behind=is_late or is_catching_up,
+            has_diverged=bool(state.problems[ProblemKind.DIFFERS]),
+        )
         if condition.state != self._own_report.state:
             self._state_since = now
         report = MemberReport(

@@ -12,6 +12,7 @@ from django.utils.translation import gettext
 
 from raftdjango.conf import get_settings, group_of
 from raftdjango.fileio.progress import no_progress
+from raftdjango.machine.polling import polling
 from raftdjango.messages.advice import instruction
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.remote import Caller
@@ -20,11 +21,14 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.overview import get_member_status, get_overview
 from raftdjango.ops.health.status import Unreachable, get_status
+from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
     from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.wire.status import Status
 
 POLL_INTERVAL_S = 0.3
+REPORT_DELAY_S = 1.5
 
 
 def begin_resync(alias: str, node: str = "", *, timeout_s: float, asked_by: str = "") -> None:
@@ -55,13 +59,9 @@ def resync(
     while time.monotonic() < deadline:
         # Sleep first, because the member may briefly still report an earlier resync as complete.
         time.sleep(POLL_INTERVAL_S)
-        try:
-            if address:
-                status = get_member_status(alias, node, address, timeout_s=timeout_s)
-            else:
-                status = get_status(alias, timeout_s=timeout_s)
-        except (Unreachable, OSError):
-            continue  # The raftnode may be restarting.
+        status = _member_status(alias, node, address, timeout_s)
+        if status is None:
+            continue
         if status["ready"]:
             if status["from_copy"]:
                 return status["applied_index"]
@@ -76,6 +76,30 @@ def resync(
     statement = gettext("Node %(node)s has not finished resyncing.") % {"node": node}
     advice = gettext("To follow its progress, %(step)s.") % {"step": instruction("status")}
     raise OperationAborted(join_sentences(with_reason(statement, reason), advice))
+
+
+def await_resync(alias: str, node: str, *, timeout_s: float, until: float) -> bool:
+    """Return whether a resync that has begun is complete by the monotonic time `until`."""
+    address = _member_address(alias, node, timeout_s)
+    while time.monotonic() < until:
+        status = _member_status(alias, node, address, timeout_s)
+        if status is not None and status["ready"] and status["from_copy"]:
+            # The other members need a moment to notice that the node is back.
+            for _ in polling(min(REPORT_DELAY_S, until - time.monotonic())):
+                if get_overview(alias).status["health"]["state"] == Health.HEALTHY:
+                    break
+            return True
+        time.sleep(POLL_INTERVAL_S)
+    return False
+
+
+def _member_status(alias: str, node: str, address: str, timeout_s: float) -> Status | None:
+    try:
+        if address:
+            return get_member_status(alias, node, address, timeout_s=timeout_s)
+        return get_status(alias, timeout_s=timeout_s)
+    except (Unreachable, OSError):
+        return None  # The raftnode may be restarting.
 
 
 def _member_address(alias: str, node: str, timeout_s: float) -> str:

@@ -6,6 +6,7 @@ applies that entry, and `compare_members()` then collects and compares the diges
 
 from __future__ import annotations
 
+import math
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -14,7 +15,7 @@ from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.database.comparing import POLL_INTERVAL_S, DigestDeadline, diverging_tables
 from raftdjango.node.link.calls import GetDigests
-from raftdjango.node.link.remote import Caller
+from raftdjango.node.link.remote import TIMEOUT_S, Caller
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import wait_for_leader, wait_until_open
 from raftdjango.ops.local_node import propose
@@ -53,6 +54,23 @@ def compare_members(
 ) -> tuple[int, list[MemberComparison]]:
     """Run a comparison, and return its log index and the result for each member."""
     index = begin_verify(alias, timeout_s=timeout_s)
+    comparisons = await_comparisons(alias, index, timeout_s=timeout_s, progress=progress)
+    assert comparisons is not None
+    return index, comparisons
+
+
+def await_comparisons(
+    alias: str,
+    index: int,
+    *,
+    timeout_s: float,
+    progress: ProgressCallback = no_progress,
+    until: float = math.inf,
+) -> list[MemberComparison] | None:
+    """Return each member's result, or None if it is still pending at the monotonic time `until`."""
+    call_timeout_s = min(TIMEOUT_S, until - time.monotonic())
+    if call_timeout_s <= 0:
+        return None
     rows = wait_until_open(alias, timeout_s=timeout_s)["members"]
     # Skip members that are leaving, because a leaving member may share its successor's name.
     members = [row for row in rows if row.get("wanted") != "leaving"]
@@ -64,26 +82,28 @@ def compare_members(
         steps_done[member["id"]] = STEPS_PER_MEMBER * done // max(total, 1)
         progress(sum(steps_done.values()), STEPS_PER_MEMBER * len(steps_done))
 
-    def fetch_digests(member: MemberStatus) -> Digests | str:
+    def fetch_digests(member: MemberStatus) -> Digests | str | None:
         deadline = DigestDeadline(size)
         try:
-            with caller.member(member["id"], member["address"]) as node:
-                while True:
+            with caller.member(member["id"], member["address"], call_timeout_s) as node:
+                while time.monotonic() < until:
                     response = node.call_blocking(GetDigests(index))
                     digests = deadline.read_response(response)
                     if digests is not None:
-                        break
+                        report_progress(member, 1, 1)
+                        return digests
                     report_progress(member, response.offset, response.size)
                     time.sleep(POLL_INTERVAL_S)
         except OSError as error:
             del steps_done[member["id"]]
-            return str(error)
-        report_progress(member, 1, 1)
-        return digests
+            if time.monotonic() < until:
+                return str(error)
+        return None
 
     names = list(steps_done)
-    results = dict(zip(names, map_in_threads(fetch_digests, members), strict=True))
-    return index, _compare_digests(results)
+    results = zip(names, map_in_threads(fetch_digests, members), strict=True)
+    finished = {name: result for name, result in results if result is not None}
+    return _compare_digests(finished) if len(finished) == len(names) else None
 
 
 def _compare_digests(results: dict[str, Digests | str]) -> list[MemberComparison]:

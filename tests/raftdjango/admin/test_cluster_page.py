@@ -118,7 +118,7 @@ class PageTests(OperatorTestCase):
     def test_the_nonce_is_passed_on(self) -> None:
         html = render_to_string("admin/raftdjango/cluster.html", {"csp_nonce": "abc"})
         tags = re.findall(r"<[^<]*static/raftdjango/[^>]*>", html)
-        assert len(tags) == 3
+        assert len(tags) == 4
         assert all('nonce="abc"' in tag for tag in tags)
 
     def test_the_page_needs_a_permission(self) -> None:
@@ -205,6 +205,17 @@ class ActionTests(OperatorTestCase):
         self.logged.assert_called_once_with(
             self.user, "add", "2 databases", "n4", "Not now.", has_failed=True
         )
+
+    def test_form_that_is_submitted_twice_runs_once_and_shows_its_result_once(self) -> None:
+        self.logged.return_value = True
+        directory = self.enterContext(TemporaryDirectory())
+        self.enterContext(override_settings(RAFTDJANGO={"DATA_DIR": directory}))
+        for count, verb in enumerate(["transfer", "transfer", "remove", "resync", "verify"], 1):
+            form = self.client.get(PAGE, {"verb": verb, "node": "n2"}).content.decode()
+            fields = dict(re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', form))
+            self.client.post(PAGE, {**fields, "sure": "yes"})
+            self.assertContains(self.post(**fields, sure="yes"), "It is done.", count=1)
+            assert self.run_action.call_count == self.logged.call_count == count
 
     def test_unavailable_action_is_rejected(self) -> None:
         self.assertContains(self.post(verb="replace"), "not currently available")

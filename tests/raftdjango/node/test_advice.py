@@ -223,6 +223,10 @@ def a_resync_waits_for_its_copy(cluster, patch):
     )
     resyncing = cluster.begin(raftctl_resync, cluster, "n2")
     yield "n2", READ_THE_LOG
+    # The resync of a healthy node must not raise the alarm for a diverged one.
+    status = cluster.status("n2")
+    assert [row["state"] for row in status["members"]] == ["up", "not-ready", "up"]
+    assert not status["differs"]
     comes.set()
     resyncing.result()
 

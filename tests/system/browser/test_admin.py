@@ -6,6 +6,7 @@ to break the page.
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -29,6 +30,9 @@ const later = setTimeout;
 window.setTimeout = (call, ms, ...rest) => later(call, Math.min(ms, 400), ...rest);
 """
 """A script that makes the page poll more often, to shorten the tests."""
+CLICK_TWICE = "button => { button.click(); setTimeout(() => button.click(), 20); }"
+STILL_COMPARING = "The members are still comparing"
+"""The page waits only ten seconds for a result, which may be too short on a busy computer."""
 Open = Callable[..., Any]
 Look = Callable[[Any, str], None]
 
@@ -221,6 +225,41 @@ def test_operator_can_transfer_by_keyboard_and_add_and_remove_a_node(
     assert "n4 is no longer allowed to join" in confirm(page)
 
 
+def test_double_click_runs_an_action_once(sites: Sites, open_page: Open) -> None:
+    here, chosen = sites.followers()
+    page = open_page(here)
+    posts = []
+    page.on("request", lambda request: request.method == "POST" and posts.append(request))
+    member(page, chosen).locator("[data-key=transfer]").click()
+    page.wait_for_url("**verb=transfer**")
+    # A double click on the link would deliver its second click to this page.
+    page.dispatch_event("[name=sure]", "click", {"detail": 2})
+    assert page.is_hidden("text=Please wait")
+    page.eval_on_selector("[name=sure]", CLICK_TWICE)
+    assert f"Node {chosen} is now the leader." in page.inner_text(".messagelist")
+    assert len(posts) == 1
+
+    page.click("[data-key=backup]")
+    page.wait_for_url("**verb=backup**")
+    with page.expect_download():
+        page.eval_on_selector("[name=sure]", CLICK_TWICE)
+    page.wait_for_selector("text=Please wait", state="hidden")
+    assert len(posts) == 2
+
+
+def test_comparison_and_resync_of_a_healthy_cluster_report_success(
+    sites: Sites, open_page: Open
+) -> None:
+    here, other = sites.followers()
+    page = open_page(here)
+    page.click("[data-key=verify]")
+    assert re.match(f"All members have the same data|{STILL_COMPARING}", confirm(page))
+    member(page, other).locator("[data-key=resync]").click()
+    assert re.match(f"Node {other} (has been resynced|is still resyncing)", confirm(page))
+    assert "diverged" not in page.inner_text(".raft-cluster")
+    await_healthy(page)
+
+
 def test_killed_leader_is_shown_as_down(sites: Sites, open_page: Open, look: Look) -> None:
     leader = sites.leader()
     other = next(name for name in sites.names if name != leader)
@@ -271,7 +310,7 @@ def test_diverged_node_can_be_resynced_from_another_machine(
         database.execute("UPDATE auth_user SET email = 'only@here.example'")
     page = open_page(here)
     page.click("[data-key=verify]")
-    assert "comparing" in confirm(page)
+    assert re.search(f"The databases have diverged|{STILL_COMPARING}", confirm(page))
     assert "auth_user" in member(page, wrong, "differs").inner_text()
     look(page, "differs")
     page.click(".raft-health [data-key=resync]")

@@ -48,7 +48,6 @@ def test_the_most_urgent_kinds_are_ranked_first():
         "no_majority",
         "disks_hang",
         "not_elected",
-        "resyncing",
         "differs",
         "down",
         "electing",

@@ -265,9 +265,7 @@ class PageTests(OperatorTestCase):
         statuses = site(files=status(DIFFERS), shard_1=status(DIFFERS))
         alarm, _, cards = self.get(statuses).partition("raft-members")
         answer = self.click(statuses, alarm, "resync")
-        self.assertContains(
-            answer, "It copies. This applies to database files. Similar problems affect shard_1."
-        )
+        self.assertContains(answer, "It copies. This applies to the databases files and shard_1.")
         answer = self.click(statuses, self.get(statuses, "?database=shard_4"), "resync")
         assert answer.redirect_chain == [(f"{PAGE}?database=shard_4", 302)]
         assert done == ["files", "shard_1", "shard_4"]
@@ -286,6 +284,30 @@ class PageTests(OperatorTestCase):
         statuses = site(files=status(member("n2", state="behind")))
         with run:
             self.assertContains(self.click(statuses, self.get(statuses), "transfer"), ">33 led<")
+
+    def test_a_machine_is_also_asked_to_keep_the_databases_that_it_leads(self) -> None:
+        run = mock.patch.object(Transfer, "run", lambda it: it.dialog.say(f"{len(it.aliases)} led"))
+        statuses = site(files=status(leader="n2"))
+        with run:
+            self.assertContains(self.click(statuses, self.get(statuses), "transfer"), ">34 led<")
+
+    def test_the_results_of_background_work_are_combined(self) -> None:
+        outcomes: dict[str, Any] = dict.fromkeys(ALIASES, "Copied.")
+
+        def start(operation: Resync) -> AdminResult:
+            wait = mock.Mock(side_effect=[outcomes[operation.alias]])
+            return AdminResult("It copies.", await_result=wait)
+
+        self.enterContext(mock.patch.object(Resync, "run_in_admin", start))
+        self.enterContext(
+            mock.patch("raftdjango.admin.actions.replicated_aliases", lambda: ALIASES)
+        )
+        answer = self.click(site(), self.get(site()), "resync")
+        self.assertContains(answer, '"success">Copied. This applies to all 34 databases.<')
+        outcomes |= {"files": OperationAborted("No space."), "shard_1": None}
+        answer = self.click(site(), self.get(site()), "resync")
+        self.assertContains(answer, '"error">No space. This applies to database files. Copied.')
+        self.assertContains(answer, "It copies. This applies to database shard_1.")
 
     def test_removing_a_partly_joined_machine_shows_the_full_warning(self) -> None:
         awaited = status(expected={"n2": "http://n2"})

@@ -18,7 +18,7 @@ OTHER = encode_digests({"t": "other"})
 def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
     """Return each member's result. `answers` has a list of successive responses per member."""
 
-    def member(name: str, address: str) -> Any:
+    def member(name: str, address: str, timeout_s: float) -> Any:
         node = mock.MagicMock()
         node.__enter__.return_value.call_blocking.side_effect = answers[int(name)]
         return node

@@ -414,7 +414,10 @@ class Transfer(MemberChange):
     audit_message = "Requested a leadership transfer to {name}."
     button = Button(
         label=_("Make leader"),
-        effect=_("%(node)s will become the leader. Writes will pause briefly."),
+        effect=_(
+            "%(node)s will become the leader, and will remain the leader until it stops or fails, "
+            "or you choose another one. Writes will pause briefly."
+        ),
         position=10,
     )
 
@@ -442,8 +445,7 @@ class Transfer(MemberChange):
 
     def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
         row = _member_row(status, name)
-        if status["leader"] == name:
-            raise NothingToChange(gettext("Node %(name)s is already the leader.") % {"name": name})
+        # If the node is the leader already, the entry still exempts the database from balancing.
         if not row["voter"]:
             raise OperationAborted(
                 gettext(

@@ -3,6 +3,9 @@
 A leader transfers its leadership when it stops or goes out of service, when an operator requests a
 transfer, or when its machine leads a disproportionate number of groups. A slow leader would delay
 every machine's writes, so a machine that has just returned or is late is avoided.
+
+Balancing never moves a group whose leader the operator has chosen. That choice ends when another
+node becomes the leader, for example because the chosen node has restarted.
 """
 
 from __future__ import annotations
@@ -45,12 +48,35 @@ class LeadershipTransfer:
         self.state = state
         self._raft_loop = raft_loop
         self._locks = locks
+        self._chosen_in_term: int | None = None
 
-    def begin_handover(self, to: str | None = None) -> None:
+    @property
+    def is_chosen(self) -> bool:
+        """Whether the operator has chosen this node as the leader."""
+        return self._chosen_in_term is not None
+
+    def on_requested(self, to: str, term: int) -> None:
+        """Handle an operator's request for a transfer, which was committed in `term`."""
+        if to == self.state.node_id:
+            self._chosen_in_term = term
+            self.on_leader()
+        else:
+            self._chosen_in_term = None
+            self.begin_handover(to)
+
+    def on_leader(self) -> None:
+        """Forget the operator's choice if another node has been elected since."""
+        state = self.state
+        if self._chosen_in_term is None or state.leader in {None, state.node_id}:
+            return
+        if state.term > self._chosen_in_term:
+            self._chosen_in_term = None
+
+    def begin_handover(self, to: str | None = None, *, is_balancing: bool = False) -> None:
         """Run `hand_over` in the background."""
-        self.state.tasks.start(self.hand_over(to))
+        self.state.tasks.start(self.hand_over(to, is_balancing=is_balancing))
 
-    async def hand_over(self, to: str | None = None) -> None:
+    async def hand_over(self, to: str | None = None, *, is_balancing: bool = False) -> None:
         """Transfer the leadership to the member `to`, or to any voter if `to` is None.
 
         Do nothing unless this node is the leader. The holder of the write lock is given time to
@@ -63,6 +89,9 @@ class LeadershipTransfer:
             return
         lock_manager.pause(DRAIN_TIMEOUT_S + TRANSFER_TIMEOUT_S)
         await wait_until(lambda: lock_manager.holder is None, DRAIN_TIMEOUT_S)
+        if is_balancing and self.is_chosen:  # The operator's request arrived during the wait.
+            lock_manager.pause(0)
+            return
         try:
             state.core.transfer_leadership(to or self._choose_successor(), monotonic_ms())
         except (NotLeader, TransferRefused) as error:
@@ -114,9 +143,10 @@ def balance_leaders(groups: Collection[LeadershipTransfer]) -> None:
         for group in groups
         if group.state.role is Role.LEADER and group.state.role_age_ms > LEADER_AGE_MS_MIN
     ]
-    if len(led_groups) < 2:
+    movable_groups = [group for group in led_groups if not group.is_chosen]
+    if len(led_groups) < 2 or not movable_groups:
         return
-    group = led_groups[-1]
+    group = movable_groups[-1]
     group_count_by_leader = Counter(
         member_name(other.state.leader) for other in groups if other.state.leader
     )
@@ -131,7 +161,7 @@ def balance_leaders(groups: Collection[LeadershipTransfer]) -> None:
     own_count = group_count_by_leader[member_name(status.node_id)]
     target_count = group_count_by_leader[member_name(target)]
     if own_count - target_count > 1:
-        group.begin_handover(target)
+        group.begin_handover(target, is_balancing=True)
 
 
 def _responsive_voters(status: Status) -> list[str]:

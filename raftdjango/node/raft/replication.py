@@ -204,8 +204,8 @@ class RaftReplication(Component):
         """
         state = self._state
         self._last_active_at = state.now()
-        if batch.hand_over_to not in {"", state.node_id}:
-            self.leadership.begin_handover(batch.hand_over_to)
+        if batch.hand_over_to:
+            self.leadership.on_requested(batch.hand_over_to, batch.last_term)
         is_awaited = self.migrations.on_applied()
         self._writes.on_applied(batch)
         state.format_version = batch.format_version
@@ -246,6 +246,7 @@ class RaftReplication(Component):
         elif not state.leaderless_since:
             state.leaderless_since = state.now()
         self._log_role_change(change)
+        self.leadership.on_leader()
         self._writes.on_leader()
         self.reads.on_leader()
         self._last_active_at = state.now()

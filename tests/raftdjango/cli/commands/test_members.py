@@ -153,7 +153,6 @@ def test_promote_makes_an_observer_a_voter(proposed: list[Any]) -> None:
         (cluster(n3={"last_contact_ms": None}), ["remove", "n2"], "unreachable or behind: n3."),
         (cluster(), ["replace", "n2"], "running and in sync"),
         (cluster(), ["promote", "n2"], "already a voter"),
-        (cluster(), ["transfer", "n1"], "already the leader"),
         (cluster(n2={"voter": False}), ["transfer", "n2"], "raftctl promote n2"),
         (cluster(n2=SILENT), ["transfer", "n2"], "Start its raftnode first"),
         ({**cluster(), "level": 2}, ["remove", "n2"], "latest release"),
@@ -172,6 +171,13 @@ def test_invalid_or_unsafe_membership_change_is_rejected(
 def test_a_member_that_only_the_leader_hears_counts_for_the_majority(proposed: list[Any]) -> None:
     raftctl(cluster(n3={"last_contact_ms": None, "is_unreached": True}), "remove", "n2")
     assert proposed == [ChangeMember("n2", role=MemberRole.LEAVING)]
+
+
+def test_transfer_to_the_leader_is_proposed_so_that_balancing_respects_it(
+    proposed: list[Any],
+) -> None:
+    assert raftctl(cluster(), "transfer", "n1") == "Node n1 is now the leader."
+    assert proposed == [TransferLeadership("n1")]
 
 
 def test_unfinished_transfer_or_removal_is_reported(proposed: list[Any]) -> None:

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 CACHE_TTL_S = 0.25
 UP = "up"
 DOWN = "down"
+REMOVED = "removed"
+UNKNOWN = "unknown"
 STATE_LABELS: dict[str, str] = {
     MemberState.UP: UP,
     MemberState.BEHIND: "catching up",
@@ -66,7 +68,7 @@ class MachineBar:
         return [
             machine
             for machine in self.machines
-            if machine.state == UP and machine.url and machine.name != self.local_name
+            if machine.state in (UP, UNKNOWN) and machine.url and machine.name != self.local_name
         ]
 
 
@@ -103,6 +105,8 @@ def build_bar(path: str) -> MachineBar:
     overview = _cache.get()
     layout = current_layout()
     urls = {name: layout.site_url(name) + path.removeprefix("/") for name in layout.node_ids}
+    if overview.is_removed:
+        return _bar_of_removed_machine(local_name, overview, urls)
     machines = []
     for row in overview.status["members"]:
         state = _state_label(row)
@@ -114,6 +118,17 @@ def build_bar(path: str) -> MachineBar:
         )
         machines.append(machine)
     return MachineBar(local_name, machines, _summarize(machines, overview))
+
+
+def _bar_of_removed_machine(name: str, overview: Overview, urls: dict[str, str]) -> MachineBar:
+    """Return the bar for a machine to which the members no longer report their state."""
+    states = {row["id"]: UNKNOWN for row in overview.status["members"]} | {name: REMOVED}
+    machines = [
+        Machine(name=other, state=state, is_leader=False, url=urls.get(other))
+        for other, state in sorted(states.items())
+    ]
+    summary = f"{name} was removed from the cluster, and its data is outdated. Use another machine."
+    return MachineBar(name, machines, summary)
 
 
 def _state_label(row: MemberStatus) -> str:

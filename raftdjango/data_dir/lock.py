@@ -2,7 +2,7 @@
 
 The lock file contains the process id of the lock holder. After the holder exits, the file's
 modification time is the time of the exit. A raftnode that fails also writes the reason to a second
-file, which is removed at the next start.
+file, and creates a third if the cluster has removed it. Both are deleted at the next start.
 """
 
 from __future__ import annotations
@@ -61,13 +61,14 @@ class DataDirLock:
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
         self._descriptor = descriptor
         durable.remove(self._path.parent / layout.EXIT_REASON)
+        durable.remove(self._path.parent / layout.REMOVED)
 
     def add_databases(self, node_id: str, databases: Iterable[Path]) -> None:
         """Lock the given database files, or raise `DatabaseInUse`. Call `acquire()` first."""
         for database in databases:
             self._database_locks.append(DatabaseLock(database, node_id, self._path.parent))
 
-    def release(self, reason: str = "") -> None:
+    def release(self, reason: str = "", *, was_removed: bool = False) -> None:
         """Release the lock. If the raftnode failed, pass a `reason` for `raftctl status` to show.
 
         The lock file is not deleted, because two processes could then lock different files at the
@@ -81,6 +82,8 @@ class DataDirLock:
                 with suppress(OSError):  # Most likely the disk is full.
                     # A sync would hang if the raftnode is exiting because its disk has stalled.
                     unsynced.write(self._path.parent / layout.EXIT_REASON, reason.encode())
+                    if was_removed:
+                        unsynced.touch(self._path.parent / layout.REMOVED)
             # Application processes use the modification time to determine when the raftnode
             # exited. The update can fail if the disk is faulty.
             with suppress(OSError):
@@ -90,6 +93,11 @@ class DataDirLock:
         if self._claim_lock is not None:
             self._claim_lock.release()
             self._claim_lock = None
+
+
+def exited_after_removal(data_dir: Path) -> bool:
+    """Return whether the last raftnode in this directory exited because it had been removed."""
+    return os.path.exists(data_dir / layout.REMOVED)  # noqa: PTH110 - this never raises an error
 
 
 def last_exit_reason(data_dir: Path) -> str | None:

@@ -149,7 +149,7 @@ class Node(Process, ABC, Generic[LifeCycleT]):
         if not self._owns_process:
             for files in self.database_files.values():
                 files.close()
-        self._lock.release(reason or self.failure)
+        self._lock.release(reason or self.failure, was_removed=self.removals.is_complete)
 
     @abstractmethod
     def _check_files(self) -> None:

@@ -26,6 +26,8 @@ class Removals:
         self._exit_with = exit_with
         self._exit_reasons: dict[str, str] = {}
         self._warnings: dict[str, str] = {}
+        self.is_complete = False
+        """Whether all groups have removed this node, so that the raftnode is exiting."""
         self.join_checks: dict[str, Callable[[], bool]] = {}
         """Maps each group name to a callback that returns whether the node has ever joined it."""
 
@@ -45,6 +47,7 @@ class Removals:
         if not any(
             has_joined() for name, has_joined in self.join_checks.items() if name not in self
         ):
+            self.is_complete = True
             distinct_reasons = dict.fromkeys(self._exit_reasons.values())
             self._exit_with(" ".join([*distinct_reasons, *self._warnings.values()]))
 

@@ -220,6 +220,15 @@ class MachineBarTests(TestCase):
         assert "only anonymous visitors can browse" in page
         assert "node.sock" not in page
 
+    def test_a_removed_machine_says_so(self) -> None:
+        nodes = {"NODES": {"n1": "http://n1", "n2": "http://n2"}}
+        with (
+            self.settings(RAFTDJANGO=nodes),
+            mock.patch("raftdjango.ops.health.overview.exited_after_removal", return_value=True),
+        ):
+            text = self.text(None)
+        assert "n1 removed (you are here) n2 unknown n1 was removed from the cluster" in text
+
     def test_a_killed_machine_rejects_forms_and_links_to_the_others(self) -> None:
         with raftnode_says(status_with_down("n3")), raftnode_has_exited():
             response = self.client.post(

@@ -3,6 +3,9 @@
 The local raftnode is queried first. If it does not respond, the other members are queried
 concurrently and the first response is used. If no member responds, a placeholder status is built
 that reports the cluster as down.
+
+The members reject a machine that has been removed, or that belongs to another cluster. Such a
+machine cannot learn their state, so it reports the rejection instead of calling them down.
 """
 
 from __future__ import annotations
@@ -22,13 +25,15 @@ from raftdjango.consistency import local
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.identity import Identity
+from raftdjango.data_dir.lock import exited_after_removal
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.entries import member_name
 from raftdjango.fileio.socket_paths import socket_address
 from raftdjango.fileio.unix import IS_UNIX, may_be_alive
 from raftdjango.node.link.calls import CompareClusters, GetStatus
-from raftdjango.node.link.client import PROBE_TIMEOUT_S
+from raftdjango.node.link.client import PROBE_TIMEOUT_S, CallFailed
 from raftdjango.node.link.remote import Caller
+from raftdjango.node.link.roster import removed
 from raftdjango.node.problems import join_sentences
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.health.status import Unreachable, get_status
@@ -49,6 +54,12 @@ TIMEOUT_S = 0.7
 """Base timeout for a status request to the local raftnode or to the other members."""
 SINGLE_ATTEMPT_TIMEOUT_S = 0.02
 """Timeout for a request to a raftnode that is known to have exited."""
+REMOVAL_CODES = ("not_a_member", "other_incarnation")
+"""The codes with which a member rejects a machine that has been removed or replaced."""
+
+
+class _Removed(OSError):
+    """A member of this machine's cluster no longer counts this machine as a member."""
 
 
 class Overview(NamedTuple):
@@ -60,6 +71,8 @@ class Overview(NamedTuple):
     """The node that provided the status, or None if no node responded."""
     local_problem: str = ""
     """The reason why the local raftnode did not provide the status, followed by the next step."""
+    is_removed: bool = False
+    """Whether the cluster has removed this machine, which therefore knows nothing about it."""
 
     @property
     def is_local(self) -> bool:
@@ -114,15 +127,44 @@ def get_overview(alias: str) -> Overview:
         status = _placeholder_status(alias, problem, MemberState.UNKNOWN)
         return Overview(alias, status, source=None, local_problem=problem)
 
-    peer_status = query_other_members(alias, GetStatus())
+    failures: dict[str, OSError] = {}
+    peer_status = query_other_members(alias, GetStatus(), failures)
     if peer_status is not None:
         return Overview(alias, peer_status, source=peer_status["node"], local_problem=problem)
+    if removal := _describe_removal(alias, problem, failures):
+        status = _placeholder_status(alias, removal, MemberState.UNKNOWN)
+        status["members"] = [row for row in status["members"] if row["id"] != status["node"]]
+        return Overview(alias, status, source=None, local_problem=removal, is_removed=True)
+    return Overview(alias, _outage_status(alias, problem, failures), None, local_problem=problem)
 
-    reason = problem
-    if _known_members(alias).keys() - {get_settings().node_id}:
-        reason = join_sentences(problem, "No other member is responding.")
-    status = _placeholder_status(alias, reason, MemberState.DOWN)
-    return Overview(alias, status, source=None, local_problem=problem)
+
+def _describe_removal(alias: str, problem: str, failures: dict[str, OSError]) -> str | None:
+    """Return the message for a machine that has been removed, or None for any other machine."""
+    settings = get_settings()
+    if exited_after_removal(settings.data_dir):
+        return problem  # This quotes the exit reason, which may also warn about lost writes.
+    # A machine that was down during its removal has no record of it.
+    if any(isinstance(error, _Removed) for error in failures.values()):
+        return removed(settings.node_id) if has_raftnode_exited(alias) else problem
+    return None
+
+
+def _outage_status(alias: str, problem: str, failures: dict[str, OSError]) -> Status:
+    """Return the status to show if no member has provided one."""
+    rejections = {
+        name: error.detail
+        for name, error in sorted(failures.items())
+        if isinstance(error, CallFailed) and error.is_rejection
+    }
+    if rejections:
+        problem = join_sentences(problem, next(iter(rejections.values())))
+    elif _known_members(alias).keys() - {get_settings().node_id}:
+        problem = join_sentences(problem, "No other member is responding.")
+    status = _placeholder_status(alias, problem, MemberState.DOWN)
+    for row in status["members"]:
+        if row["id"] in rejections:
+            row["state"] = MemberState.UNKNOWN
+    return status
 
 
 def get_command_overview(alias: str, *, timeout_s: float, query_peers: bool) -> Overview:
@@ -136,9 +178,11 @@ def get_command_overview(alias: str, *, timeout_s: float, query_peers: bool) -> 
     except Unreachable as error:
         problem = str(error)
     if query_peers and not starter_for(alias) and _is_member(alias):
-        peer_status = query_other_members(alias, GetStatus())
+        failures: dict[str, OSError] = {}
+        peer_status = query_other_members(alias, GetStatus(), failures)
         if peer_status is not None:
             return Overview(alias, peer_status, source=peer_status["node"], local_problem=problem)
+        problem = _describe_removal(alias, problem, failures) or problem
     status = {"members": [], "health": down_health(problem)}
     return Overview(alias, status, source=None, local_problem=problem)
 
@@ -196,18 +240,26 @@ def has_raftnode_exited(alias: str) -> bool:
     return False
 
 
-def query_other_members(alias: str, call: Call[Result]) -> Result | None:
-    """Send a request to all other members. Return the first response, or None if there is none."""
+def query_other_members(
+    alias: str, call: Call[Result], failures: dict[str, OSError] | None = None
+) -> Result | None:
+    """Send a request to all other members. Return the first response, or None if there is none.
+
+    The errors of the members that have failed in the meantime are added to `failures`.
+    """
     addresses = _known_members(alias)
     timeout_s = status_timeout_s()
+    names = [name for name in addresses if name != get_settings().node_id]
     futures = start_threads(
-        lambda name: _query_member(alias, name, addresses[name], call, timeout_s),
-        [name for name in addresses if name != get_settings().node_id],
+        lambda name: _query_member(alias, name, addresses[name], call, timeout_s), names
     )
     with suppress(TimeoutError):
         for future in as_completed(futures, timeout_s):
-            with suppress(OSError):
+            try:
                 return future.result()
+            except OSError as error:
+                if failures is not None:
+                    failures[names[futures.index(future)]] = error
     return None
 
 
@@ -245,8 +297,16 @@ def _query_member(
         caller = Caller.of_machine(settings, group)
     except StartupError as error:
         raise OSError(str(error)) from error
-    with caller.member(name, address, timeout_s) as member:
-        return member.call_blocking(call)
+    try:
+        with caller.member(name, address, timeout_s) as member:
+            return member.call_blocking(call)
+    except CallFailed as error:
+        # A machine that has not joined yet gets the same codes, but has no cluster id.
+        cluster = caller.identity.cluster
+        is_same_cluster = bool(cluster and error.sender and error.sender.cluster == cluster)
+        if is_same_cluster and error.code in REMOVAL_CODES:
+            raise _Removed(error.detail) from error
+        raise
 
 
 def _is_member(alias: str) -> bool:

@@ -184,7 +184,7 @@ def test_cluster_page_shows_health_and_updates_live(demo: Demo, new_page: NewPag
     page.click("text=Cluster overview")
     page.click("[data-key=verify]")
     page.click("[name=sure]")
-    assert "Similar problems affect" in page.inner_text(".messagelist .success")
+    assert "Similar problems" not in page.inner_text(".messagelist .success")
 
 
 @pytest.mark.slow

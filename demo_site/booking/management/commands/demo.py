@@ -34,6 +34,8 @@ from demo_site.layout import (
 )
 from demo_site.processes import ProcessList, find_manually_started, terminate, wait_for_exit
 from demo_site.supervisor import Child, Supervisor, child_environment
+from raftdjango.data_dir.layout import SET_ASIDE_DIR
+from raftdjango.data_dir.lock import exited_after_removal
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -157,13 +159,9 @@ class Command(BaseCommand):
         started_at = time.monotonic()
         self.stdout.write(f"Starting the demo. Logs are written to {supervisor.directory}/n*/*.log")
         with self._step("[1/3] Starting the raftnodes and electing leaders"):
-            for node_id in layout.node_ids:
-                supervisor.start(node_id, "node", "raftnode")
-            for node_id in layout.node_ids:
-                ready_url = f"{layout.raft_url(node_id)}/raft/v1/health/ready"
-                self._wait_until(supervisor, partial(_url_responds, ready_url))
+            members = self._start_raftnodes(supervisor)
         with self._step("[2/3] Creating the tables and the sample data"):
-            prepare = supervisor.start("n1", "setup", "prepare_demo")
+            prepare = supervisor.start(members[0], "setup", "prepare_demo")
             self._wait_until(supervisor, lambda: prepare.exit_code == 0)
             prepare.is_exit_reported = True
         with self._step("[3/3] Starting the websites"):
@@ -177,9 +175,29 @@ class Command(BaseCommand):
         self.stdout.write(
             "  Importing the remaining cities in the background. Press Ctrl-C to stop the demo.\n"
         )
-        supervisor.start("n1", "import", "import_cities")
-        for node_id in layout.node_ids:
+        supervisor.start(members[0], "import", "import_cities")
+        for node_id in members:
             supervisor.start(node_id, "worker", "work")
+
+    def _start_raftnodes(self, supervisor: Supervisor) -> list[str]:
+        """Start the members' raftnodes, wait until they are ready, and return their ids."""
+        directory = supervisor.directory
+        layout = supervisor.layout
+
+        def is_ready_or_removed(node_id: str) -> bool:
+            # A node that was down during its removal only finds out now.
+            ready_url = f"{layout.raft_url(node_id)}/raft/v1/health/ready"
+            return _is_removed(directory, node_id) or _url_responds(ready_url)
+
+        for node_id in _members(directory, layout):
+            # A removed node rejoins only on request. The option has no effect on a member.
+            was_emptied = any(_data_dir(directory, node_id).glob(SET_ASIDE_DIR.format("*")))
+            supervisor.start(node_id, "node", "raftnode", *(["--join"] if was_emptied else []))
+        for node_id in layout.node_ids:
+            self._wait_until(supervisor, partial(is_ready_or_removed, node_id))
+        if members := _members(directory, layout):
+            return members
+        raise CommandError("All of the demo's nodes were removed. To start over: make demo-clean")
 
     def _step(self, label: str) -> AbstractContextManager[None]:
         return show_activity(self.stdout, f"  {label}")
@@ -191,9 +209,9 @@ class Command(BaseCommand):
         """
         deadline = time.monotonic() + START_TIMEOUT_S
         while not supervisor.stopping.is_set() and not condition():
-            failed = [child for child in supervisor.collect_exited() if child.exit_code]
-            if failed:
-                raise CommandError(_describe_exit(supervisor.directory, failed[0]))
+            for child in supervisor.collect_exited():
+                if child.exit_code and not _is_removed_raftnode(supervisor.directory, child):
+                    raise CommandError(_describe_exit(supervisor.directory, child))
             if time.monotonic() >= deadline:
                 raise CommandError(_describe_timeout(supervisor.children))
             supervisor.stopping.wait(POLL_INTERVAL_S)
@@ -208,6 +226,9 @@ class Command(BaseCommand):
                 node_id, kind = child.name.split()
                 if kind == "import" and child.exit_code == 0:
                     continue
+                if _is_removed_raftnode(supervisor.directory, child):
+                    self.stdout.write(_describe_removal(node_id))
+                    continue
                 self.stdout.write(self.style.ERROR(_describe_exit(supervisor.directory, child)))
                 restart_command = manage_command(COMMANDS_BY_KIND[kind], node_id=node_id)
                 self.stdout.write(
@@ -221,22 +242,23 @@ class Command(BaseCommand):
     def _print_addresses(
         self, directory: Path, layout: Layout, seconds: float | None = None
     ) -> None:
-        nodes = "1 node" if layout.nodes == 1 else f"{layout.nodes} nodes"
+        members = _members(directory, layout)
+        nodes = "1 node" if len(members) == 1 else f"{len(members)} nodes"
         if seconds is None:
             summary = f"Started {nodes}."
         else:
             summary = f"Started {nodes} in {seconds:.0f} seconds."
-        admin_url = f"{layout.site_url('n1')}admin/"
+        admin_url = f"{layout.site_url(members[0])}admin/"
         lines = [
             "",
             self.style.SUCCESS(f"  {summary} Open the booking site on any machine:"),
             "",
-            *(f"    {node_id}  {layout.site_url(node_id)}" for node_id in layout.node_ids),
+            *(f"    {node_id}  {layout.site_url(node_id)}" for node_id in members),
             "",
             "  Log in as admin with the password admin, and book a seat.",
             "  Then kill a machine from another terminal, and watch the top of the page:",
             "",
-            f"    {kill_command(directory, layout.node_ids[-1])}",
+            f"    {kill_command(directory, members[-1])}",
             "",
             f"  Cluster status: {admin_url}raftdjango/cluster/",
             f"  History, undo:  {admin_url}raftdjango/history/",
@@ -246,6 +268,7 @@ class Command(BaseCommand):
             f"  The DNS ports start at {layout.dns_port('n1')}.",
             "",
         ]
+        lines += [_describe_removal(node) for node in layout.node_ids if node not in members]
         self.stdout.write("\n".join(lines))
 
     def _make_line_logger(self, directory: Path) -> Callable[[str, str], None]:
@@ -282,7 +305,7 @@ class Command(BaseCommand):
                 f"The demo failed to start. The last lines of {log_path} are:\n{text}"
             )
         self._print_addresses(directory, layout)
-        restart_command = manage_command("raftnode", node_id=layout.node_ids[-1])
+        restart_command = manage_command("raftnode", node_id=_members(directory, layout)[-1])
         self.stdout.write(f"  Logs: {log_path} and {directory}/n*/*.log")
         self.stdout.write(f"  To restart the killed machine, run: {restart_command}")
         self.stdout.write(f"  To stop the demo, run: {manage_command('demo --stop')}")
@@ -307,6 +330,32 @@ class Command(BaseCommand):
                 self.stdout.write(self.style.WARNING(message))
         process_list.delete()
         self.stdout.write(STOPPED_MESSAGE)
+
+
+def _data_dir(directory: Path, node_id: str) -> Path:
+    return directory / node_id / "raft"
+
+
+def _is_removed(directory: Path, node_id: str) -> bool:
+    return exited_after_removal(_data_dir(directory, node_id))
+
+
+def _members(directory: Path, layout: Layout) -> list[str]:
+    """Return the nodes that are not known to have been removed from the cluster."""
+    return [node_id for node_id in layout.node_ids if not _is_removed(directory, node_id)]
+
+
+def _is_removed_raftnode(directory: Path, child: Child) -> bool:
+    node_id, kind = child.name.split()
+    return kind == "node" and _is_removed(directory, node_id)
+
+
+def _describe_removal(node_id: str) -> str:
+    return (
+        f"  {node_id} was removed from the cluster. To add it again, stop the demo, run the "
+        "following command, and start the demo:\n\n"
+        f"    {manage_command('raftctl set-aside --all --yes', node_id=node_id)}\n"
+    )
 
 
 def _wait_for_websites(layout: Layout, demo_process: subprocess.Popen[bytes]) -> bool:

@@ -15,6 +15,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.core.wsgi import get_wsgi_application
 
+from demo_site.booking.machines import is_this_machine_down
 from demo_site.discovery import responder
 from demo_site.layout import current_layout, demo_directory
 from demo_site.processes import SITE_FILE, register_process
@@ -54,7 +55,8 @@ class Command(BaseCommand):
         node_directory = demo_directory() / node_id
         register_process(node_directory)
         server.set_app(StaticFiles(get_wsgi_application()))
-        catch_up()
+        if not is_this_machine_down():
+            catch_up()
 
         def stop(signum: int, frame: Any) -> None:
             # Call shutdown() from another thread to avoid a deadlock. It waits for serve_forever(),

@@ -151,9 +151,13 @@ def enforced_links(
     connection: sqlite3.Connection, tables: Mapping[str, TableDefinition]
 ) -> Iterator[Link]:
     """Yield the foreign key constraints between the given tables, with their models' kinds."""
-    kinds = _managed_kinds()
+    kinds = {
+        _columns_of(link): link.kind
+        for link, _, _ in _foreign_key_links()
+        if link.kind is not LinkKind.UNMANAGED
+    }
     for link in _schema_links(connection, tables):
-        yield link._replace(kind=kinds.get((link.child, link.columns, link.parent), link.kind))
+        yield link._replace(kind=kinds.get(_columns_of(link), link.kind))
 
 
 def declared_links(content_types: Mapping[tuple[str, str], int]) -> Iterator[DeclaredLink]:
@@ -176,25 +180,6 @@ def content_type_ids(connection: sqlite3.Connection) -> dict[tuple[str, str], in
 def _columns_of(link: Link) -> tuple[object, ...]:
     """Return a key that is equal for a model's link and the constraint that enforces it."""
     return link.child, link.columns, link.parent, link.content_type
-
-
-def _managed_kinds() -> dict[tuple[str, tuple[str, ...], str], LinkKind]:
-    return {
-        (link.child, link.columns, link.parent): link.kind
-        for link, _, _ in _foreign_key_links()
-        if link.kind is not LinkKind.UNMANAGED
-    }
-
-
-def constraint_links(connection: sqlite3.Connection) -> Iterator[Link]:
-    """Yield each foreign key constraint with its kind, but without the parent's columns."""
-    model_kinds = _managed_kinds()
-    for key in foreign_keys(connection):
-        child = fold_case(key.child)
-        parent = fold_case(key.parent)
-        schema_kind = _KINDS_BY_ACTION.get(key.on_delete, LinkKind.DEPENDENT)
-        kind = model_kinds.get((child, key.columns, parent), schema_kind)
-        yield Link(child, key.columns, parent, parent_columns=(), kind=kind, templates=())
 
 
 def _column_sql(alias: str, name: str) -> str:

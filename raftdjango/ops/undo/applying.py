@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
-from django.db import DatabaseError, connections
+from django.db import DatabaseError, IntegrityError, connections
 from django.utils.translation import gettext
 
 from raftdjango.backends.sqlite3.replication import replication_of
@@ -329,7 +329,13 @@ class _Undo:
         reason = str(error).rstrip(".") or gettext("The command was interrupted")
         if isinstance(error, OperationAborted | TransactionTooLarge):  # These have their advice.
             return f"{summary} {reason}."
-        return f"{summary} {reason}. {gettext('Run the undo again to finish it.')}"
+        advice = gettext("Run the undo again to finish it.")
+        if isinstance(error, IntegrityError):  # The trial does not fire the project's triggers.
+            advice = gettext(
+                "Change the data that the trigger objects to, or drop the trigger, and run the "
+                "undo again."
+            )
+        return f"{summary} {reason}. {advice}"
 
     def record_events(self, asked_by: str) -> None:
         ids = ", ".join(str(change.id) for change in self._plan.changes)

@@ -44,10 +44,10 @@ def order_stages(plan: UndoPlan) -> list[Stage]:
 
 
 def _order_aliases(plan: UndoPlan) -> list[str]:
+    # For each database, the databases whose parents must return first, and the databases whose
+    # references should go first.
     needs: dict[str, set[str]] = {alias: set() for alias in plan.aliases}
-    """The databases whose parents must return before a database is written."""
     waits: dict[str, set[str]] = {alias: set() for alias in plan.aliases}
-    """The databases whose children should let go before a database is written."""
     for child_alias, parent_alias, link in plan.references:
         child = plan.counts.get((child_alias, link.child), Counts())
         parent = plan.counts.get((parent_alias, link.parent), Counts())
@@ -73,8 +73,8 @@ def _order_aliases(plan: UndoPlan) -> list[str]:
 
 def _removed_files(plan: UndoPlan, alias: str) -> frozenset[Key]:
     """Return the files that the undo removes without restoring another file with the same name."""
-    removed = set()
-    restored = set()
+    removed: set[Key] = set()
+    restored: set[Key] = set()
     for row in plan.rows(FILE_TABLE):
         if row.id.alias == alias and not row.conflict:
             (removed if row.action is Action.REMOVE else restored).add(row.id.key)

@@ -13,7 +13,7 @@ from contextlib import contextmanager, nullcontext
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
-from django.db import DatabaseError, connections, transaction
+from django.db import IntegrityError, connections, transaction
 from django.utils.translation import gettext
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
@@ -147,8 +147,8 @@ def _count_altered(cursor: Any, steps: Iterable[Step]) -> int:
     return sum(count for (_, action), count in needs.items() if action)
 
 
-def _prevented(table: TableDefinition) -> DatabaseError:
-    return DatabaseError(
+def _prevented(table: TableDefinition) -> IntegrityError:
+    return IntegrityError(
         gettext("A trigger prevented some rows of %(table)s from being written.")
         % {"table": table.name}
     )

@@ -380,6 +380,26 @@ def triggers_do_not_count_twice_and_keep_the_search_index_current():
     assert state() == ([(25,)], [(2, 25)], [(2,)])
 
 
+def a_trigger_can_reject_or_alter_a_row():
+    sql(
+        "CREATE TABLE price (id integer PRIMARY KEY, cents, version)",
+        "CREATE TABLE freeze (id integer PRIMARY KEY)",
+        "CREATE TRIGGER guards BEFORE UPDATE ON price WHEN EXISTS (SELECT 1 FROM freeze)"
+        " BEGIN SELECT RAISE(ABORT, 'Prices are frozen'); END",
+        "CREATE TRIGGER counts AFTER UPDATE OF cents ON price"
+        " BEGIN UPDATE price SET version = version + 1 WHERE id = new.id; END",
+        "INSERT INTO price VALUES (1, 100, 1)",
+    )
+    with request() as change:
+        sql("UPDATE price SET cents = 200")
+    sql("INSERT INTO freeze VALUES (1)")
+    with pytest.raises(OperationAborted, match=r"Nothing was undone. Prices are frozen. Change"):
+        undo(change)
+    sql("DELETE FROM freeze")
+    result = undo(change)
+    assert (sql("SELECT cents FROM price"), result.altered, result.whole) == ([(100,)], 1, 0)
+
+
 def a_cascade_in_the_schema_deletes_no_other_row():
     sql(
         "CREATE TABLE shelf (id integer PRIMARY KEY, name UNIQUE)",

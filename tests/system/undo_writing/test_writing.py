@@ -42,6 +42,7 @@ def worker(cluster):
         "references_between_databases_are_valid_after_each_commit",
         "an_interrupted_undo_says_how_far_it_got",
         "triggers_do_not_count_twice_and_keep_the_search_index_current",
+        "a_trigger_can_reject_or_alter_a_row",
         "a_cascade_in_the_schema_deletes_no_other_row",
         "unusual_names_and_values_return_exactly",
         "an_overwritten_file_gets_its_content_back",

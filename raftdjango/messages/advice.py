@@ -22,6 +22,8 @@ readers have no command for `deploy`, `logs`, `stop` and the like, and get words
 * The task `manage` runs a management command. The task `raftctl` runs a command on the node
   itself, which is needed if the command names a file on that machine.
 * The task `join` makes an empty machine join the cluster.
+* `RAFTDJANGO_MANAGE_COMMAND` replaces `manage.py` for `OWN_TOOLS`. If it contains `{node}`, the
+  command itself selects the node, as is necessary when several nodes share a computer.
 * Both functions detect the reader. Code that serves only one kind of site names the reader
   instead, as in `COMPUTER.command("rollback")`.
 
@@ -50,6 +52,8 @@ if TYPE_CHECKING:
 SERVICE_VARIABLE = "RAFTDJANGO_SERVICE"
 """The environment variable that names the raftnode's systemd service."""
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"
+MANAGE_VARIABLE = "RAFTDJANGO_MANAGE_COMMAND"
+"""The shell command with which the operator runs `manage.py`. `{node}` stands for a node's id."""
 SITE_OPTION_VARIABLE = "RAFTDJANGO_SITE_OPTION"
 """Set by the console script to the option that selects its site, which is "" for production."""
 LOCAL_VARIABLE = "RAFTDJANGO_LOCAL"
@@ -89,7 +93,7 @@ class Reader(Enum):
         """Return the command line that performs a task."""
         words = [task, *map(str, arguments)]
         if self is OWN_TOOLS:
-            return _join(_systemd_words(words) or _own_words(words))
+            return _own_command(_systemd_words(words) or _own_words(words), node)
         if task == "raftctl":
             words.insert(0, "manage")
         elif task == "join":
@@ -106,6 +110,8 @@ class Reader(Enum):
         if words and not line.startswith("journalctl"):
             return words.format(where=self._location(node))
         quoted = f'"{line}"' if "'" in line else f"'{line}'"
+        if self is OWN_TOOLS and _selects_node(line, node):
+            return f"run {quoted}"
         return f"run {quoted}{self._location(node)}"
 
     def _location(self, node: str | None) -> str:
@@ -214,6 +220,30 @@ def _systemd_words(words: list[str]) -> list[str] | None:
     return None
 
 
+def _own_command(words: list[str], node: str | None) -> str:
+    template = os.environ.get(MANAGE_VARIABLE)
+    if not template or words[0] != "manage.py":
+        return _join(words)
+    return f"{template.replace('{node}', _node_id(node) or 'NODE')} {_join(words[1:])}"
+
+
+def _node_id(node: str | None) -> str | None:
+    """Return the id of the node on which a command runs, or None if the reader must choose it."""
+    if node is None or node == HERE:
+        return os.environ.get(NODE_ID_VARIABLE)
+    # Descriptions such as `EACH` contain spaces, and another node's text must not reach a shell.
+    return node if re.fullmatch(r"[\w.-]+", node) else None
+
+
+def _selects_node(line: str, node: str | None) -> bool:
+    """Return whether a command line acts on the right node, wherever the reader runs it."""
+    template = os.environ.get(MANAGE_VARIABLE, "")
+    node_id = _node_id(node)
+    if node_id is None or "{node}" not in template:
+        return False
+    return line.startswith(template.replace("{node}", node_id))
+
+
 def _own_words(words: list[str]) -> list[str]:
     match words:
         case ["start"]:
@@ -260,6 +290,11 @@ def _escape_character(character: str) -> str:
 def is_local_by_default() -> bool:
     """Return whether the environment tells the console script to act on this machine's node."""
     return os.environ.get(LOCAL_VARIABLE, "") not in {"", "0"}
+
+
+def has_manage_command() -> bool:
+    """Return whether the environment says how the reader runs `manage.py`."""
+    return bool(os.environ.get(MANAGE_VARIABLE)) and reader() is OWN_TOOLS
 
 
 def is_deployed_machine() -> bool:

@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from raftdjango.manual import help_command
 from raftdjango.messages import advice
 from tests import ROOT
 
@@ -57,6 +58,24 @@ def test_the_shell_receives_each_argument_unchanged(install):
     line = advice.OWN_TOOLS.command("manage", *words)
     assert line.isprintable()
     assert subprocess.check_output(["/bin/bash", "-c", line], text=True).split("|")[:-1] == words
+
+
+def test_advice_selects_the_node_with_the_operators_own_command(install, monkeypatch):
+    monkeypatch.delenv(advice.SERVICE_VARIABLE)
+    monkeypatch.setenv(advice.NODE_ID_VARIABLE, "n1")
+    monkeypatch.setenv("RAFTDJANGO_MANAGE_COMMAND", "NODE={node} py manage.py")
+    install("py", 'echo "$NODE" "$@"')
+    line = advice.command("start", node="n3")
+    assert subprocess.check_output(["/bin/sh", "-c", line], text=True) == "n3 manage.py raftnode\n"
+    assert advice.instruction("start", node="n3") == f"run '{line}'"
+    assert advice.instruction("status") == "run 'NODE=n1 py manage.py raftctl status'"
+    assert advice.instruction("remove", "n1", node=advice.ANOTHER) == (
+        "run 'NODE=NODE py manage.py raftctl remove n1' on another member"
+    )
+    assert help_command("down") == "NODE=n1 py manage.py raftctl help down"
+
+    monkeypatch.setenv("RAFTDJANGO_MANAGE_COMMAND", "py manage.py")
+    assert advice.instruction("start", node="n3") == "run 'py manage.py raftnode' on n3"
 
 
 READERS = {

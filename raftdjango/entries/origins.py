@@ -26,6 +26,7 @@ _BUFFER_BYTES = 256
 """The initial size of the packer's buffer, which is otherwise 256 KiB."""
 
 Assigned = tuple[tuple[str, str], ...]
+ALL_COLUMNS = "*"
 
 
 class OriginKind(IntEnum):
@@ -53,7 +54,8 @@ class Origin(NamedTuple):
     """The case-folded tables and columns that this transaction's statements have set by name.
 
     A captured update has only the values that changed. This shows that others were set on purpose.
-    A statement that sets all columns, as `save()` does, is omitted.
+    A statement that sets all columns, as `save()` does, is omitted, unless the same table has
+    other assignments. It then appears as the column `ALL_COLUMNS`.
     """
 
 

@@ -231,6 +231,8 @@ class Committer:
 
     def propose(self, write_set: WriteSet) -> TransactionConflict | None:
         """Propose the write-set. This releases the write lock, unless `LockedOut` is raised."""
+        if write := self.state.autocommit_write:  # It is not part of the history.
+            self.state.history.note_assignment(write.statement.sql)
         assigned = self.state.history.assigned_columns(write_set.operations)
         outcome = self.proposer.propose(
             write_set, self.lock.token, fail_if_locked=True, assigned=assigned

@@ -11,8 +11,10 @@ from raftdjango.backends.sqlite3.parameters import VALUE_BYTES, estimate_memory
 from raftdjango.conf import get_settings
 from raftdjango.entries import Update
 from raftdjango.entries.immutable import immutable
+from raftdjango.entries.origins import ALL_COLUMNS
 from raftdjango.entries.packed import PackedOperations
 from raftdjango.sql.classify import Assignment, StatementKind, assignment_of, parse
+from raftdjango.sql.schema import fold_case
 from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
@@ -130,8 +132,7 @@ class StatementHistory:
 
     def add(self, step: HistoryStep) -> None:
         """Append a step. If the history is too large, discard all steps and keep only the count."""
-        if assignment := assignment_of(step.sql):
-            self.assignments[assignment] = None
+        self.note_assignment(step.sql)
         should_store = self.is_complete and self.count < STEPS_MAX
         if should_store and self.count >= UNCOMPACTED_STEPS:
             step = self._compact(step)
@@ -145,6 +146,11 @@ class StatementHistory:
             self._interned_values.clear()
         self.count += 1
 
+    def note_assignment(self, sql: str) -> None:
+        """Remember a statement's SET clause, if it has one."""
+        if assignment := assignment_of(sql):
+            self.assignments[assignment] = None
+
     def assigned_columns(self, operations: Sequence[Operation]) -> Assigned:
         """Return the value of `Origin.assigned` for the write-set with these operations."""
         if not self.assignments:
@@ -154,10 +160,16 @@ class StatementHistory:
         else:
             tables = {item.table.name: item.table for item in operations if type(item) is Update}
         assigned: list[tuple[str, str]] = []
+        saved_tables = []
         for name, columns in self.assignments:
             table = tables.get(name)  # Handwritten SQL can spell the name differently.
             if table is None or len(columns) < len(table.columns) - len(table.key):
                 assigned += columns
+            else:
+                saved_tables.append(fold_case(name))
+        if assigned and saved_tables:
+            named_tables = dict(assigned)
+            assigned += [(name, ALL_COLUMNS) for name in saved_tables if name in named_tables]
         return tuple(dict.fromkeys(assigned))
 
     def _compact(self, step: HistoryStep) -> HistoryStep:

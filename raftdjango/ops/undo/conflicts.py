@@ -64,8 +64,8 @@ def describe_conflict(conflict: Conflict, name: Callable[[RowId], str]) -> str:
             "earlier values may no longer fit."
         ),
         Reason.UNRECORDED: gettext(
-            "The earlier rows of the table %(detail)s are unknown, because it is a virtual table or "
-            "a view, or because the change used REPLACE on it."
+            "The earlier rows of the table %(detail)s are unknown, because it is a virtual table "
+            "or a view, or because the change used REPLACE on it."
         ),
         Reason.DEPENDS: gettext(
             "%(row)s: it can only be undone together with %(other)s, which has a conflict."

@@ -13,6 +13,7 @@ from __future__ import annotations
 from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.entries.origins import ALL_COLUMNS
 from raftdjango.ops.undo.rows import Action, Reason
 from raftdjango.ops.undo.writes import Kind, is_same
 from raftdjango.sql.schema import fold_case
@@ -129,12 +130,10 @@ class RowRules(NamedTuple):
 
     def _find_adoption(self, others: list[Write], columns: Sequence[str]) -> Obstacle | None:
         for commit, writes in groupby(reversed(others), lambda write: write.commit):
-            if named := self.named_in(commit):
-                adopted = [name for name in columns if fold_case(name) in named]
-            else:
-                changed = {name for write in writes for name in write.new}
-                adopted = [] if changed.difference(self.auto_now) else list(columns)
-            if adopted:
+            named = self.named_in(commit)
+            changed = {name for write in writes for name in write.new}.difference(self.auto_now)
+            is_plain_save = not changed and (not named or ALL_COLUMNS in named)
+            if adopted := [name for name in columns if is_plain_save or fold_case(name) in named]:
                 return Obstacle(Reason.SAVED_AGAIN, commit, tuple(adopted))
         return None
 

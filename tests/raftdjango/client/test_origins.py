@@ -160,6 +160,7 @@ def test_a_commit_says_how_long_ago_its_origin_first_wrote(commits, monkeypatch)
     [
         (lambda row: row.save(), []),
         (lambda row: row.save(update_fields=["amount"]), ["amount"]),
+        (lambda row: (row.save(), row.save(update_fields=["amount"])), ["amount", "*"]),
         (lambda row: Booking.objects.filter(note="").update(amount=F("amount")), ["amount"]),
         (lambda row: Booking.objects.bulk_update([row], ["amount", "note"]), ["amount", "note"]),
         (

@@ -157,7 +157,9 @@ def test_a_model_brings_its_inherited_tables_links_and_children(site, m):
 def test_a_subclass_selects_the_updates_of_its_inherited_columns(site, m):
     m.Incident.objects.create(id=1)
     m.Ticket.objects.create(id=2)
-    site.undo(site.run(lambda: m.Ticket.objects.update(price=0)), models=("desk.Incident",))
+    tag = m.Tag.objects.create()
+    mistake = site.run(lambda: m.Ticket.objects.update(price=0), lambda: tag.ticket_set.add(1, 2))
+    assert site.undo(mistake, models=("desk.Incident",)) == Counts(revert=1, remove=1)
     assert dict(m.Ticket.objects.values_list("id", "price")) == {1: 10, 2: 0}
 
 

@@ -89,6 +89,14 @@ def test_a_value_that_was_changed_and_changed_back_is_a_conflict(site, tickets):
         pytest.param(lambda t: save(t, ["title"]), False, id="another column's current value"),
         pytest.param(lambda t: save(t, ["modified"]), False, id="only auto_now"),
         pytest.param(lambda t: t.update(status="closed", title="x"), True, id="named too"),
+        pytest.param(
+            lambda t: t.filter(title__regex="").update(status="closed", title="x"),
+            True,
+            id="named in a captured statement",
+        ),
+        pytest.param(
+            lambda t: (save(t), t.filter(id=2).update(title="x")), True, id="beside a named column"
+        ),
     ],
 )
 def test_a_deliberate_save_of_the_same_value_is_kept(site, tickets, block, later, is_conflict):

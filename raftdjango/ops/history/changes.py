@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 _RANGE_PATTERN = re.compile(r"(?:(.+):)?([1-9][0-9]{0,17})(?:-([1-9][0-9]{0,17}))?")
 PARTIAL_PREFIX = "part of "
 """Begins the origin name of an undo that leaves some rows. Don't reword it: the log stores it."""
+UNFINISHED_SUFFIX = ", ..."
+"""Ends the origin name in each commit of an undo except the last. The log stores this too."""
 
 
 class ChangeId(NamedTuple):
@@ -173,13 +175,18 @@ class Source(NamedTuple):
 OWN_HISTORY = Source()
 
 
-def undo_name(changes: Iterable[Change], *, is_partial: bool = False) -> str:
+def undo_name(
+    changes: Iterable[Change], *, is_partial: bool = False, is_finished: bool = True
+) -> str:
     """Return the origin name for an undo, from which the history tells what it has taken back.
 
-    Pass `is_partial` if the undo is limited to some models, or skips conflicts.
+    Pass `is_partial` if the undo is limited to some models, or skips conflicts. Pass
+    `is_finished=False` for a commit that is not its last.
     """
     changes = list(changes)
     ids = ", ".join(str(change.id) for change in changes)
+    if not is_finished:
+        ids += UNFINISHED_SUFFIX
     if is_partial or any(change.origin and not change.is_whole for change in changes):
         return PARTIAL_PREFIX + ids
     return ids

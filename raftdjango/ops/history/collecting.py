@@ -15,6 +15,7 @@ from raftdjango.entries import member_name
 from raftdjango.entries.origins import read_origin
 from raftdjango.ops.history.changes import (
     PARTIAL_PREFIX,
+    UNFINISHED_SUFFIX,
     Change,
     ChangeId,
     ChangeKind,
@@ -59,11 +60,11 @@ def machine_names() -> dict[bytes, str]:
 def _merge(*origins: Origin) -> Origin:
     """Combine what two commits say about their origin.
 
-    A request can commit before Django has resolved its route or loaded its user. An undo is partial
-    in all commits except the one that completes it.
+    A request can commit before Django has resolved its route or loaded its user. An undo is
+    unfinished in all commits but one.
     """
     earlier, later = sorted(
-        origins, key=lambda origin: (not origin.name.startswith(PARTIAL_PREFIX), origin.age_ms)
+        origins, key=lambda origin: (not origin.name.endswith(UNFINISHED_SUFFIX), origin.age_ms)
     )
     return later._replace(user=later.user or earlier.user, assigned=())
 
@@ -103,7 +104,8 @@ class Undos:
                 continue
             redo, is_partly_redone = self.of(own_id)
             if redo is None or is_partly_redone:
-                is_whole = redo is None and not name.startswith(PARTIAL_PREFIX)
+                is_partial = name.startswith(PARTIAL_PREFIX) or name.endswith(UNFINISHED_SUFFIX)
+                is_whole = redo is None and not is_partial
                 candidates.append((is_whole, undo.time_ms, undo.id))
         if not candidates:
             return None, False

@@ -12,7 +12,7 @@ from django.db import Error
 from django.utils.translation import gettext, ngettext
 
 from raftdjango.consistency import local
-from raftdjango.ops.history.changes import PARTIAL_PREFIX, ChangeKind
+from raftdjango.ops.history.changes import PARTIAL_PREFIX, UNFINISHED_SUFFIX, ChangeKind
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.shards.databases import KEYS_TABLE
 from raftdjango.sql.schema import fold_case
@@ -124,8 +124,10 @@ def name_of(origin: Origin) -> str:
     """Return the name under which an origin is listed."""
     if not origin.undoes:
         return origin.name
-    ids = origin.name.removeprefix(PARTIAL_PREFIX)
-    if ids != origin.name:
+    ids = origin.name.removeprefix(PARTIAL_PREFIX).removesuffix(UNFINISHED_SUFFIX)
+    if origin.name.endswith(UNFINISHED_SUFFIX):
+        return gettext("unfinished undo of %(ids)s") % {"ids": ids}
+    if origin.name.startswith(PARTIAL_PREFIX):
         return gettext("partial undo of %(ids)s") % {"ids": ids}
     return gettext("undo of %(ids)s") % {"ids": ids}
 

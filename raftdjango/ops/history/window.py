@@ -84,10 +84,10 @@ def archived_aliases(source: Source = OWN_HISTORY) -> list[str]:
 
 def committed_index(alias: str) -> int:
     """Return the log index of the latest commit on any machine, as far as it can be determined."""
-    if archive_status(alias):
+    state = cluster_state(alias)
+    if state and archive_status(alias):
         with suppress(ReplicationError):
             return node_client(alias).refresh(timeout_s=REFRESH_TIMEOUT_S)
-    state = cluster_state(alias)
     return state.applied_index if state else 0
 
 

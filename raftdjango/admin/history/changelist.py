@@ -107,6 +107,7 @@ def list_context(access: Access, parameters: QueryDict) -> dict[str, Any]:
         "previous_page": page - 1,
         "next_page": page + 1 if has_next_page else 0,
         "previous_day": ((values["day"] or _today()) - timedelta(days=1)).isoformat(),
+        "notes": listing.notes,
         "problems": [*listing.problems, *listing.failures],
     }
 

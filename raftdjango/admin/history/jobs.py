@@ -106,7 +106,7 @@ class Job:
         if self.row.stage not in RUNNING or is_recent:
             return
         with suppress(LockNotAcquired), lock(self._lock_name, timeout=0):
-            if self.load() and self.row.stage in RUNNING:
+            if self.load():
                 self.finish(Stage.INTERRUPTED)
 
     # -- Methods for the job's thread ----------------------------------------------------------
@@ -122,11 +122,11 @@ class Job:
         self._progress_due_at = time.monotonic() + PROGRESS_INTERVAL_S
 
     def finish(self, stage: str, **report: Any) -> None:
-        """End the job in a stage, and add to its report."""
-        self.report |= report | {"previous_stage": self.row.stage}
-        columns = self._columns(stage, self.report)
-        self._rows().filter(stage__in=RUNNING).update(**columns)
-        self.row.stage = stage
+        """End the job in a stage and add to its report, unless the job has already ended."""
+        if self.row.stage in RUNNING:
+            self.report |= report | {"previous_stage": self.row.stage}
+            self._rows().update(**self._columns(stage, self.report))
+            self.row.stage = stage
 
     def _spawn(self, claim: Callable[[], bool], work: Work) -> None:
         if not _free_threads.acquire(blocking=False):

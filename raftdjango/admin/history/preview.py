@@ -12,6 +12,7 @@ from django.contrib.admin.utils import display_for_field
 from django.core.exceptions import ValidationError
 from django.db import connections, models
 from django.utils import timezone
+from django.utils.text import Truncator
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
@@ -102,7 +103,7 @@ class _Table:
             field = self._fields.get(fold_case(column))
             is_text = isinstance(field, models.CharField | models.TextField) and not field.choices
             if is_text and value and self.shows(column) and value != gettext("(hidden)"):
-                return str(value)[:LABEL_LENGTH_MAX]
+                return Truncator(str(value)).chars(LABEL_LENGTH_MAX)
         return ""
 
     def display(self, column: str, value: Any) -> str:
@@ -242,14 +243,23 @@ class Preview:
                 columns=tuple(dict.fromkeys(map(table.title, stored["columns"]))),
                 other=stored["other"] and RowId(*stored["other"]),
                 later=stored["later"],
-                # A constraint's message can name any table, and a trigger's can quote any value.
-                detail=stored["detail"] if self._access.is_superuser else gettext("not shown"),
+                detail=self._detail(row.alias, stored),
             )
             yield {
                 "text": describe_conflict(conflict, self._name_row),
                 "later": conflict.later,
                 "is_blocking": blocking_change(conflict),
             }
+
+    def _detail(self, alias: str, conflict: dict[str, Any]) -> str:
+        """Return a conflict's detail, which is SQLite's message or the name of a table."""
+        detail = str(conflict["detail"])
+        if self._access.is_superuser:
+            return detail
+        if conflict["reason"] == Reason.CONSTRAINT:
+            # The message can name any table, and a trigger's message can quote any value.
+            return gettext("a superuser can see how")
+        return detail if self._table(alias, detail).rights else gettext("(hidden)")
 
     def _name_row(self, row: RowId) -> str:
         table = self._table(row.alias, row.table)

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import json
 import logging
-import os.path
 from contextlib import contextmanager
-from itertools import islice
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
 from django.contrib.admin.models import CHANGE, LogEntry
@@ -223,7 +222,7 @@ def _excerpt_start(before: object, after: object) -> int:
     """Return the position from which to quote two long texts, so that their difference shows."""
     if not (isinstance(before, str) and isinstance(after, str)):
         return 0
-    common_length = len(os.path.commonprefix([before, after]))  # noqa: RUF071
+    common_length = sum(takewhile(bool, map(str.__eq__, before, after)))
     return common_length - CONTEXT_LENGTH if common_length > TEXT_LENGTH_MAX - CONTEXT_LENGTH else 0
 
 

@@ -13,15 +13,10 @@ from django.utils import timezone
 from raftdjango.admin.history import jobs
 from raftdjango.admin.history.jobs import Busy, Job, Stage
 from raftdjango.models import UndoJob
+from tests.raftdjango.admin.history.threads import join_jobs
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.django_db(transaction=True)]
-
-
-def join_jobs() -> None:
-    for thread in threading.enumerate():
-        if thread.name == "raftdjango-undo":
-            thread.join(TIMEOUT_S)
 
 
 @pytest.fixture

@@ -93,6 +93,7 @@ CELERY_BEAT_SCHEDULE = {
         "task": "demo_site.booking.tasks.expire_unpaid",
         "schedule": crontab(),  # Every minute.
     },
+    "recount seats": {"task": "demo_site.booking.tasks.recount_seats", "schedule": crontab()},
 }
 CELERY_TASK_IGNORE_RESULT = True
 CELERY_WORKER_HIJACK_ROOT_LOGGER = False

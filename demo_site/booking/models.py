@@ -13,6 +13,7 @@ from django.conf import settings
 from django.core.exceptions import ValidationError
 from django.core.validators import MaxValueValidator, MinValueValidator
 from django.db import models, transaction
+from django.db.models.functions import Coalesce, Least
 from django.db.models.signals import post_delete
 from django.dispatch import receiver
 from django.urls import reverse
@@ -82,6 +83,16 @@ class City(models.Model):
         return reverse("booking:city", args=[self.pk])
 
 
+class EventQuerySet(models.QuerySet["Event"]):
+    def recount_seats(self) -> int:
+        """Set `seats_taken` from the bookings, and return the number of events that changed."""
+        bookings = Booking.objects.filter(event=models.OuterRef("pk")).order_by().values("event")
+        count = models.Subquery(bookings.annotate(count=models.Count("pk")).values("count"))
+        # An undo can bring back a booking for a seat that has since been removed.
+        taken = Least(Coalesce(count, 0), "seats", output_field=models.IntegerField())
+        return self.exclude(seats_taken=taken).update(seats_taken=taken)
+
+
 class Event(models.Model):
     """An event in a city, with a limited number of seats."""
 
@@ -103,6 +114,8 @@ class Event(models.Model):
         validators=[MinValueValidator(1), MaxValueValidator(SEATS_MAX)]
     )
     seats_taken = models.PositiveIntegerField(default=0, editable=False)
+
+    objects = EventQuerySet.as_manager()
 
     class Meta:
         ordering: ClassVar = ["starts_at", "pk"]
@@ -168,8 +181,7 @@ def recount_seats(instance: Booking, using: str, **kwargs: Any) -> None:
     Counting is safer than subtracting, because Django also sends this signal if another transaction
     has already deleted the row.
     """
-    count = Booking.objects.using(using).filter(event=instance.event_id).count()
-    Event.objects.using(using).filter(pk=instance.event_id).update(seats_taken=count)
+    Event.objects.using(using).filter(pk=instance.event_id).recount_seats()
 
 
 class PairQuerySet(models.QuerySet["Pair"]):

@@ -132,7 +132,5 @@ def _create_bookings(
     bookings = Booking.objects.bulk_create(
         [Booking(event=event, user=user, seat=seat, order_key=order_key) for seat in sorted(seats)]
     )
-    # Count instead of adding, because an undo can bring back bookings without their event's row.
-    event.seats_taken = event.bookings.count()
-    event.save(update_fields=["seats_taken"])
+    Event.objects.filter(pk=event.pk).recount_seats()
     return bookings

@@ -13,7 +13,7 @@ from demo_site.booking.seats import PAYMENT_TIMEOUT, expire
 
 logger = logging.getLogger("demo_site.booking")
 
-__all__ = ["expire_unpaid", "mail_ticket"]
+__all__ = ["expire_unpaid", "mail_ticket", "recount_seats"]
 
 
 @shared_task
@@ -26,3 +26,12 @@ def expire_unpaid() -> int:
     if released_count:
         logger.info("Released %d unpaid seat(s).", released_count)
     return released_count
+
+
+@shared_task
+def recount_seats() -> int:
+    """Correct `seats_taken` wherever it is wrong, and return the number of such events.
+
+    An undo sends no signals. If it skips a conflict, bookings can return without their count.
+    """
+    return Event.objects.recount_seats()

@@ -16,7 +16,7 @@ from django.utils import timezone
 from demo_site.booking.mail import mail_ticket
 from demo_site.booking.models import Booking, Event
 from demo_site.booking.seats import SeatsUnavailable, book_any_seats, book_seats, cancel, pay
-from demo_site.booking.tasks import expire_unpaid
+from demo_site.booking.tasks import expire_unpaid, recount_seats
 from raftdjango.celery.models import Message
 from tests.demo_site.world import make_event, make_user
 
@@ -84,6 +84,16 @@ class SeatsTests(TestCase):
             book_seats(self.event.pk, self.ana, [2, 3, 4])
         book_any_seats(self.event.pk, self.ana, 1)
         assert self.taken() == [1, 2, 9]
+
+    def test_the_periodic_recount_changes_only_the_wrong_counts(self) -> None:
+        book_seats(make_event("Right").pk, self.ana, [1, 2])
+        make_event("Too high", seats_taken=3)
+        Booking.objects.bulk_create(
+            Booking(event=self.event, user=self.ben, seat=seat) for seat in range(1, 6)
+        )
+        assert [recount_seats(), recount_seats()] == [2, 0]
+        counts = dict(Event.objects.values_list("title", "seats_taken"))
+        assert counts == {"Owls": 4, "Right": 2, "Too high": 0}
 
     def test_deleting_a_user_frees_their_seats(self) -> None:
         book_seats(self.event.pk, self.ana, [1, 2])

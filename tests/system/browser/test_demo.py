@@ -475,3 +475,30 @@ def test_event_pages_follow_bookings_again_when_their_killed_machine_returns(
         for page, state in pages.items():
             wait_for_seat(page, 2, state)
     buyer.wait_for_selector("text=Every machine is up")
+
+
+@pytest.mark.slow
+def test_an_event_whose_deletion_is_undone_returns_to_its_open_page(
+    demo: Demo, new_page: NewPage
+) -> None:
+    admin, visitor = new_page(), new_page()
+    log_in(admin, demo)
+    path = open_event(admin, demo, "strings")
+    book_seat(admin, demo.url("n1", path), 7)
+    visitor.goto(demo.url("n3", path))
+    wait_for_seat(visitor, 7, "taken")
+    admin.goto(demo.url("n1", f"admin/booking/event/{path.split('/')[1]}/delete/"))
+    admin.click("#content [type=submit]")
+    visitor.wait_for_selector("text=This event has been removed.")
+
+    link = admin.get_by_text("1 event deleted")
+    history = demo.url("n1", "admin/raftdjango/history/")
+    wait_until(lambda: admin.goto(history) and link.count(), "the deletion in the history")
+    link.click()
+    admin.check("[name=cache][value=keep]")
+    admin.click(".raft-undo [type=submit]")
+    admin.wait_for_selector(".raft-success")
+    wait_for_seat(visitor, 7, "taken")
+    assert visitor.inner_text("main .left") == "59 seats left"
+    book_seat(admin, demo.url("n2", path), 8)
+    visitor.wait_for_selector("text=58 seats left")

@@ -31,7 +31,7 @@
     currentSeats.forEach((current, position) => {
       const updated = seats[position];
       if (holdsChoice(current)) {
-        current.classList.toggle("taken", !updated?.querySelector("input"));
+        current.classList.toggle("taken", !updated || updated.matches(".taken"));
       } else if (updated) {
         update(current, updated);
       } else {

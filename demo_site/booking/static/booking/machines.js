@@ -12,7 +12,8 @@
 
   function reloadAfterOutage() {
     if (!document.querySelector("[data-reload-after-outage]")) return;
-    if (!bar.querySelector("[aria-current][data-state=up]") || !bar.querySelector("[data-leader]")) {
+    const isUp = bar.querySelector("[aria-current][data-state=up]");
+    if (!isUp || !bar.querySelector("[data-leader]")) {
       hasSeenOutage = true;
     } else if (hasSeenOutage) {
       hasSeenOutage = false;

@@ -80,6 +80,11 @@ def first_entry_index(timeline: Timeline) -> int:
     return min([timeline.start.last + 1, *(file.first for file in files)])
 
 
+def last_entry_index(timeline: Timeline) -> int:
+    """Return the log index at which the archive ends, even if its last file is unreadable."""
+    return max(file.last for file in [timeline.end, *timeline.unusable])
+
+
 def index_at(timeline: Timeline, time_ms: int) -> int:
     """Return the index of an archived entry such that no earlier entry is later than `time_ms`."""
     index = first_entry_index(timeline)

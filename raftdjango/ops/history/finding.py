@@ -29,6 +29,7 @@ from raftdjango.ops.history.commits import (
     gap_before,
     index_at,
     is_commit,
+    last_entry_index,
     proposal_id_of,
     read_entries,
 )
@@ -71,11 +72,13 @@ def find_change(
     undos = Undos()
     key = change_key(proposal_id_of(entry.command or b""), origin)
     collector = Collector([key], undos)
-    meter = Meter(progress, sum(timelines[a].end.last + 1 - first for a, first in firsts.items()))
+    total = sum(timelines[alias].end.last + 1 - first for alias, first in firsts.items())
+    meter = Meter(progress, total)
     gaps: list[Gap] = []
     for alias, timeline in timelines.items():
         gaps += gap_before(timeline)
-        collector.read(alias, meter(read_entries(timeline, firsts[alias], timeline.end.last, gaps)))
+        entries = read_entries(timeline, firsts[alias], last_entry_index(timeline), gaps)
+        collector.read(alias, meter(entries))
     builder = collector.builders[key]
     if gap := builder.gap_within(gaps):
         raise _incomplete(id, builder.build(undos, {}, is_whole=False), gap)
@@ -139,7 +142,7 @@ def _commit_at(timeline: Timeline, commit: ChangeId) -> FeedEntry:
             )
             % {"id": commit, "advice": instruction("backups")}
         )
-    if commit.index <= timeline.end.last:
+    if commit.index <= last_entry_index(timeline):
         (entry,) = timeline.entries(commit.index, commit.index)
         if is_commit(entry):
             return entry

@@ -21,7 +21,7 @@ from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import OWN_HISTORY
 from raftdjango.ops.history.collecting import Collector, machine_names
-from raftdjango.ops.history.commits import Gap, Meter, gap_before, index_at, read_entries
+from raftdjango.ops.history.commits import Gap, Meter, gap_before, index_at, last_entry_index, read_entries
 from raftdjango.ops.history.ranking import Order, Ranking
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.history.window import archived_aliases, catch_up, committed_index, find_window
@@ -191,7 +191,7 @@ class _Reader:
                 ranges.append((first, window.after))
             for first, last in _merge_by_segment(timeline, ranges):
                 collector.read(alias, self._entries(alias, first, last), has_undos=False)
-            collector.read(alias, self._entries(alias, window.last + 1, timeline.end.last))
+            collector.read(alias, self._entries(alias, window.last + 1, last_entry_index(timeline)))
             gaps += gap_before(timeline) + self._gaps[alias]
         machines = machine_names()
         return [

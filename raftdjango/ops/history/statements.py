@@ -27,6 +27,8 @@ class Target(NamedTuple):
     """The name that RENAME gives the table."""
     replaces: bool = False
     """Whether the statement may also delete rows that it conflicts with, without counting them."""
+    is_counted: bool = True
+    """False if the statement begins with WITH, for which Python's driver reports no row count."""
 
 
 def target_of(sql: str) -> Target | None:
@@ -34,7 +36,7 @@ def target_of(sql: str) -> Target | None:
     verb = parse(sql).keyword
     words = list(islice(_after(verb, tokenize(sql)), _WORDS_MAX))
     if verb in {"INSERT", "REPLACE", "UPDATE", "DELETE"}:
-        return _row_target(verb, words)
+        return _row_target(verb, words)._replace(is_counted=next(tokenize(sql)).symbol != "WITH")
     if verb in {"CREATE", "ALTER", "DROP"}:
         return _schema_target(verb, words)
     return None

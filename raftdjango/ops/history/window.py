@@ -14,6 +14,7 @@ from raftdjango.exceptions import ReplicationError
 from raftdjango.messages.advice import instruction
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import OWN_HISTORY
+from raftdjango.ops.history.commits import last_entry_index
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
 from raftdjango.ops.timelines.local_cluster import (
@@ -129,11 +130,12 @@ def catch_up(alias: str, window: Window, source: Source, index: int | None = Non
     elif timeline.end.latest_ms < window.since_ms:
         message = gettext("The last entry in the archive was written at %(time)s.")
         window.notes.append(_add_range_note(window, message, end_ms))
-    if not window.is_open_ended or timeline.end.last <= window.last:
+    last = last_entry_index(timeline)
+    if not window.is_open_ended or last <= window.last:
         return window
     resolver = TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)
     resolver.check_entries(alias, timeline, timeline.end.last)
-    return window._replace(last=timeline.end.last)
+    return window._replace(last=last)
 
 
 def find_window(

@@ -150,6 +150,8 @@ def _statement_write(operation: pb.Operation, rows: int | None) -> Write | None:
         return None
     if target.verb not in _LISTED_VERBS.values():
         return Write(target.table, target.verb, 0, operation, new_name=target.new_name)
+    if not target.is_counted:
+        rows = None
     if rows == 0:
         return None
     bound = Bound.LOWER if rows is None or target.replaces else Bound.EXACT

@@ -12,6 +12,7 @@ from raftdjango.applier.digests import project_tables
 from raftdjango.client.ids import machine_hash
 from raftdjango.entries import BlindInsert, Command, Operation, Restore, Table, WriteSet
 from raftdjango.entries.feed import FeedEntry
+from raftdjango.entries.origins import Origin
 from raftdjango.sql.quoting import quote
 from tests.raftdjango.applier.replica import sql
 from tests.support.archive.writing import ArchivedDatabase
@@ -45,12 +46,10 @@ def contents_of(path: Path) -> dict[str, list[Any]]:
 class Shop(ArchivedDatabase):
     """An archived database that starts at 9:00 and records its rows after each write."""
 
-    def __init__(self, directory: Path, **options: Any) -> None:
+    def __init__(self, directory: Path, file: str = "source", **options: Any) -> None:
         directory.mkdir(exist_ok=True)
         self.directory = directory / "archive"
-        super().__init__(
-            self.directory, directory / "source", **{"time_ms": at("09:00"), **options}
-        )
+        super().__init__(self.directory, directory / file, **{"time_ms": at("09:00"), **options})
         self.states: dict[int, dict[str, list[Any]]] = {}
         self.write(*map(sql, SCHEMA))
 
@@ -62,10 +61,14 @@ class Shop(ArchivedDatabase):
         write_set = WriteSet(self.applier.state.schema_version, operations, **options)
         return Command(proposal_id, self.last.cluster_ms + 10_000, write_set)
 
-    def write(self, *operations: Operation, clock: str = "", **options: Any) -> int:
+    def write(
+        self, *operations: Operation, clock: str = "", origin: Origin | None = None, **options: Any
+    ) -> int:
         """Apply a transaction, and return its index."""
         command = self.command(*operations, **options)
-        return self.remember(self.apply(command, time_ms=at(clock) if clock else None))
+        return self.remember(
+            self.apply(command, time_ms=at(clock) if clock else None, origin=origin)
+        )
 
     def remember(self, entry: FeedEntry) -> int:
         self.states[entry.index] = contents(self.connection)

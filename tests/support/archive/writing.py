@@ -22,6 +22,7 @@ from raftdjango.entries import (
 )
 from raftdjango.entries.commands import FORMAT_VERSION
 from raftdjango.entries.feed import FeedEntry
+from raftdjango.entries.origins import Origin
 from raftdjango.fileio.locations import DirectoryLocation, Location
 
 CLUSTER_ID = bytes(range(16))
@@ -75,7 +76,11 @@ class ArchivedDatabase:
         self.base()
 
     def apply(
-        self, *bodies: Body | Command | None, time_ms: int | None = None, rejection: str = ""
+        self,
+        *bodies: Body | Command | None,
+        time_ms: int | None = None,
+        rejection: str = "",
+        origin: Origin | None = None,
     ) -> FeedEntry:
         """Apply entries in one batch, by default a second after the last. Return the last entry.
 
@@ -89,7 +94,8 @@ class ArchivedDatabase:
             cluster_ms = self.last.cluster_ms + 1000
             if not isinstance(body, Command | None):
                 body = Command(index.to_bytes(24, "big"), cluster_ms + 10_000, body)
-            log.append(LogEntry(index, term, cluster_ms, body and encode_command(body)))
+            command = body and encode_command(body, format_version=FORMAT_VERSION, origin=origin)
+            log.append(LogEntry(index, term, cluster_ms, command))
         self.applier.gate = ApplyGate({entry.index: rejection for entry in log if rejection})
         for entry, done in zip(log, self.applier.apply_batch(log), strict=True):
             self.last = FeedEntry(

@@ -111,7 +111,7 @@ def test_only_node_on_an_older_disk_gets_its_rows_back_and_keeps_later_writes(tm
         assert "project_item" in cluster.raftctl("n1", *preview)
         since = re.search(r"from (.*?) to", advice)[1]
         history = cluster.raftctl("n1", "history", "--timeline", timeline, "--since", since)
-        assert "Item" in history or "project_item" in history
+        assert re.search(r"items? added", history)
         assert "reused" in cluster.raftctl("n1", *rows)
         found = items(cluster, "n1")
         assert (found - lost, len(lost - found)) == ({"later"}, 1)

@@ -6,107 +6,18 @@ import json
 import shutil
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 from django.core.management import CommandError
 
+from raftdjango import conf
 from raftdjango.cli.commands import backup as backups
-from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
+from raftdjango.messages.advice import SITE_OPTION_VARIABLE
 from raftdjango.ops.timelines import restore_points
 from tests.raftdjango.applier.replica import sql
-from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of, corrupt
+from tests.raftdjango.ops.archives import Shop, at, contents_of, corrupt
 from tests.raftdjango.ops.commands import counts, history, history_text, raftctl
 from tests.raftdjango.ops.restore.local_database import create_undo_point, use_database
-
-
-def test_history_finds_a_deletion_and_suggests_restore_commands(shop: Shop) -> None:
-    shop.order(3660, clock="12:00")
-    shop.write(sql("INSERT INTO shop_line (order_id) SELECT id FROM shop_order LIMIT 200"))
-    for n in range(6):
-        shop.write(BlindUpdate(ORDER, ((1,),), ((1, n),)), clock=f"14:02:{n}0")
-    bad = shop.write(sql("DELETE FROM shop_order"), clock="14:03:00.250", machine="n2")
-    shop.order(clock="14:04")
-    shop.order(clock="14:30")
-    shop.flush()
-
-    assert history_text("2025-06-02 14:02", "--limit", 2).splitlines() == [
-        "From 2025-06-02 13:57:00+00:00 to 2025-06-02 14:07:00+00:00: 8 transactions.",
-        "",
-        "database  index  time          machine  object      inserted  updated  deleted",
-        "default      12  14:03:00.250  n2       shop_line                          200",
-        "                                        shop_order                       3,660",
-        "    To undo: manage.py raftctl restore 11 --deleted-by 12 --missing-rows shop_order",
-        "default      11  14:02:50.000  n1       shop_order                  1",
-        "    To undo: manage.py raftctl restore 10 --updated-by 11 --columns shop_order.total",
-        "",
-        "Transactions not shown: 6. To see them, use --model, --since or --limit.",
-        "Each command shows a preview first. It restores only what its change deleted or "
-        "overwrote, and keeps all later writes.",
-        "To restore every row that has been deleted from those tables since then, omit "
-        "--deleted-by.",
-    ]
-    assert list(counts(history("--table", "shop_line", "--since", str(bad)))) == [bad]
-    with pytest.raises(CommandError, match="no table or model shop_oder"):
-        history("--table", "shop_oder")
-
-
-@pytest.mark.parametrize("is_watched", [False, True])
-def test_history_counts_the_rows_that_each_operation_changed(shop: Shop, is_watched: bool) -> None:
-    if is_watched:  # Subscriptions add triggers, which must not disturb the counts.
-        shop.apply(Subscribe("shop_order", ""), Subscribe("shop_line", "a task"))
-    expected: dict[int, Any] = {
-        3: {"shop_line": (0, 0, 0, "created"), "shop_order": (0, 0, 0, "created")}
-    }
-
-    def write(*operations: Any, **tables: tuple[Any, ...]) -> None:
-        shop.last = shop.apply(None, time_ms=shop.last.time_ms + 5000)
-        index = shop.write(*operations, foreign_keys_off=len(operations) > 2)
-        if tables:
-            expected[index] = {name: (*counts, "")[:4] for name, counts in tables.items()}
-
-    expected[shop.order(10)] = {"shop_order": (10, 0, 0, "")}
-    line = BlindInsert(LINE, (1,), (1,), without_key=True)
-    write(line, line, shop_line=(2, 0, 0))
-    write(line, BlindInsert(LINE, (1,), (99,), without_key=True))  # This entry is rolled back.
-    write(ChangeWhere(ORDER, (1,), 'SET "total" = 1 WHERE "id" > 6', ()), shop_order=(0, 4, 0))
-    write(ChangeWhere(LINE, (), 'WHERE "id" = 2', ()), shop_line=(0, 0, 1))
-    write(BlindDelete(ORDER, ((1,), (77,))), shop_order=(0, 0, 1), shop_line=(0, 0, 1))
-    write(sql("REPLACE INTO shop_order VALUES (2, 0), (20, 0)"), shop_order=(2, 0, 1))
-    write(sql("CREATE VIRTUAL TABLE words USING fts5(text)"), words=(0, 0, 0, "created"))
-    write(sql("INSERT INTO words VALUES ('a'), ('b')"), words=(2, 0, 0))
-    write(
-        sql("CREATE TABLE new__order (id integer PRIMARY KEY, total integer, paid integer)"),
-        sql("INSERT INTO new__order SELECT *, 0 FROM shop_order WHERE id > 3"),
-        sql("DROP TABLE shop_order"),
-        sql("ALTER TABLE new__order RENAME TO shop_order"),
-        shop_order=(0, 0, 2, "altered"),
-    )
-    write(sql("UPDATE shop_order SET paid = 1"), shop_order=(0, 8, 0))
-    write(sql("DROP TABLE words"), words=(0, 0, 2, "dropped"))
-    restored = shop.restore(*SCHEMA, "INSERT INTO shop_line VALUES (1, NULL)")
-    expected[restored] = {"shop_order": (0, 0, 8, "altered"), "shop_line": (1, 0, 0, "")}
-    write(BlindDelete(LINE, ((1,),)), shop_line=(0, 0, 1))
-    again = shop.command(sql("INSERT INTO shop_order VALUES (1, 1)"))
-    expected[shop.apply(again, again).index - 1] = {"shop_order": (1, 0, 0, "")}
-    shop.apply(shop.command(sql("DELETE FROM shop_order")), rejection="too slow")
-    shop.flush()
-
-    found = history()
-    assert not found["problems"]
-    assert counts(found) == expected
-
-
-def test_history_shows_deletions_in_a_loop_as_one(shop: Shop) -> None:
-    shop.order(150, clock="10:00")
-    first = shop.last.index + 1
-    for key in range(1, 151):
-        shop.write(BlindDelete(ORDER, ((key,),)), machine="n2")
-        shop.write(BlindUpdate(ORDER, ((150,),), ((1, key),)), machine="gone")
-    shop.flush()
-    (change,) = history("--limit", "1")["changes"]
-    assert (change["index"], change["transactions"], change["machine"]) == (first, 150, "n2")
-    assert change["tables"]["shop_order"]["deleted"] == 150
 
 
 def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, settings) -> None:
@@ -246,4 +157,21 @@ def test_a_second_cluster_in_the_same_archive_is_named(shop: Shop, tmp_path: Pat
     assert f"Use --timeline to select another: {old} (" in told
     assert "This cluster's timeline begins" in history()["notes"][1]
     assert f"add: --timeline {old}" in history()["notes"][0]
-    assert f" --timeline {old}\n" in history_text("2025-06-02 9:00")
+    assert history_text("2025-06-02 9:00").endswith("timeline, so they cannot be undone.\n")
+
+
+def test_backups_are_listed_with_the_archive(shop, settings, tmp_path, monkeypatch):
+    monkeypatch.setenv(SITE_OPTION_VARIABLE, "--site staging")
+    monkeypatch.setattr(conf, "is_cache_only", lambda group: group != "default")
+    shop.order(clock="10:00")
+    shop.flush()
+    assert "makes no daily backups" in raftctl("backups")
+    directory = tmp_path / "backups"
+    raftctl("backup", directory, "--all", "--as-of", "latest")
+    assert f"raftctl restore {directory} --all" in raftctl("backups", directory)
+
+    settings.RAFTDJANGO = {**settings.RAFTDJANGO, "BACKUPS": directory}
+    report = json.loads(raftctl("backups", "--json"))
+    assert report["archive"][0]["until"] == "2025-06-02T10:00:00+00:00"
+    command = f"raftdjango restore --site staging --node n1 --run {report['runs'][0]['name']}"
+    assert command in raftctl("backups")

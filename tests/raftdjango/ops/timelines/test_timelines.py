@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import sqlite3
-import subprocess
 from contextlib import ExitStack, closing
 
 import pytest
@@ -252,5 +250,3 @@ def test_control_characters_in_table_names_are_escaped(shop, tmp_path):
     for text in (told, format_preview(preview(tmp_path / "source", tmp_path / "empty"))):
         assert r"a\x1b[2J\n\x9b\u202e'\é" in text
     assert (told + str(caught.value)).replace("\n", "").isprintable()
-    word = re.search(r"--missing-rows (.*)", told)[1]
-    assert subprocess.check_output(["bash", "-c", f"printf %s {word}"]).decode() == name

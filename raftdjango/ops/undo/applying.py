@@ -49,7 +49,9 @@ from raftdjango.ops.undo.writing import (
     project_triggers,
     take_batch,
     write_steps,
+    written_tables,
 )
+from raftdjango.storage.tables import FILE_TABLE
 from raftdjango.system_tables.schema import CHANGES, STATE
 from raftdjango.wire.replica_pb2 import Entries
 
@@ -175,17 +177,18 @@ class _Undo:
         self.result = UndoResult()
 
     def run(self) -> None:
+        plan = self._plan
         self._catch_up_from_archive()
         # These commits are invisible, so they must not mark the change as undone.
-        upload_purged_chunks(self._plan, self._progress)
+        upload_purged_chunks(plan, self._progress)
         report = self._progress(gettext("Writing the rows"))
         with self._origin:
-            for stage in order_stages(self._plan):
+            for stage in order_stages(plan.counts, plan.references, plan.rows(FILE_TABLE)):
                 has_more = True
                 while has_more:
                     has_more = self._commit_with_retries(stage)
                     report(self.result.counts.writes, self._total_rows)
-        self.result.counts = self.result.counts._replace(left=self._plan.total.left)
+        self.result.counts = self.result.counts._replace(left=plan.total.left)
 
     # Writing
 
@@ -210,11 +213,12 @@ class _Undo:
     def _commit(self, stage: Stage, *, may_plan: bool) -> bool:
         plan = self._plan
         alias = stage.alias
-        with locked_transaction(plan, alias) as cursor:
+        tables = written_tables(plan.counts, alias)
+        with locked_transaction(alias, plan.copy(alias), tables) as cursor:
             self._verify_plan(alias, may_plan=may_plan)
             steps = filter(stage.includes, plan.steps(alias))
             # A trigger could change a row that an earlier transaction has written.
-            has_triggers = bool(project_triggers(plan, alias))
+            has_triggers = bool(project_triggers(plan.copy(alias), tables))
             batch = list(steps) if has_triggers else take_batch(steps, batch_bytes_max(alias))
             has_more = next(steps, None) is not None
             altered = write_steps(cursor, batch, has_triggers=has_triggers)
@@ -223,8 +227,11 @@ class _Undo:
                 raise _StartOver
             rows = [step.row for step in batch if not step.is_temporary]
             # After an interruption, the history must not claim that the whole change is undone.
-            is_partial = self._is_partial or len(rows) < plan.total.writes
-            self._origin.name = undo_name(plan.changes, is_partial=is_partial)
+            self._origin.name = undo_name(
+                plan.changes,
+                is_partial=self._is_partial,
+                is_finished=len(rows) == plan.total.writes,
+            )
         self._count_commit(alias, rows, altered)
         return has_more
 

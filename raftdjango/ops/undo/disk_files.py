@@ -6,7 +6,8 @@ name. The log knows nothing about such files, so their modification time has to 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from itertools import product
+from typing import TYPE_CHECKING, Any
 
 from django.core.files.storage import FileSystemStorage
 
@@ -20,12 +21,14 @@ if TYPE_CHECKING:
 
 def leave_replaced_files(store: Store, since_ms: int) -> None:
     """Record a conflict for each row whose earlier file has been written since a time."""
-    fields = [item for item in file_fields() if isinstance(item[1].storage, FileSystemStorage)]
-    for alias, table in store.tables():
-        for field in (field for name, field in fields if name == table):
+    for (alias, table), (field_table, field) in product(store.tables(), file_fields()):
+        if table == field_table and isinstance(field.storage, FileSystemStorage):
             for number, row, _ in store.items(alias, table):
-                name = (row.before or {}).get(field.column)
-                if not isinstance(name, str) or name in ("", field.default):
-                    continue
-                if (modification_time_ms(field.storage, name) or 0) > since_ms:
+                if row.before and _is_replaced(field, row.before.get(field.column), since_ms):
                     store.leave(number, Conflict(row.id, Reason.FILE_REPLACED, (field.column,)))
+
+
+def _is_replaced(field: Any, name: object, since_ms: int) -> bool:
+    if not isinstance(name, str) or name in ("", field.default):
+        return False
+    return (modification_time_ms(field.storage, name) or 0) > since_ms

@@ -12,14 +12,15 @@ from django.utils.translation import gettext
 
 from raftdjango.ops.missing_rows.files import format_names, modification_time_ms
 from raftdjango.ops.undo.references import file_fields
-from raftdjango.ops.undo.writing import project_triggers
+from raftdjango.ops.undo.writing import project_triggers, written_tables
 from raftdjango.sql.schema import fold_case
 from raftdjango.storage.backend import bucket_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from raftdjango.ops.undo.plan import UndoPlan
+    from raftdjango.ops.undo.rows import Values
 
 
 class Note(NamedTuple):
@@ -32,33 +33,32 @@ class Note(NamedTuple):
 
 def undo_notes(plan: UndoPlan) -> list[Note]:
     """Return the effects of an undo that its rows don't show."""
-    written_tables = {table for (_, table), counts in plan.counts.items() if counts.writes}
+    tables = {table for (_, table), counts in plan.counts.items() if counts.writes}
     notes = [
         Note(table, text)
         for table, field in file_fields()
-        if table in written_tables
+        if table in tables and not bucket_of(field.storage)
         for text in _file_notes(plan, table, field)
     ]
     message = gettext("The trigger %(name)s may fire, as it does for any other write.")
     notes += [
         Note(fold_case(trigger.table), message % {"name": trigger.name})
         for alias in plan.aliases
-        for trigger in project_triggers(plan, alias)
+        for trigger in project_triggers(plan.copy(alias), written_tables(plan.counts, alias))
     ]
     return list(dict.fromkeys(notes))
 
 
+def _names(rows: Iterable[Values | None], field: Any) -> set[str]:
+    names = {row.get(field.column) for row in rows if row}
+    return {str(name) for name in names if name and name != field.default}
+
+
 def _file_notes(plan: UndoPlan, table: str, field: Any) -> Iterator[str]:
-    if bucket_of(field.storage):
-        return
-    returning = set()
-    leaving = set()
-    for row in plan.rows(table):
-        if not row.conflict:
-            returning.add((row.before or {}).get(field.column))
-            leaving.add((row.after or {}).get(field.column))
-    returning_names = sorted(map(str, filter(None, returning - leaving - {field.default})))
-    leaving_names = sorted(map(str, filter(None, leaving - returning - {field.default})))
+    returning = _names((row.before for row in plan.rows(table) if not row.conflict), field)
+    leaving = _names((row.after for row in plan.rows(table) if not row.conflict), field)
+    returning_names = sorted(returning - leaving)
+    leaving_names = sorted(leaving - returning)
     label = f"{field.model._meta.label}.{field.name}"
     if isinstance(field.storage, FileSystemStorage):
         returning_names = [

@@ -7,75 +7,65 @@ case of that, since an edit replaces one upload with another. They get two trans
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.ops.undo.rows import Action, Counts
 from raftdjango.storage.tables import FILE_TABLE
 
 if TYPE_CHECKING:
-    from raftdjango.ops.undo.plan import UndoPlan
-    from raftdjango.ops.undo.rows import Key, Step
+    from collections.abc import Iterable, Mapping
+
+    from raftdjango.ops.undo.references import Reference
+    from raftdjango.ops.undo.rows import Row, RowId, Step
 
 
 class Stage(NamedTuple):
     """The writes to one database that are committed together if they fit."""
 
     alias: str
-    postponed_files: frozenset[Key] = frozenset()
+    postponed_files: frozenset[RowId] = frozenset()
     """The files that a later stage removes."""
 
     def includes(self, step: Step) -> bool:
         """Return whether a step of the stage's database belongs to this stage."""
-        row = step.row.id
-        return row.table != FILE_TABLE or row.key not in self.postponed_files
+        return step.row.id not in self.postponed_files
 
 
-def order_stages(plan: UndoPlan) -> list[Stage]:
-    """Return the stages in the order in which to write them."""
-    aliases = _order_aliases(plan)
-    stages = []
-    final_stages = []
-    for alias in aliases:
-        postponed = frozenset() if alias == aliases[-1] else _removed_files(plan, alias)
-        stages.append(Stage(alias, postponed))
-        if postponed:
-            final_stages.append(Stage(alias))
-    return stages + final_stages
+def order_stages(
+    counts: Mapping[tuple[str, str], Counts], references: Iterable[Reference], files: Iterable[Row]
+) -> list[Stage]:
+    """Return the stages in order, given a plan's counts, references and rows of files."""
+    aliases = _order_aliases({key: item for key, item in counts.items() if item.writes}, references)
+    removed = frozenset(row.id for row in files if row.action is Action.REMOVE)
+    final_stages = [
+        Stage(alias) for alias in aliases[:-1] if counts.get((alias, FILE_TABLE), Counts()).remove
+    ]
+    stages = [Stage(alias, removed) for alias in aliases[:-1]]
+    return [*stages, *map(Stage, aliases[-1:]), *final_stages]
 
 
-def _order_aliases(plan: UndoPlan) -> list[str]:
+def _order_aliases(
+    counts: Mapping[tuple[str, str], Counts], references: Iterable[Reference]
+) -> list[str]:
     # For each database, the databases whose parents must return first, and the databases whose
     # references should go first.
-    needs: dict[str, set[str]] = {alias: set() for alias in plan.aliases}
-    waits: dict[str, set[str]] = {alias: set() for alias in plan.aliases}
-    for child_alias, parent_alias, link in plan.references:
-        child = plan.counts.get((child_alias, link.child), Counts())
-        parent = plan.counts.get((parent_alias, link.parent), Counts())
-        if child_alias == parent_alias or not child.writes:
-            continue
-        if parent.restore or parent.revert:
-            needs[child_alias].add(parent_alias)
-        if parent.remove:
-            waits[parent_alias].add(child_alias)
-    remaining = list(plan.aliases)
+    needs = defaultdict(set)
+    waits = defaultdict(set)
+    for child_alias, parent_alias, link in references:
+        if child_alias != parent_alias and (child_alias, link.child) in counts:
+            parent = counts.get((parent_alias, link.parent), Counts())
+            if parent.restore + parent.revert:
+                needs[child_alias].add(parent_alias)
+            if parent.remove:
+                waits[parent_alias].add(child_alias)
+    remaining = {alias for alias, _ in counts}
     ordered = []
     while remaining:
-        alias = min(
-            remaining,
-            key=lambda alias: [
-                len(other[alias].intersection(remaining)) for other in (needs, waits)
-            ],
+        *_, alias = min(
+            (len(needs[alias] & remaining), len(waits[alias] & remaining), alias)
+            for alias in remaining
         )
         remaining.remove(alias)
         ordered.append(alias)
     return ordered
-
-
-def _removed_files(plan: UndoPlan, alias: str) -> frozenset[Key]:
-    """Return the files that the undo removes without restoring another file with the same name."""
-    removed: set[Key] = set()
-    restored: set[Key] = set()
-    for row in plan.rows(FILE_TABLE):
-        if row.id.alias == alias and not row.conflict:
-            (removed if row.action is Action.REMOVE else restored).add(row.id.key)
-    return frozenset(removed - restored)

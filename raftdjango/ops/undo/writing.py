@@ -33,37 +33,41 @@ from raftdjango.storage.tables import FILE_TABLE
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    import sqlite3
+    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
-    from raftdjango.ops.undo.plan import UndoPlan
-    from raftdjango.ops.undo.rows import Step
+    from raftdjango.ops.undo.rows import Counts, Step
     from raftdjango.sql.schema import SchemaObject, TableDefinition
 
 BATCH_ROWS_MAX = 100_000
 """Number of rows after which a transaction ends if it can, because it blocks other writers."""
 
 
-def project_triggers(plan: UndoPlan, alias: str) -> list[SchemaObject]:
-    """Return the triggers that the undo may fire, apart from those for full-text indexes."""
+def written_tables(counts: Mapping[tuple[str, str], Counts], alias: str) -> set[str]:
+    """Return the tables of a database to which a plan with these counts writes."""
+    return {table for (other, table), count in counts.items() if other == alias and count.writes}
+
+
+def project_triggers(copy: sqlite3.Connection, tables: Collection[str]) -> list[SchemaObject]:
+    """Return the triggers on some tables, apart from those for full-text indexes."""
     return [
         trigger
-        for trigger in objects(plan.copy(alias), "trigger")
-        if CONDITION in trigger.sql
-        and (counts := plan.counts.get((alias, fold_case(trigger.table))))
-        and counts.writes
+        for trigger in objects(copy, "trigger")
+        if CONDITION in trigger.sql and fold_case(trigger.table) in tables
     ]
 
 
 @contextmanager
-def locked_transaction(plan: UndoPlan, alias: str) -> Iterator[Any]:
-    """Begin a transaction that holds the write lock from its first query, and yield a cursor."""
+def locked_transaction(
+    alias: str, copy: sqlite3.Connection, tables: Collection[str]
+) -> Iterator[Any]:
+    """Begin a transaction for some tables, and yield a cursor. Its first query takes the lock."""
     connection = connections[alias]
     # An action such as ON DELETE CASCADE would hit rows that the undo has yet to give their earlier
     # parent. SQLite cannot disable only the actions, but the plan has checked every reference.
     has_actions = any(
-        {key.on_delete, key.on_update} & ROW_CHANGING_ACTIONS
-        and (alias, fold_case(key.parent)) in plan.counts
-        for key in foreign_keys(plan.copy(alias))
+        {key.on_delete, key.on_update} & ROW_CHANGING_ACTIONS and fold_case(key.parent) in tables
+        for key in foreign_keys(copy)
     )
     with (
         connection.constraint_checks_disabled() if has_actions else nullcontext(),

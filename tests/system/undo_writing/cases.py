@@ -281,8 +281,8 @@ def checking_each_commit(check):
     original = applying.locked_transaction
 
     @contextmanager
-    def checked(plan, alias):
-        with original(plan, alias) as cursor:
+    def checked(*arguments):
+        with original(*arguments) as cursor:
             yield cursor
         check()
 

@@ -58,6 +58,41 @@ class CommandOutline(_message.Message):
     migration_lock: MigrationLock
     def __init__(self, write_set: _Optional[_Union[CommandOutline.Fenced, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ...) -> None: ...
 
+class CommandShape(_message.Message):
+    __slots__ = ("write_set",)
+    class Table(_message.Message):
+        __slots__ = ("name",)
+        NAME_FIELD_NUMBER: _ClassVar[int]
+        name: bytes
+        def __init__(self, name: _Optional[bytes] = ...) -> None: ...
+    class Operation(_message.Message):
+        __slots__ = ("kind", "table", "columns", "sql", "rows")
+        KIND_FIELD_NUMBER: _ClassVar[int]
+        TABLE_FIELD_NUMBER: _ClassVar[int]
+        COLUMNS_FIELD_NUMBER: _ClassVar[int]
+        SQL_FIELD_NUMBER: _ClassVar[int]
+        ROWS_FIELD_NUMBER: _ClassVar[int]
+        kind: int
+        table: int
+        columns: bytes
+        sql: bytes
+        rows: int
+        def __init__(self, kind: _Optional[int] = ..., table: _Optional[int] = ..., columns: _Optional[bytes] = ..., sql: _Optional[bytes] = ..., rows: _Optional[int] = ...) -> None: ...
+    class WriteSet(_message.Message):
+        __slots__ = ("schema_version", "tables", "operations", "fence")
+        SCHEMA_VERSION_FIELD_NUMBER: _ClassVar[int]
+        TABLES_FIELD_NUMBER: _ClassVar[int]
+        OPERATIONS_FIELD_NUMBER: _ClassVar[int]
+        FENCE_FIELD_NUMBER: _ClassVar[int]
+        schema_version: int
+        tables: _containers.RepeatedCompositeFieldContainer[CommandShape.Table]
+        operations: _containers.RepeatedCompositeFieldContainer[CommandShape.Operation]
+        fence: bytes
+        def __init__(self, schema_version: _Optional[int] = ..., tables: _Optional[_Iterable[_Union[CommandShape.Table, _Mapping]]] = ..., operations: _Optional[_Iterable[_Union[CommandShape.Operation, _Mapping]]] = ..., fence: _Optional[bytes] = ...) -> None: ...
+    WRITE_SET_FIELD_NUMBER: _ClassVar[int]
+    write_set: CommandShape.WriteSet
+    def __init__(self, write_set: _Optional[_Union[CommandShape.WriteSet, _Mapping]] = ...) -> None: ...
+
 class WriteSet(_message.Message):
     __slots__ = ("schema_version", "foreign_keys_off", "tables", "operations", "expected_digest", "reads", "fence")
     SCHEMA_VERSION_FIELD_NUMBER: _ClassVar[int]

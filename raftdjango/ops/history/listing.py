@@ -21,7 +21,14 @@ from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import OWN_HISTORY
 from raftdjango.ops.history.collecting import Collector, machine_names
-from raftdjango.ops.history.commits import Gap, Meter, gap_before, index_at, last_entry_index, read_entries
+from raftdjango.ops.history.commits import (
+    Gap,
+    Meter,
+    gap_before,
+    index_at,
+    last_entry_index,
+    read_entries,
+)
 from raftdjango.ops.history.ranking import Order, Ranking
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.ops.history.window import archived_aliases, catch_up, committed_index, find_window

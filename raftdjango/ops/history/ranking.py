@@ -20,7 +20,7 @@ from raftdjango.ops.history.collecting import Undos, change_key
 from raftdjango.ops.history.commits import is_commit, proposal_id_of
 from raftdjango.ops.history.naming import name_of
 from raftdjango.ops.history.tables import OUTBOX_TABLE, never_undone_tables
-from raftdjango.ops.history.writes import Outline
+from raftdjango.ops.history.writes import Outline, shape_of
 from raftdjango.ops.inert import PERIODIC_TASK_TABLE
 from raftdjango.sql.schema import fold_case
 from raftdjango.sql.values import INTEGER_MAX
@@ -34,6 +34,11 @@ if TYPE_CHECKING:
 
 RECENT_ROWS_MAX = 20_000
 """How many updated rows to remember, so that a loop over the same rows does not rank as large."""
+SMALL_BYTES = 8192
+SMALL_ROWS = 8
+NEW_ORIGIN_MS = 250
+"""A small commit of an origin younger than this ranks like any other commit of the same shape."""
+SHAPES_MAX = 2000
 _CREATE = """
     CREATE TABLE part (
         key, alias, first, last, began_ms, time_ms, rows, is_shown, has_user, has_name,
@@ -100,6 +105,7 @@ class Ranking:
         self._routine_tables = set() if shows_routine else {PERIODIC_TASK_TABLE, _user_table()}
         self._is_relevant = cache(self._check_relevance)
         self._recent_rows: set[tuple[bytes, str, bytes]] = set()
+        self._rows_by_shape: dict[object, int | None] = {}
         self._connection = sqlite3.connect("")
         self._connection.execute("PRAGMA journal_mode = OFF")
         self._connection.execute(_CREATE)
@@ -110,6 +116,7 @@ class Ranking:
 
     def add(self, alias: str, entries: Iterable[FeedEntry]) -> None:
         """Add entries in log order, beginning with the main database."""
+        self._rows_by_shape.clear()  # A shape's schema version is specific to its database.
         self._connection.executemany(_ADD, self._measure_all(alias, entries))
 
     def totals(self) -> Totals:
@@ -142,7 +149,7 @@ class Ranking:
             key = change_key(proposal_id_of(command), origin)
             if origin and origin.undoes:
                 self.undos.add(alias, entry, origin)
-            rows = self._measure(key, entry, origin)
+            rows = self._estimate(key, entry, origin)
             yield (
                 key,
                 alias,
@@ -159,8 +166,26 @@ class Ranking:
     def _has_name(self, origin: Origin | None) -> bool:
         return origin is not None and self._origin in name_of(origin).casefold()
 
-    def _measure(self, key: bytes, entry: FeedEntry, origin: Origin | None) -> int | None:
-        """Return about how many rows a commit adds to its change, or None if it is not shown."""
+    def _estimate(self, key: bytes, entry: FeedEntry, origin: Origin | None) -> int | None:
+        """Return about how many rows a commit adds to its change, or None if it is not shown.
+
+        Most commits of a site have one of a few shapes. Measuring each shape once halves the time.
+        """
+        if len(entry.command or b"") > SMALL_BYTES or (origin and origin.age_ms > NEW_ORIGIN_MS):
+            return self._measure(key, entry, origin)
+        shape = shape_of(entry), origin and origin.kind
+        if shape in self._rows_by_shape:
+            return self._rows_by_shape[shape]
+        rows = self._measure(None, entry, origin)
+        if len(self._rows_by_shape) >= SHAPES_MAX:
+            self._rows_by_shape.clear()
+        if (rows or 0) > SMALL_ROWS:
+            return self._measure(key, entry, origin)
+        self._rows_by_shape[shape] = rows
+        return rows
+
+    def _measure(self, key: bytes | None, entry: FeedEntry, origin: Origin | None) -> int | None:
+        """Count a commit's rows. Given a change's key, omit the rows that it has just updated."""
         outline = Outline.of(entry)
         rows = None
         for write in outline.writes():
@@ -168,7 +193,7 @@ class Ranking:
                 write.table in self._routine_tables and self._is_routine(write, outline, origin)
             ):
                 continue
-            is_repeated = write.verb == "UPDATE" and self._is_repeated(key, write)
+            is_repeated = key and self._is_repeated(key, write)
             rows = (rows or 0) + (0 if is_repeated else write.rows or 1)
         if rows is None and is_restore(entry):
             return 0  # A restore affects every table.
@@ -197,7 +222,7 @@ class Ranking:
 
     def _is_repeated(self, key: bytes, write: Write) -> bool:
         row = key, write.table, write.operation.key
-        if write.rows > 1 or not row[2]:
+        if write.verb != "UPDATE" or write.rows > 1 or not write.operation.key:
             return False
         if row in self._recent_rows:
             return True

@@ -5,8 +5,8 @@ and the apply result has the row count of the last such operation in the write-s
 has an upper bound if it lists keys, and otherwise no count at all. Rows that the appliers change
 through triggers, or through the ON DELETE action of a blind write, appear nowhere in the log.
 
-The history does this for every commit of a day, so it works directly on the protobuf messages.
-`decode_command()` would take several times as long.
+This module works directly on the protobuf messages, because `decode_command()` takes several times
+as long.
 """
 
 from __future__ import annotations
@@ -126,6 +126,16 @@ class Outline(NamedTuple):
         if is_last:
             return pb.ApplyResult.FromString(self.entry.apply_result).row_count
         return operation.expected_rows if operation.HasField("expected_rows") else None
+
+
+def shape_of(entry: FeedEntry) -> tuple[bytes, int]:
+    """Return a value that commits share if they write as many rows to the same columns.
+
+    It omits the keys, so the commits can differ in how many keys a blind write lists.
+    """
+    shape = pb.CommandShape.FromString(entry.command or b"")
+    shape.DiscardUnknownFields()
+    return shape.SerializeToString(), pb.ApplyResult.FromString(entry.apply_result).row_count
 
 
 def _unlisted_write(operation: pb.Operation, tables: list[str], rows: int | None) -> Write | None:

@@ -91,6 +91,8 @@ class Timeline:
         """The segments, sorted by log index. Their ranges may overlap."""
         self.unusable: dict[ArchiveFile, ArchiveError] = {}
         """The error for each unreadable file. `bases` and `segments` exclude these files."""
+        self.downloads: dict[ArchiveFile, bytes] = {}
+        """Segments that the caller has downloaded and verified, until they are read."""
 
     @property
     def cluster_id(self) -> bytes:
@@ -348,8 +350,9 @@ class Timeline:
 
     def read_segment(self, segment: ArchiveFile) -> tuple[list[FeedEntry], int]:
         """Return a segment's entries and the preceding entry's cluster time (-1 if unknown)."""
-        content = io.BytesIO()
-        self.check(segment, content)
+        content = io.BytesIO(self.downloads.pop(segment, b""))
+        if not content.getvalue():
+            self.check(segment, content)
         try:
             return files.decode_segment(segment, content.getvalue())
         except ArchiveFileCorrupt as error:

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import io
+import math
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive import PointInTimeUnreachable
+from raftdjango.archive import ArchiveError, PointInTimeUnreachable
 from raftdjango.archive.files import BASE
 from raftdjango.archive.writing import is_restore
 from raftdjango.entries import ApplyResult, ApplyResultKind, encode_apply_result
 from raftdjango.entries import entry_pb2 as pb
 from raftdjango.entries.locked_rows import body_field
+from raftdjango.fileio.locations import DirectoryLocation
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Generator, Iterable, Iterator
 
-    from raftdjango.archive import Timeline
+    from raftdjango.archive import ArchiveFile, Timeline
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.fileio.progress import ProgressCallback
 
@@ -22,6 +28,7 @@ APPLIED = encode_apply_result(ApplyResult(ApplyResultKind.APPLIED))
 """The prefix of every successful apply result. Decoding the result would take much longer."""
 _WRITE_SET = pb.Command.WRITE_SET_FIELD_NUMBER
 _REPORT_EVERY = 256
+PARALLEL_DOWNLOADS = 8
 
 
 class Gap(NamedTuple):
@@ -51,15 +58,52 @@ class Meter:
 
 def read_entries(timeline: Timeline, first: int, last: int, gaps: list[Gap]) -> Iterator[FeedEntry]:
     """Yield the readable entries from `first` to `last`, and add the others to `gaps`."""
-    while first <= last:
-        try:
-            for entry in timeline.entries(first, last):
-                first = entry.index + 1
-                yield entry
-        except PointInTimeUnreachable as error:
-            following = next((file for file in timeline.segments if file.first > first), None)
-            gaps.append(Gap(following.earliest_ms if following else float("inf"), str(error)))
-            first = following.first if following else last + 1
+    with closing(_download_ahead(timeline, first, last)) as downloads:
+        downloaded = first - 1
+        while first <= last:
+            entries = timeline.entries(first, last)
+            try:
+                while first <= last:
+                    if first > downloaded:
+                        downloaded = next(downloads, last)
+                    entry = next(entries)
+                    first = entry.index + 1
+                    yield entry
+            except PointInTimeUnreachable as error:
+                following = next((file for file in timeline.segments if file.first > first), None)
+                gaps.append(Gap(following.earliest_ms if following else math.inf, str(error)))
+                first = following.first if following else last + 1
+
+
+def _download_ahead(timeline: Timeline, first: int, last: int) -> Generator[int]:
+    """Download a few segments at a time in parallel, and yield the index at which they end.
+
+    A day has hundreds of segments, and each takes several round trips to a bucket.
+    """
+    if isinstance(timeline.location, DirectoryLocation):
+        return
+    segments = [
+        file
+        for file, start in timeline.without_overlaps()
+        if file.kind != BASE and start <= last and file.last >= first
+    ]
+    if len(segments) < PARALLEL_DOWNLOADS:
+        return  # Each thread would first have to connect.
+    with ThreadPoolExecutor(PARALLEL_DOWNLOADS) as pool:
+        for start in range(0, len(segments), PARALLEL_DOWNLOADS):
+            batch = segments[start : start + PARALLEL_DOWNLOADS]
+            contents = pool.map(partial(_download, timeline), batch)
+            timeline.downloads = dict(zip(batch, contents, strict=True))
+            yield batch[-1].last
+
+
+def _download(timeline: Timeline, segment: ArchiveFile) -> bytes:
+    """Return a segment's verified content, or b"" to leave the error to the timeline."""
+    content = io.BytesIO()
+    with suppress(ArchiveError):
+        if timeline.location.read(segment.name, content).hex().startswith(segment.checksum):
+            return content.getvalue()
+    return b""
 
 
 def is_commit(entry: FeedEntry) -> bool:

@@ -14,7 +14,7 @@ from raftdjango.exceptions import ReplicationError
 from raftdjango.messages.advice import instruction
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.changes import OWN_HISTORY
-from raftdjango.ops.history.commits import last_entry_index
+from raftdjango.ops.history.commits import first_entry_index, last_entry_index
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
 from raftdjango.ops.timelines.local_cluster import (
@@ -258,9 +258,7 @@ def _index_range(
         if point.timeline is timeline:
             after = min(after, point.index - 1)
             last = max(last, point.index)
-    if spans := timeline.spans():
-        after = max(after, spans[0].first)
-    return after, last
+    return max(after, first_entry_index(timeline) - 1), last
 
 
 def _notes(archive: Archive, window: Window, ambiguity: str | None) -> Iterator[str]:

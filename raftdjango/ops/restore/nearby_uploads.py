@@ -235,6 +235,8 @@ def _copy_from_archive(
     )
     if window.is_open_ended:
         window = catch_up(alias, window, Source(origin.source.archive, origin.timeline))
+    if spans := window.timeline.spans():  # No file can be read from before the first base backup.
+        window = window._replace(after=max(window.after, spans[0].first))
     indexes = {
         upload: index
         for upload, events in _read_events(window, uploads, rows_time_ms, progress).items()

@@ -58,7 +58,10 @@ CASES = {
     "blind, but not last": ([[remove(1, 77), CREATE]], TableCount(1, 0, 2, **FEWER)),
     "blind, twice": ([[remove(1), set_total(77)]], TableCount(0, 0, 1, **FEWER)),
     "by condition": ([[SET_LAST_FOUR]], TableCount(0, 4)),
-    "by condition, no match": ([[replace(SET_LAST_FOUR, sql='SET "total" = 1 WHERE "id" > 50')]], None),
+    "by condition, no match": (
+        [[replace(SET_LAST_FOUR, sql='SET "total" = 1 WHERE "id" > 50')]],
+        None,
+    ),
     "by condition, then insert": ([[SET_LAST_FOUR], [CREATE]], TableCount(1, 4)),
     "by condition and key": ([[SET_LAST_FOUR], [set_total(7)]], TableCount(0, 5, **FEWER)),
     "by condition, not last": ([[SET_LAST_FOUR, CREATE]], TableCount(1, **MORE)),

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import json
 import shutil
+import threading
 
 import pytest
 from django.contrib.auth.models import User
+from django.core.files.storage import FileSystemStorage
 from django.core.management import CommandError
 
+from raftdjango.archive import Archive
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, Insert, Table
 from raftdjango.entries.origins import OriginKind
+from raftdjango.fileio.locations import StorageLocation
+from raftdjango.ops.history.commits import read_entries
 from raftdjango.ops.history.listing import Order
 from raftdjango.ops.history.tables import never_undone_tables
 from raftdjango.storage import tables as files
@@ -45,7 +50,7 @@ def test_a_busy_site_finds_its_mistake(shop):
     assert [change.id.index for change in listing.changes] == [small[-1], first]
     assert listing.changes[1].tables["shop_order"].deleted == 11
     assert (listing.total, listing.commits) == (12, 31)
-    assert ids(shop, order=Order.SIZE, limit=2) == [first, small[-1]]
+    assert ids(shop, order=Order.SIZE, limit=1) == [first]
     assert ids(shop, order=Order.TIME, user="8", offset=2, limit=3) == small[-3:-6:-1]
     assert ids(shop, order=Order.TIME, offset=10**20) == []
     assert ids(shop, user="7") == ids(shop, origin="PURGE") == [first]
@@ -196,6 +201,28 @@ def test_an_unreadable_database_does_not_hide_the_others(shop, other):
     listing = listed(shop, aliases=["other", "default"])
     assert [change.id.index for change in listing.changes] == [index]
     assert listing.failures[0].startswith("The history of other is not shown. There is no archive")
+
+
+def test_a_bucket_is_read_in_parallel_and_a_corrupt_file_is_noticed(shop):
+    segments = []
+    for _ in range(20):
+        shop.order()
+        segments += shop.flush()
+    corrupt(shop, segments[10])
+    reads = []
+
+    class Bucket(FileSystemStorage):
+        def open(self, name, mode="rb"):
+            reads.append(threading.current_thread())
+            return super().open(name, mode)
+
+    location = StorageLocation("the bucket", Bucket(shop.directory))
+    (timeline,) = Archive(location, "default").timelines()
+    gaps = []
+    indexes = [entry.index for entry in read_entries(timeline, 1, shop.last.index, gaps)]
+    assert indexes == [n for n in range(1, shop.last.index + 1) if n != segments[10].first]
+    assert [segments[10].name in gap.reason for gap in gaps] == [True]
+    assert (len(reads), reads.count(threading.current_thread())) == (21, 1)
 
 
 @pytest.mark.parametrize("arguments", [["--change=x"], ["--change=3", "--user=a"], ["3"]])

@@ -115,6 +115,8 @@ archive: $(DEV) ### Compare 100 restore points from an S3 archive with the datab
 	$(PY) -m tests.system.archive.proof $(ARGS)
 oracle: $(DEV) ### Compare a real cluster with plain SQLite on random programs (ARGS="--seconds 600")
 	$(PY) -m tests.system.oracle $(ARGS)
+undo-oracle: $(DEV) ### Undo random requests, and check the results (ARGS="--seed 500 --count 1000")
+	$(PY) -m tests.system.undo_oracle $(ARGS)
 sites: $(DEV) ### Run Wagtail, django-mptt, Oscar and pretix on plain SQLite and on three nodes (ARGS=brief)
 	$(PY) -m tests.system.sites $(ARGS)
 two-hours: $(DEV) ### Run two hours of periodic tasks in two minutes while killing processes (ARGS="--seed 7")

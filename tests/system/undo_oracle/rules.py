@@ -11,117 +11,16 @@ named, but not in which rows. So there are three kinds of rows:
 
 from collections import defaultdict
 from functools import cached_property
-from itertools import combinations
+from itertools import permutations
 
 from tests.system.undo_oracle.states import (
     AUTO_NOW,
     FILE_TABLES,
-    FOREIGN_KEYS,
-    NEVER_UNDONE,
-    PRIMARY_KEYS,
     SUBCLASSES,
-    TREE_COLUMNS,
-    RowId,
     changed_columns,
     keys_of,
     references_of,
 )
-
-
-class Write:
-    """What one step did."""
-
-    def __init__(self, step, before, after, touches):
-        self.request = step.request
-        self.second = step.second
-        self.before = before
-        self.after = after
-        self.is_one_statement = [name for name, _ in step.operations] in (["edit"], ["increase"])
-        self.changed = {
-            row_id: changed_columns(before.get(row_id), after.get(row_id))
-            for row_id in before.differences(after)
-            if row_id.table != NEVER_UNDONE
-        }
-        self.touches = defaultdict(set)
-        """How the step has addressed each row: "save", "assign", "position" or "read"."""
-        self.assigned = defaultdict(set)
-        for table, label, kind, columns in touches:
-            self.touches[RowId(table, label)].add(kind)
-            self.assigned[RowId(table, label)].update(columns)
-        self.rows = self.changed.keys() | self.touches.keys()
-
-    def images(self, row_id):
-        return [state[row_id] for state in (self.before, self.after) if row_id in state]
-
-    def altered(self, row_id):
-        return self.changed.get(row_id, set()) - {AUTO_NOW}
-
-    def confirms(self, row_id):
-        """Return whether the step has saved an object without changing it."""
-        tables = [
-            row_id.table,
-            *(other for pair in SUBCLASSES.items() if row_id.table in pair for other in pair),
-        ]
-        is_altered = any(self.altered(RowId(table, row_id.label)) for table in tables)
-        return self.touches.get(row_id) == {"save"} and not is_altered
-
-    def may_have_named(self, row_id):
-        """Return the columns that a reader of the log may take for deliberately set."""
-        if row_id not in self.rows and row_id.table not in TREE_COLUMNS:
-            return set()
-        if "save" in self.touches.get(row_id, ()) and not self.altered(row_id):
-            return set().union(*self.images(row_id))
-        columns = self.altered(row_id)
-        for other in self.rows:
-            if other.table == row_id.table:
-                columns |= self.assigned.get(other, set())
-        if not self.is_one_statement:  # Django and treebeard add statements of their own.
-            columns |= {*FOREIGN_KEYS.get(row_id.table, ()), *TREE_COLUMNS.get(row_id.table, ())}
-        return columns if row_id in self.rows else set()
-
-    def is_structural(self, row_id):
-        return bool(self.altered(row_id) & TREE_COLUMNS.get(row_id.table, set()))
-
-    @cached_property
-    def moved_keys(self):
-        """The keys that the step has taken or given up."""
-        return {
-            key
-            for row_id in self.changed
-            for key in keys_of(row_id.table, self.before.get(row_id))
-            ^ keys_of(row_id.table, self.after.get(row_id))
-        }
-
-    @cached_property
-    def renumbered_trees(self):
-        return {
-            image["tree_id"]
-            for row_id in self.changed
-            if row_id.table == "category" and self.is_structural(row_id)
-            for image in self.images(row_id)
-        }
-
-    @cached_property
-    def touched(self):
-        """The rows that the step has addressed, their keys, and the sibling orders it relied on."""
-        touched = {*self.rows, *self.renumbered_trees}
-        for row_id in self.rows:
-            touched.update(*(keys_of(row_id.table, image) for image in self.images(row_id)))
-            if self.is_structural(row_id) or "position" in self.touches.get(row_id, ()):
-                for state in (self.before, self.after):
-                    if row_id in state:
-                        touched.add(("children", row_id.table, state.tree_parent(row_id)))
-        return touched
-
-    @cached_property
-    def referenced(self):
-        """The keys and rows to which the step's rows refer."""
-        referenced = set()
-        for row_id in self.rows:
-            for image in self.images(row_id):
-                referenced.update(references_of(row_id.table, image).values())
-            referenced |= {self.before.tree_parent(row_id), self.after.tree_parent(row_id)}
-        return referenced - {None}
 
 
 class Effect:
@@ -210,11 +109,7 @@ class Effect:
                 for write in later
             )
         # The log identifies a row by its primary key, so a new key makes it another row.
-        key = PRIMARY_KEYS[self.id.table]
-        if later and any(
-            key in write.changed.get(self.id, ()) and len(write.images(self.id)) == 2
-            for write in (*self.writes, *later)
-        ):
+        if later and any(write.changes_primary_key(self.id) for write in (*self.writes, *later)):
             return True
         is_gone = self.now is None and not self.is_deleted
         columns = self.since.keys() - {AUTO_NOW}
@@ -300,13 +195,10 @@ class Expectation:
             parents = parents_in(
                 [self.start, *(write.before for write in self.effects[row_id].writes)]
             )
-        if parents and parents[0] is None:  # The reference has dangled all along.
+        if parents and parents[0] is None:  # The reference is empty, or has no parent to keep.
             return set()
-        is_new_orphan = None in parents and not self._dangled_at_first(link)
-        return set(parents) - {None} if is_new_orphan else set(parents)
-
-    def _dangled_at_first(self, link):
-        return link in self.start.parents and self.start.parents[link] is None
+        has_dangled = link in self.start.parents and self.start.parents[link] is None
+        return set(parents) if has_dangled else set(parents) - {None}
 
     @cached_property
     def doubtful(self):
@@ -315,9 +207,8 @@ class Expectation:
             row_id for row_id, row in self.effects.items() if row.is_blocked or row.is_doubtful
         }
         doubtful |= self._obstructed() & self.effects.keys()
-        pairs = list(combinations(self.effects.values(), 2))
         dependents = defaultdict(set)
-        for first, second in (*pairs, *(reversed(pair) for pair in pairs)):
+        for first, second in permutations(self.effects.values(), 2):
             if _may_depend_on(first, second):
                 dependents[second.id].add(first.id)
         pending = list(doubtful)
@@ -351,7 +242,7 @@ class Expectation:
         return rows
 
     def _adopting(self, full, moved_keys):
-        """Return the rows at both ends of the dangling references that would get a parent."""
+        """Return the rows involved where a reference to a reused key would get another parent."""
         return {
             row_id
             for link, parent in full.parents.items()

@@ -10,9 +10,10 @@ from typing import NamedTuple
 
 from tests.support.harness import Cluster, Worker, WorkerError
 from tests.system.undo_oracle import judge
-from tests.system.undo_oracle.rules import Expectation, Write
+from tests.system.undo_oracle.rules import Expectation
 from tests.system.undo_oracle.states import NEVER_UNDONE, State
 from tests.system.undo_oracle.workload import Step, Workload, initial_operations
+from tests.system.undo_oracle.writes import Write
 
 SETTINGS = "tests.system.undo_oracle.settings"
 TRIALS = 4
@@ -126,7 +127,7 @@ class Site:
 
 
 class Game:
-    """One case on a site. `counts` tells how often each part of the oracle has had a say."""
+    """One case on a site. `counts` tallies the undos that pass, by their outcome."""
 
     def __init__(self, case, site, stock, counts):
         self._case = case
@@ -166,6 +167,7 @@ class Game:
         report = self._undo(*commits)
         require_none(f"{subject}: {conflict}" for conflict in report["conflicts"])
         require_none(judge.compare(expected, self._now, subject))
+        return report
 
     def _try(self, requests, undone):
         """Undo the first request, try the others, and undo the undo."""
@@ -175,7 +177,7 @@ class Game:
         before = self._now
         report = self._undo_and_judge(request, undone)
         if not report["conflicts"]:
-            self._try(others, [*undone, request])
+            self._try(others, [*undone, request] if report["commit"] else undone)
         if report["commit"]:
             result = self._now
             again = self._undo(self._commits[request])
@@ -204,10 +206,16 @@ class Game:
     def _rewind(self):
         """Undo everything. Requests that overlap have no order, so they are undone as one."""
         sessions = self._now.table(NEVER_UNDONE)
+        commits = []
         for group in reversed(overlapping_requests(self._case.steps)):
             start = next(write.before for write in self._writes if write.request in group)
-            if commits := [self._commits[request] for request in group if request in self._commits]:
-                self._undo_exactly(commits, start.replace(sessions), f"After rewinding {group}")
+            commits += [self._commits[request] for request in group if request in self._commits]
+            if not commits:
+                continue
+            report = self._undo_exactly(commits, start.replace(sessions), f"After undoing {group}")
+            # A save that changed nothing cannot be undone alone, but it blocks earlier changes.
+            if report["commit"]:
+                commits = []
                 self._counts["rewound"] += 1
 
 

@@ -141,14 +141,18 @@ class Dependencies:
         found = journal.copy.execute(sql, values).fetchall()
         if not found or not (target := self._target(reference)):
             return None
-        if parent_alias != child_alias:
-            # Only the clock relates the logs of two databases.
-            time_ms = journal.commit(commit).time_ms
-            commit = self._writes_in(parent_alias).journal.first_commit_since(time_ms)
-        parent = target.find_parent(found[0], commit, is_enforced=link.is_enforced)
+        since = self._translate(commit, child_alias, parent_alias)
+        parent = target.find_parent(found[0], since, is_enforced=link.is_enforced)
         if target.has_dangling_references:
             self.fragile[parent_alias].add(link.parent)
         return parent
+
+    def _translate(self, commit: int, source: str, target: str) -> int:
+        """Return a commit's position in another database's log. Only the clock relates the two."""
+        if source == target:
+            return commit
+        time_ms = self._writes_in(source).journal.commit(commit).time_ms
+        return self._writes_in(target).journal.first_commit_since(time_ms)
 
     # References to the rows of the plan
 
@@ -170,10 +174,24 @@ class Dependencies:
             if child and child.row.action is not Action.RESTORE and child.alters(columns):
                 self._relate_child(child, number, link.kind)
             elif not self._store.is_left(number):
-                row = self._store.get(number).row.id
-                later = self._writes_in(alias).last_writer(link.child, key, columns)
-                conflict = Conflict(row, Reason.REFERENCED, link.parent_columns, child_id, later)
-                self._store.leave(number, conflict)
+                self._check_other_child(self._store.get(number), reference, child_id, columns)
+
+    def _check_other_child(
+        self, parent: Item, reference: Reference, child: RowId, columns: tuple[str, ...]
+    ) -> None:
+        """Record a conflict, unless the child only returns to its state before the change."""
+        _, parent_alias, link = reference
+        writes = self._writes_in(child.alias)
+        target = self._target(reference)
+        assert target
+        may_dangle = not link.is_enforced and link.kind is not LinkKind.TREE
+        if may_dangle and not target.passes_value_on(parent):
+            since = self._translate(parent.first_commit, parent_alias, child.alias)
+            if writes.is_unchanged(child.table, child.key, columns, since):
+                return
+        later = writes.last_writer(child.table, child.key, columns)
+        conflict = Conflict(parent.row.id, Reason.REFERENCED, link.parent_columns, child, later)
+        self._store.leave(parent.number, conflict)
 
     def _relate_child(self, child: Item, parent: int, kind: LinkKind) -> None:
         """Relate a row that gives up a value to a row that stops referring to it."""

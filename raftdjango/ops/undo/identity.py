@@ -60,7 +60,8 @@ class Target:
         self._store = store
         self._name = name
         self._values = [f"v{position}" for position in range(len(columns))]
-        self._log = self._journal.logs.get(table)
+        self._log = self._journal.watching(table, columns)
+        self._has_others_changes = bool(self._log and self._log.has_others_changes(columns))
         self._has_given_values = False
         self.has_dangling_references = False
         self._filled_connections: set[sqlite3.Connection] = set()
@@ -105,21 +106,21 @@ class Target:
 
         Return the row of the plan that brings the value back, or None if no such row is needed.
         """
-        log = self._log
-        if not log or self.table in self._journal.unwatched or self._is_untracked():
+        if not self._log:
             return Problem(Reason.MIGRATED, detail=self._definition.name)
-        loss = self._first_loss(value, since)
-        if giver := self._giver(value, loss):
-            key = giver.row.id.key
-            is_same_row = not loss or loss.is_own or loss.key == key
-            changes = list(takewhile(lambda write: not write.is_own, self._changes(key, since)))
-            if is_same_row and self._is_continuous(changes, loss):
-                return giver
-            return self._replaced(key, [loss, *changes])
-        return self._check_holder(value, since, loss, is_enforced=is_enforced)
-
-    def _is_untracked(self) -> bool:
-        return self._log is not None and not set(self._columns) <= set(self._log.columns)
+        givers = self.givers(value)
+        if len(givers) == 1 and not self._has_others_changes:
+            return givers[0]
+        loss = next(self._losses(value, since), None)
+        if not givers:
+            return self._check_holder(value, since, loss, is_enforced=is_enforced)
+        giver = next((item for item in givers if loss and loss.key == item.row.id.key), givers[0])
+        key = giver.row.id.key
+        is_same_row = not loss or loss.is_own or loss.key == key
+        changes = list(takewhile(lambda write: not write.is_own, self._changes(key, since)))
+        if is_same_row and self._is_continuous(changes, loss):
+            return giver
+        return self._replaced(key, [loss, *changes])
 
     def _check_holder(
         self, value: Key, since: int, loss: Write | None, *, is_enforced: bool
@@ -157,9 +158,6 @@ class Target:
             if self._writes.counts(self.table, write, since):
                 yield write
 
-    def _first_loss(self, value: Key, since: int) -> Write | None:
-        return next(self._losses(value, since), None)
-
     def _changes(self, key: Key, since: int) -> list[Write]:
         assert self._log
         writes = self._log.changes(self._columns, key, since)
@@ -177,18 +175,18 @@ class Target:
         ).fetchall()
         return rows[0] if rows else None
 
-    def _giver(self, value: Key, loss: Write | None) -> Item | None:
-        """Return the row of the plan that gets a value back."""
-        copy = self._journal.copy
+    def _fill_given_values(self) -> None:
         if not self._has_given_values:
             self._has_given_values = True
             rows = ((item.number, self._value(item.target)) for item in self._items())
-            self._fill(copy, self._name, rows)
+            self._fill(self._journal.copy, self._name, rows)
+
+    def givers(self, value: Key) -> list[Item]:
+        """Return the rows of the plan that get a value back. The trial lets only one have it."""
+        self._fill_given_values()
+        copy = self._journal.copy
         sql = f"SELECT number FROM {self._name} WHERE {equal_sql(self._values, value)}"
-        givers = [self._store.get(number) for (number,) in copy.execute(sql, value).fetchall()]
-        return max(
-            givers, key=lambda item: bool(loss and loss.key == item.row.id.key), default=None
-        )
+        return [self._store.get(number) for (number,) in copy.execute(sql, value).fetchall()]
 
     # The children that would lose their parent or get another one
 
@@ -206,16 +204,22 @@ class Target:
             if item.row.action is not Action.RESTORE and (value := self._value(item.row.now)):
                 yield item.number, value
             value = self._value(item.target)
-            if value and self._log and not self._is_untracked():
+            if value and self._has_others_changes:
                 losses = self._losses(value, item.first_commit)
                 if any(not write.is_own for write in losses):
                     yield item.number, value
+
+    def passes_value_on(self, item: Item) -> bool:
+        """Return whether another row of the plan gets the value that a row has now."""
+        value = self._value(item.row.now)
+        return bool(value and any(giver.number != item.number for giver in self.givers(value)))
 
     def find_children(
         self, reference: Reference, connection: sqlite3.Connection, child: TableDefinition
     ) -> Iterator[tuple[int, Key]]:
         """Yield the number of each contested row with the key of each row that refers to it."""
         name = f"{self._name}_contested"
+        self._fill_given_values()  # No table can be dropped while the query is running.
         if connection not in self._filled_connections:
             self._filled_connections.add(connection)
             self._fill(connection, name, self._contested_values())

@@ -100,8 +100,18 @@ class Journal:
         """The undos since the change, by origin id, in log order."""
         self.commit = lru_cache(maxsize=1024)(self._read_commit)
         self._scope = scope
+        self._tables: dict[str, TableDefinition] | None = None
         self._steps = count(1)
         self._recorded_commits: set[int] = set()
+        if not timeline.is_reachable(self.index):
+            raise OperationAborted(
+                gettext(
+                    "Nothing was changed, because the archive of the database %(alias)s does not "
+                    "have the data from just before the change. To list the backups from which "
+                    "you can restore rows, %(advice)s."
+                )
+                % {"alias": self.alias, "advice": instruction("backups")}
+            )
         path = directory / "copy.sqlite3"
         with ExitStack() as resources:
             try:
@@ -128,14 +138,12 @@ class Journal:
             connection.execute("ATTACH ? AS journal", (str(journal_path),))
             connection.execute("PRAGMA journal.synchronous = OFF")
             connection.execute("PRAGMA journal.journal_mode = MEMORY").fetchall()
-        self.copy.executescript(_SCHEMA)
+        self._replay.connection.executescript(_SCHEMA)
         create_function = self._replay.connection.create_function
         create_function(f"{PREFIX}_index", 0, self._note_commit)
         create_function(f"{PREFIX}_step", 0, self._steps.__next__)
         create_function(f"{PREFIX}_is_own", 0, self._is_own)
         self.written_tables, self._columns_by_table = self._scope.watched_tables(self.copy)
-        self.tables: dict[str, TableDefinition] = {}
-        """The copy's current tables."""
         self._watch_new_tables()
 
     def close(self) -> None:
@@ -143,6 +151,13 @@ class Journal:
         self._resources.close()
 
     # Reading
+
+    @property
+    def tables(self) -> dict[str, TableDefinition]:
+        """The copy's current tables, by case-folded name."""
+        if self._tables is None:
+            self._tables = ordinary_tables(self.copy, "main")
+        return self._tables
 
     def row(self, table: TableDefinition, key: Key) -> Values | None:
         """Return the row that has exactly this key now, whatever the key's collation is."""
@@ -159,6 +174,11 @@ class Journal:
         sql = f"SELECT time_ms, origin_id, named FROM {PREFIX}_commits WHERE log_index = ?"
         ((time_ms, origin_id, named),) = self.copy.execute(sql, (index,))
         return Commit(time_ms, origin_id, json.loads(named))
+
+    def watching(self, table: str, columns: Iterable[str]) -> WriteLog | None:
+        """Return a table's log if it has all writes to these columns."""
+        log = None if table in self.unwatched else self.logs.get(table)
+        return log if log and set(columns) <= set(log.columns) else None
 
     def unrecorded_tables(self) -> set[str]:
         """Return the tables that the change has written in a way that the journal cannot follow."""
@@ -316,29 +336,25 @@ class Journal:
 
     def _watch_new_tables(self) -> list[str]:
         """Start to watch the tables that matter and that exist by now, and return their names."""
-        self.tables = ordinary_tables(self.copy, "main")
-        new_tables = [
-            name
-            for name, table in self.tables.items()
-            if name in self._columns_by_table and name not in self.logs and table.key
-        ]
-        self.copy.execute("BEGIN")
-        for name in new_tables:
-            self.logs[name] = WriteLog(
-                self.copy,
-                self.tables[name],
-                self._columns_by_table[name],
-                number=len(self.logs),
-                is_complete=name in self.written_tables,
-            )
-        self.copy.execute("COMMIT")
-        # A trigger does not look for tables that another connection has created.
-        names(self._replay.connection, "table", database="journal")
-        for name in new_tables:
-            self._create_triggers(self.logs[name])
-        if FILE_TABLE in self.written_tables and {FILE_TABLE, CHUNK_TABLE} <= self.tables.keys():
+        connection = self._replay.connection
+        self._tables = None
+        existing = set(map(fold_case, names(connection, "table")))
+        new_tables = []
+        for name in sorted(existing & self._columns_by_table.keys() - self.logs.keys()):
+            table = read_table(connection, name)
+            if table and table.key:
+                columns = self._columns_by_table[name]
+                is_complete = name in self.written_tables
+                log = WriteLog(
+                    self.copy, table, columns, number=len(self.logs), is_complete=is_complete
+                )
+                connection.execute(log.table_sql())
+                self._create_triggers(log)
+                self.logs[name] = log
+                new_tables.append(name)
+        if FILE_TABLE in self.written_tables and {FILE_TABLE, CHUNK_TABLE} <= existing:
             for number, sql in enumerate(_CHUNK_TRIGGERS):
-                self._replay.connection.execute(
+                connection.execute(
                     f"CREATE TEMP TRIGGER IF NOT EXISTS {PREFIX}_chunks_{number} {sql}"
                 )
         return new_tables

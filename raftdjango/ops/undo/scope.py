@@ -54,9 +54,11 @@ class Scope:
                 if entry.index in self.commits:
                     self._read(entry)
         first = min(changes, key=lambda change: change.time_ms)
-        is_referenced = any(item.child_alias != item.parent_alias == alias for item in references)
+        is_linked = any(
+            child != parent and alias in {child, parent} for child, parent, _ in references
+        )
         is_first = first.commits.keys() == {alias}
-        if not starts or (is_referenced and not is_first):
+        if not starts or (is_linked and not is_first):
             starts.append(_index_before(timeline, first.time_ms))
         self.start = min(starts)
         """The log index of the last entry before the changes."""
@@ -92,12 +94,13 @@ class Scope:
         written = _with_cascades(connection, set(self.last_commit_by_table)) - self._never_undone
         columns: dict[str, set[str]] = defaultdict(set, {table: set() for table in written})
         for child_alias, parent_alias, link in self._references:
-            if parent_alias == self.alias and (
-                child_alias != self.alias or not written.isdisjoint({link.child, link.parent})
-            ):
+            # What the changes have written to the other databases is not known here.
+            is_related = child_alias != parent_alias or link.parent in written
+            if parent_alias == self.alias and (is_related or link.child in written):
                 columns[link.parent].update(map(fold_case, link.parent_columns))
-            # This only serves to name the change that has added a reference to an inserted row.
-            if child_alias == self.alias and link.parent in self._tables_with_new_rows:
+            # A child's writes show who has added its reference, and whether that dangled before.
+            may_matter = not link.is_enforced or link.parent in self._tables_with_new_rows
+            if child_alias == self.alias and is_related and may_matter:
                 columns[link.child].update(map(fold_case, link.child_columns))
         for table, tree in find_trees().items():
             if table in written:

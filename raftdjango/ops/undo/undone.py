@@ -43,13 +43,20 @@ class EffectiveWrites:
         """Return the writes to a row that count, from a commit onward."""
         return self.filter(table, self.journal.logs[table].history(key), since)
 
-    def last_writer(self, table: str, key: Key, columns: Iterable[str]) -> ChangeId | None:
+    def last_writer(self, table: str, key: Key, columns: Collection[str]) -> ChangeId | None:
         """Return the last commit of someone else that changed any of a row's columns, if known."""
-        if table in self.journal.logs and table not in self.journal.unwatched:
+        if self.journal.watching(table, columns):
             for write in reversed(self.of_row(table, key)):
                 if not write.is_own and not write.new.keys().isdisjoint(columns):
                     return ChangeId(self.journal.alias, write.commit)
         return None
+
+    def is_unchanged(self, table: str, key: Key, columns: Collection[str], since: int) -> bool:
+        """Return whether a row is known to have had its values of `columns` before a commit."""
+        log = self.journal.watching(table, columns)
+        return bool(log and columns) and all(
+            write.new.keys().isdisjoint(columns) for write in self.of_row(table, key, since)
+        )
 
     def counts(self, table: str, write: Write, since: int) -> bool:
         """Return whether a write counts, when seen from a commit that is not later than it."""

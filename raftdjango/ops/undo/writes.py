@@ -98,21 +98,24 @@ class WriteLog:
         )
         self._key = [f"k{position}" for position in range(len(table.key))]
         self._indexes: set[str] = set()
-        affinities = {column.name: column.affinity for column in table.columns}
+
+    # Recording
+
+    def table_sql(self) -> str:
+        """Return the statement that creates the log's table in the attached database."""
+        affinities = {column.name: column.affinity for column in self.table.columns}
         definitions = [
-            *(f"k{n} {affinities[name]}" for n, name in enumerate(table.key_names)),
+            *(f"k{n} {affinities[name]}" for n, name in enumerate(self.table.key_names)),
             *(
                 f"{side}{n} {affinities[name]}"
                 for side in ("old", "new")
                 for n, name in enumerate(self.columns)
             ),
         ]
-        connection.execute(
+        return (
             f"CREATE TABLE journal.{self.name} (log_index, step INTEGER PRIMARY KEY, is_own, kind,"
             f" changed, {', '.join(definitions)})"
         )
-
-    # Recording
 
     def trigger_sql(self) -> Iterator[str]:
         """Yield the statements that create the triggers, whose names begin with `name`."""
@@ -200,6 +203,14 @@ class WriteLog:
         ]
         return self._select_changes(columns, old, value, since)
 
+    def has_others_changes(self, columns: Sequence[str]) -> bool:
+        """Return whether anyone but the change has inserted, deleted or changed these columns."""
+        sql = f"SELECT 1 FROM {self.name} WHERE NOT is_own AND ({self._differs(columns)}) LIMIT 1"
+        return bool(self._connection.execute(sql).fetchall())
+
+    def _differs(self, columns: Sequence[str]) -> str:
+        return " OR ".join(f"old{n} IS NOT new{n}" for n in map(self.columns.index, columns))
+
     def changes(self, columns: Sequence[str], key: Key, since: int) -> list[Write]:
         """Return the writes from a commit onward that changed `columns` of one row."""
         return list(self._select_changes(columns, self._key, key, since))
@@ -228,8 +239,7 @@ class WriteLog:
     def _select_changes(
         self, columns: Sequence[str], terms: Sequence[str], values: Key, since: int
     ) -> Iterator[Write]:
-        positions = map(self.columns.index, columns)
-        is_changed = " OR ".join(f"old{n} IS NOT new{n}" for n in positions)
+        is_changed = self._differs(columns)
         self._ensure_index(terms, is_changed)
         return self._select(
             f"{equal_sql(terms, values)} AND log_index >= ? AND ({is_changed})"

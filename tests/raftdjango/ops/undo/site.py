@@ -56,26 +56,34 @@ class Recorder:
         self.entries: list[FeedEntry] = []
         self._apply_batch = cluster.applier.apply_batch
         self._flushed = 0
-        state = cluster.applier.state
-        self._last = FeedEntry(state.applied_index, 1, state.time_ms, _now_ms() - 1000, None)
+        self._directory = directory
+        self.database = cluster.connection
         archive = Archive(DirectoryLocation(directory), alias)
         self._timeline = archive.timeline(f"{bytes(16).hex()}-1")
-        with closing(sqlite3.connect(directory / "base")) as copy:
+        self.base()
+
+    def base(self) -> None:
+        self.timeline()
+        state = self.applier.state
+        self._last = FeedEntry(state.applied_index, 1, state.time_ms, _now_ms(), None)
+        path = self._directory / "base"
+        with closing(sqlite3.connect(path)) as copy:
             copy.execute("PRAGMA synchronous = OFF")
-            cluster.connection.backup(copy)
-        with (directory / "base").open("rb") as base:
+            self.database.backup(copy)
+        with path.open("rb") as base:
             write_base(self._timeline, base, io.BytesIO(), entry=self._last, machine="n1")
-        (directory / "base").unlink()
+        path.unlink()
 
     def apply_batch(self, entries: Any) -> Any:
         results = self._apply_batch(entries)
+        now_ms = _now_ms()
         for entry, result in zip(entries, results, strict=True):
             self.entries.append(
                 FeedEntry(
                     entry.index,
                     entry.term,
                     entry.time_ms,
-                    _now_ms(),
+                    now_ms,
                     entry.command,
                     result.recorded,
                 )

@@ -140,6 +140,15 @@ def test_a_later_restore_stops_the_undo(site):
         site.undo(mistake)
 
 
+def test_a_change_before_the_first_base_backup_cannot_be_undone(site, tmp_path):
+    mistake = site.sql("DELETE FROM desk_book")
+    recorder = site.recorders["default"]
+    recorder.base()
+    (tmp_path / recorder.timeline().bases[0].name).unlink()
+    with pytest.raises(OperationAborted, match="does not have the data from just before"):
+        site.undo(mistake)
+
+
 def test_a_gap_in_the_archive_stops_the_undo(site, tmp_path):
     mistake = site.sql("DELETE FROM desk_book")
     for size in range(2):

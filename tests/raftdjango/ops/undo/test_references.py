@@ -89,6 +89,15 @@ def test_a_dangling_reference_returns_unless_it_would_get_a_parent(site, m):
     assert reasons(site, mistake) == ["parent_replaced"]
 
 
+@pytest.mark.parametrize("kind", ["no constraint", "generic", "other database"])
+def test_a_reference_that_dangled_before_the_change_may_dangle_again(site, m, kind):
+    CHILDREN[kind](m, register(m))
+    deletion = site.run(m.Team.objects.all().delete)
+    assert site.undo(site.run(lambda: register(m))) == Counts(remove=1)
+    assert site.undo(deletion) == Counts(restore=1)
+    assert site.undo(site.last) == Counts(remove=1)
+
+
 def test_a_returning_row_does_not_adopt_the_orphan_of_a_stranger(site, m):
     mistake = site.run(register(m).delete)
     site.run(lambda: m.Watch.objects.create(team=register(m)), m.Team.objects.all().delete)

@@ -266,6 +266,7 @@ class UndoJob(InternalModel, ReplicatedModel):
     """A digest of the key that decrypts `report`."""
     stage = models.CharField(max_length=16)
     updated_at = models.DateTimeField()
+    step = models.TextField(default="")
     percent = models.SmallIntegerField(null=True)
     """The progress of the current step, or None while the job waits for other jobs."""
     report = models.BinaryField(default=b"")

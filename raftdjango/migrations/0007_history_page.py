@@ -34,6 +34,7 @@ class Migration(migrations.Migration):
                 ("id", models.CharField(max_length=64, primary_key=True, serialize=False)),
                 ("stage", models.CharField(max_length=16)),
                 ("updated_at", models.DateTimeField()),
+                ("step", models.TextField(default="")),
                 ("percent", models.SmallIntegerField(null=True)),
                 ("report", models.BinaryField(default=b"")),
             ],

@@ -14,10 +14,10 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from raftdjango.conf import replicated_aliases
 from raftdjango.ops.history.listing import Order, Query, list_changes
 from raftdjango.ops.history.naming import TableNames, describe_origin, user_key, user_names
 from raftdjango.ops.history.tables import never_undone_tables
+from raftdjango.ops.history.window import archived_aliases
 from raftdjango.sql.schema import fold_case
 
 if TYPE_CHECKING:
@@ -100,9 +100,12 @@ def list_context(access: Access, parameters: QueryDict) -> dict[str, Any]:
             **_period(values["day"]),
         )
     )
+    changes = listing.changes
+    if not values["order"]:  # The listing orders them by their last commits.
+        changes = sorted(changes, key=lambda change: -change.time_ms)
     has_next_page = page * CHANGES_PER_PAGE < listing.total
     return context | {
-        "rows": _rows(access, listing.changes),
+        "rows": _rows(access, changes),
         "total": listing.total,
         "previous_page": page - 1,
         "next_page": page + 1 if has_next_page else 0,
@@ -117,16 +120,17 @@ class _VisibleTables:
 
     def __init__(self, access: Access) -> None:
         hidden = never_undone_tables()
+        names = TableNames()
         models = {
             table: model
             for model in apps.get_models(include_auto_created=True)
-            if model._meta.managed
-            and not model._meta.proxy
+            if model._meta.app_label != "raftdjango"
+            and names.model(model._meta.db_table) is model
             and (table := fold_case(model._meta.db_table)) not in hidden
         }
         self.aliases = [
             alias
-            for alias in replicated_aliases()
+            for alias in archived_aliases()
             if any(access.rights(alias, model) for model in models.values())
         ]
         self.models = {

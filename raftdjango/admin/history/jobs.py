@@ -20,6 +20,7 @@ import zlib
 from base64 import urlsafe_b64encode
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from django.db.models import QuerySet
+
+    from raftdjango.fileio.progress import ProgressCallback
 
     Work = Callable[["Job"], None]
 
@@ -111,14 +114,18 @@ class Job:
 
     # -- Methods for the job's thread ----------------------------------------------------------
 
-    def progress(self, done: int, total: int) -> None:
-        """Publish the progress of the current step."""
+    def step(self, title: str) -> ProgressCallback:
+        """Return a function that publishes the progress of one step."""
+        return partial(self._publish, title)
+
+    def _publish(self, title: str, done: int, total: int) -> None:
         # Inside the undo's transaction, the update would be invisible and become part of the undo.
         if time.monotonic() < self._progress_due_at or _is_in_transaction():
             return
         # Between the undo's transactions, it would have the undo's origin.
         with originating(OriginKind.PROCESS, "undo progress"):
-            self._rows().update(percent=100 * done // max(total, 1), updated_at=timezone.now())
+            percent = 100 * done // max(total, 1)
+            self._rows().update(step=title, percent=percent, updated_at=timezone.now())
         self._progress_due_at = time.monotonic() + PROGRESS_INTERVAL_S
 
     def finish(self, stage: str, **report: Any) -> None:
@@ -147,7 +154,7 @@ class Job:
         try:
             with lock(self._lock_name), lock(REPLAY_LOCK):
                 if self.load() and self.row.stage in RUNNING:
-                    self.progress(0, 1)
+                    self._publish("", 0, 1)
                     work(self)
         except Exception:  # The page reports the job as interrupted.
             logger.exception("A preview or an undo that was started in the admin has failed.")
@@ -160,7 +167,13 @@ class Job:
 
     def _columns(self, stage: str, report: dict[str, Any]) -> dict[str, Any]:
         encrypted = self._cipher.encrypt(zlib.compress(json.dumps(report).encode()))
-        return {"stage": stage, "report": encrypted, "percent": None, "updated_at": timezone.now()}
+        return {
+            "stage": stage,
+            "report": encrypted,
+            "step": "",
+            "percent": None,
+            "updated_at": timezone.now(),
+        }
 
 
 def _jobs() -> QuerySet[UndoJob]:

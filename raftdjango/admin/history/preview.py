@@ -100,9 +100,10 @@ class _Table:
     def label(self, values: dict[str, Any]) -> str:
         """Return a row's first visible text. Its `__str__()` could reveal a hidden field."""
         for column, value in values.items():
-            field = self._fields.get(fold_case(column))
+            field: Any = self._fields.get(fold_case(column))
             is_text = isinstance(field, models.CharField | models.TextField) and not field.choices
-            if is_text and value and self.shows(column) and value != gettext("(hidden)"):
+            is_label = is_text and not field.primary_key and self.shows(column)
+            if is_label and value and value != gettext("(hidden)"):
                 return Truncator(str(value)).chars(LABEL_LENGTH_MAX)
         return ""
 

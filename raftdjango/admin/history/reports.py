@@ -72,7 +72,7 @@ def undo(job: Job, *, user: Any, skip_conflicts: bool, empties_cache: bool) -> N
                 empties_cache=empties_cache,
                 user=str(user.pk),
                 asked_by=f"{user.get_username()} in the admin on {get_settings().node_id}",
-                progress=lambda title: job.progress,
+                progress=job.step,
             )
             outcome = gettext("Undone by change %(id)s.") % {"id": result.id}
         finally:
@@ -88,9 +88,10 @@ def undo(job: Job, *, user: Any, skip_conflicts: bool, empties_cache: bool) -> N
 
 
 def _plan(job: Job) -> AbstractContextManager[UndoPlan]:
-    change = find_change(ChangeId.parse(job.report["id"]), progress=job.progress)
+    progress = job.step(gettext("Finding the change"))
+    change = find_change(ChangeId.parse(job.report["id"]), progress=progress)
     job.report["change"] = _describe_change(change)
-    return plan_undo([change], progress=lambda title: job.progress)
+    return plan_undo([change], progress=job.step)
 
 
 @contextmanager

@@ -95,7 +95,11 @@ class HistoryPage:
             return self._confirm(job)
         job.notice_interruption()
         if job.row.stage in RUNNING:
-            context = {"percent": job.row.percent, "is_undoing": job.row.stage == Stage.UNDOING}
+            context = {
+                "step": job.row.step,
+                "percent": job.row.percent,
+                "is_undoing": job.row.stage == Stage.UNDOING,
+            }
             response = self._render("progress.html", context)
             response.headers["Refresh"] = str(REFRESH_INTERVAL_S)
             return response

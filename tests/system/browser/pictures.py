@@ -1,4 +1,4 @@
-"""Records the README's animation and screenshot from the real demo. Run it with `make pictures`.
+"""Records the README's animation and screenshots from the real demo. Run it with `make pictures`.
 
 The animation plays in real time. Only the caption below the page is added by this script. Use an
 idle machine, because the screenshot shows measured round-trip times.
@@ -31,6 +31,7 @@ from tests.system.browser.conftest import Demo, launch
 
 ANIMATION = ROOT / "docs" / "images" / "demo.gif"
 SCREENSHOT = ROOT / "docs" / "images" / "admin.png"
+UNDO_SCREENSHOT = ROOT / "docs" / "images" / "undo.png"
 SCREENSHOT_WIDTH = 1120
 ANIMATION_SIZE = {"width": 830, "height": 740}
 ANIMATION_BYTES_MAX = 1_500_000
@@ -196,22 +197,52 @@ def record_animation(demo: Demo, browser: Any) -> None:
     assert ANIMATION.stat().st_size < ANIMATION_BYTES_MAX, f"{ANIMATION} is too large."
 
 
-def take_screenshot(demo: Demo, browser: Any) -> None:
-    """Take the screenshot of the admin's cluster page."""
+def open_admin(demo: Demo, browser: Any, path: str) -> Any:
+    """Log in, and return a page of the admin without its sidebar."""
     size = {"width": SCREENSHOT_WIDTH, "height": 900}
     page = browser.new_page(viewport=size, device_scale_factor=1.5)
     page.set_default_timeout(TIMEOUT_S * 1000)
     page.add_init_script("localStorage['django.admin.navSidebarIsOpen'] = 'false'")
-    page.goto(demo.url("n1", "admin/raftdjango/cluster/"))
+    page.goto(demo.url("n1", f"admin/{path}"))
     page.fill("[name=username]", "admin")
     page.fill("[name=password]", "admin")
     page.keyboard.press("Enter")
+    page.wait_for_selector("#user-tools")
+    return page
+
+
+def take_screenshot(demo: Demo, browser: Any) -> None:
+    """Take the screenshot of the admin's cluster page."""
+    page = open_admin(demo, browser, "raftdjango/cluster/")
     page.wait_for_selector("[data-state=live] .raft-health.raft-healthy")
     # Wait until the browser's startup and the login no longer affect the round-trip times.
     page.wait_for_timeout(5000)
     table = page.locator(".raft-databases").bounding_box()
     clip = {"x": 0, "y": 0, "width": SCREENSHOT_WIDTH, "height": table["y"] + table["height"] + 24}
     page.screenshot(path=SCREENSHOT, clip=clip, full_page=True)
+    page.close()
+
+
+def take_undo_screenshot(demo: Demo, browser: Any) -> None:
+    """Edit a country by mistake, take the screenshot of that change's preview, and undo it."""
+    page = open_admin(demo, browser, "booking/country/?q=Portugal")
+    page.click("#result_list tbody a")
+    page.fill("[name=capital]", "Porto")
+    page.fill("[name=population]", "1028")
+    page.click("[name=_save]")
+    page.wait_for_selector(".messagelist")
+    link = page.get_by_text("1 country updated")
+    history = demo.url("n1", "admin/raftdjango/history/")
+    wait_until(lambda: page.goto(history) and link.count(), "the change in the history")
+    link.click()
+    page.wait_for_selector(".raft-undo")
+    table = page.locator(".raft-table").bounding_box()
+    clip = {"x": 0, "y": 0, "width": SCREENSHOT_WIDTH, "height": table["y"] + table["height"] + 8}
+    page.screenshot(path=UNDO_SCREENSHOT, clip=clip, full_page=True)
+    for choice in page.locator("[name=cache][value=keep]").all():
+        choice.check()
+    page.click(".raft-undo [type=submit]")
+    page.wait_for_selector(".raft-success")
     page.close()
 
 
@@ -234,10 +265,11 @@ def main() -> None:
             with sync_playwright() as playwright:
                 browser = launch(playwright)
                 take_screenshot(demo, browser)
+                take_undo_screenshot(demo, browser)
                 record_animation(demo, browser)
         finally:
             demo.stop()
-    sys.stdout.write(f"Wrote {SCREENSHOT} and {ANIMATION}.\n")
+    sys.stdout.write(f"Wrote {SCREENSHOT}, {UNDO_SCREENSHOT} and {ANIMATION}.\n")
 
 
 if __name__ == "__main__":

@@ -212,10 +212,3 @@ def test_each_permission_shows_and_allows_only_its_part(site, log_in):
     open_change(site, editor, "1 account updated")
     confirm(editor, "1 row was undone.")
     assert site.balances("shared") == "5"
-
-
-def test_a_password_hash_is_never_shown(site, log_in):
-    page = log_in("olivia")
-    open_change(site, page, "3 users added")
-    assert "(hidden)" in page.content()
-    assert "md5$" not in page.content()

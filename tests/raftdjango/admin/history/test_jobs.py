@@ -100,13 +100,13 @@ def test_progress_is_published_but_never_inside_a_transaction(monkeypatch):
     monkeypatch.setattr(jobs, "PROGRESS_INTERVAL_S", 0)
 
     def work(job: Job) -> None:
-        job.progress(1, 4)
+        job.step("Reading")(1, 4)
         with transaction.atomic():
-            job.progress(3, 4)
+            job.step("Writing")(3, 4)
 
-    job = Job.start(work)
+    Job.start(work)
     join_jobs()
-    assert reload(job).row.percent == 25
+    assert UndoJob.objects.values_list("step", "percent").get() == ("Reading", 25)
 
 
 def test_old_and_surplus_jobs_are_deleted(monkeypatch):

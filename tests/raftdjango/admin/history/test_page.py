@@ -6,7 +6,7 @@ import html
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -15,6 +15,7 @@ import pytest
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Group, Permission, User
+from django.db.models import F
 from django.test import Client
 from django.utils.html import strip_tags
 
@@ -24,7 +25,7 @@ from raftdjango.client.origins import originating
 from raftdjango.entries.origins import OriginKind
 from raftdjango.models import UndoJob
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.history import finding, listing
+from raftdjango.ops.history import finding
 from raftdjango.ops.undo import applying, plan
 from tests.raftdjango.admin.history.threads import join_jobs
 from tests.raftdjango.ops.undo.site import Recorder
@@ -104,9 +105,8 @@ def site(tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Site
     (tmp_path / "raft" / "default").mkdir(parents=True)
     recorder = Recorder("default", tmp_path)
     monkeypatch.setattr(recorder.applier, "apply_batch", recorder.apply_batch)
-    monkeypatch.setattr(changelist, "replicated_aliases", lambda: ["default"])
-    for module in (finding, listing):
-        monkeypatch.setattr(module, "archived_aliases", lambda source: ["default"])
+    for module in (changelist, finding):
+        monkeypatch.setattr(module, "archived_aliases", lambda *source: ["default"])
     for module in (finding, plan):
         monkeypatch.setattr(module, "current_timeline", lambda *arguments: recorder.timeline())
     monkeypatch.setattr(
@@ -212,7 +212,7 @@ def test_a_preview_shows_values_as_the_admin_does(site, boss, settings):
     assert "Jan. 1, 2020, 9 a.m.Jan. 1, 2021, 9 a.m." in text
     assert "xold…x" in text
     assert "x<new>" in text
-    assert "Password(empty)(hidden)" in text or "Password(hidden)(hidden)" in text
+    assert "Password(hidden)(hidden)" in text
     job = Job(boss.url.split("/")[-2])
     assert job.load()
     assert user.password not in str(job.report)
@@ -330,6 +330,17 @@ def test_a_failed_undo_is_logged_and_can_be_repeated(boss, renamed):
     boss.preview(renamed)
     boss.confirm()
     assert names() == ["before"]
+
+
+def test_a_running_job_shows_its_progress_and_a_dead_one_can_be_repeated(boss, renamed):
+    boss.preview(renamed)
+    UndoJob.objects.update(stage=UndoJob.Stage.UNDOING, step="Writing the rows", percent=40)
+    assert "Writing the rows: 40%" in boss.get(boss.url)
+    assert boss.response.headers["Refresh"] == "1"
+    UndoJob.objects.update(updated_at=F("updated_at") - timedelta(minutes=1))
+    assert "has stopped.Preview the change again" in boss.get(boss.url)
+    boss.preview(renamed)
+    assert "1 row was undone" in boss.confirm()
 
 
 def test_a_large_change_is_sampled_but_counted_whole(site, boss, monkeypatch):

@@ -24,6 +24,7 @@ def describe_missing_archive() -> str:
             f"configure_production(). Then {instruction('deploy')}."
         )
     return (
-        f"The site keeps no history, because it has no archive. {step} The history begins at "
-        "that moment. For details, run 'raftdjango help guides/undo/enable-the-history'."
+        f"The site keeps no history, because it has no archive. {step} The history begins with "
+        "the archive's first base backup. For details, run "
+        "'raftdjango help guides/undo/enable-the-history'."
     )

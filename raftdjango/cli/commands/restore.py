@@ -67,7 +67,7 @@ class Restore(Operation):
         "the restore. If you manage the site's services yourself, it asks you to stop them. On "
         "empty servers, it also deploys the site.\n\n"
         "With --missing-rows, it restores only deleted rows and their uploads, and keeps later "
-        "writes. To take back one request, use 'raftdjango undo' instead."
+        "writes. To take back one request, use the undo command instead."
     )
     arguments = (
         Argument(

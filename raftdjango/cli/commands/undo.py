@@ -40,7 +40,7 @@ class Undo(Operation):
     )
     description = (
         "Takes back everything that a request, a task or a command has inserted, updated and "
-        "deleted, in all databases. To find the id of the change, run 'raftdjango history'.\n\n"
+        "deleted, in all databases. The history command lists the changes and their ids.\n\n"
         "The command shows a preview and asks for confirmation. The site keeps running, all later "
         "writes are kept, and the undo is a change that you can undo too."
     )
@@ -54,8 +54,8 @@ class Undo(Operation):
         Argument(
             "--commits",
             metavar="RANGE",
-            help="Undo only some commits of one change, such as 27, 27-40 or files:27-40. To list "
-            "them, run 'raftdjango history --change ID'.",
+            help="Undo only some commits of one change, such as 27, 27-40 or files:27-40. "
+            "history --change ID lists them.",
         ),
         Argument(
             "--model",
@@ -105,9 +105,9 @@ class Undo(Operation):
             raise UsageError("--model must not be empty.")
         if not (options.ids or options.commits):
             raise UsageError(
-                "Specify the change to undo, as in 'raftdjango undo 396'. To list the recent "
-                f"changes and their ids, {instruction('history')}. To undo a restore, use the "
-                "command with --undo that the restore printed."
+                "Specify the id of the change to undo. To list the recent changes, "
+                f"{instruction('history')}. To undo a restore, use the command with --undo that "
+                "the restore printed."
             )
         if options.ids and options.commits:
             raise UsageError("--commits replaces the id of the change, so omit the id.")
@@ -205,8 +205,8 @@ def _parse_id(text: str) -> ChangeId:
     # an id, an undo point would select the unrelated change that preceded the restore.
     if separator and alias == main_alias():
         raise UsageError(
-            f"{text} looks like the undo point of a restore, which belongs after "
-            f"'raftdjango restore --undo'. If you mean the change {index}, omit '{alias}:'."
+            f"{text} looks like the undo point of a restore, which is an argument of "
+            f"'restore --undo'. If you mean the change {index}, omit '{alias}:'."
         )
     if "-" in text.rpartition(":")[2]:
         commits = CommitRange.parse(text)

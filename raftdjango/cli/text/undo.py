@@ -15,7 +15,7 @@ from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.tables import format_number, format_table
 from raftdjango.ops.text.times import format_time
 from raftdjango.ops.undo.conflicts import describe_conflict, name_row
-from raftdjango.ops.undo.display import format_value
+from raftdjango.ops.undo.display import format_value, is_secret
 from raftdjango.ops.undo.notes import undo_notes
 from raftdjango.ops.undo.rows import Action, Reason
 
@@ -258,9 +258,12 @@ class UndoPrinter:
 
 
 def _format_values(table: str, values: Values) -> str:
-    return _abbreviate(
-        [f"{column}={format_value(table, column, value)}" for column, value in values.items()]
-    )
+    def is_blank(column: str) -> bool:
+        return values[column] in {None, ""} or is_secret(table, column, values[column])
+
+    # Only a few columns are shown, so begin with those by which the operator can recognize the row.
+    columns = sorted(values, key=is_blank)
+    return _abbreviate([f"{name}={format_value(table, name, values[name])}" for name in columns])
 
 
 def _abbreviate(phrases: list[str]) -> str:

@@ -189,7 +189,7 @@ def _deleted_files_note(
         return message
     since = format_time(restore_point_ms).replace(" ", "T")
     search = command("history", "--database", database, "--since", since)
-    return f"{message} To find out how to restore these files, run: {search}"
+    return f"{message} To find the change that deleted them, which you can undo, run: {search}"
 
 
 def _replicated_storage_notes(missing: MissingRows) -> Iterator[str]:

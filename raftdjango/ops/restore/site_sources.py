@@ -15,6 +15,7 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import backed_up_aliases, get_settings, group_of, replicated_aliases
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.undo_backups import UNDO_BACKUP_DAYS
+from raftdjango.messages.advice import instruction
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
@@ -113,7 +114,7 @@ def _parse_undo_point(text: str) -> tuple[str, Source]:
     if match is None or match["alias"] not in replicated_aliases():
         raise UsageError(
             f"{text} is not an undo point of this site. Copy the command that the restore printed. "
-            "To undo a change that the history lists, use 'raftdjango undo' instead."
+            f"To undo a change that the history lists, {instruction('undo', 'ID')} instead."
         )
     alias = match["alias"]
     if match["index"]:

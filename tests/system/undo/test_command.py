@@ -217,7 +217,7 @@ def test_a_change_that_leaves_nothing_to_undo_is_not_a_success(site):
         ("undo last", "not the id of a change"),
         ("undo ''", "not the id of a change"),
         ("undo 14:02", "raftctl history 14:02"),
-        ("undo default:51 files:3", "'raftdjango restore --undo'"),
+        ("undo default:51 files:3", "'restore --undo'"),
         ("undo 5 --commits 5", "omit the id"),
         ("undo --commits=", "must not be empty"),
         ("undo --commits 9-5", "not a range"),
@@ -225,7 +225,7 @@ def test_a_change_that_leaves_nothing_to_undo_is_not_a_success(site):
         ("undo 5 --model=", "must not be empty"),
         ("undo 5 --database files", "covers all databases"),
         ("undo 5 --empty-cache --keep-cache", "not allowed with"),
-        ("restore --undo 5", "'raftdjango undo'"),
+        ("restore --undo 5", "raftctl undo ID"),
     ],
 )
 def test_a_mistyped_command_says_what_to_type(site, line, message):

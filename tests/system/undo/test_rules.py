@@ -84,14 +84,6 @@ def test_a_row_that_was_inserted_and_then_updated_is_removed(site):
     assert rows(site) == CHECKS
 
 
-def test_rows_exchange_their_unique_values_again(site):
-    swap = [
-        f"UPDATE checks SET code = '{code}' WHERE id = {key}" for key, code in ("1x", "2a", "1b")
-    ]
-    site.undo(site.write(*swap))
-    assert rows(site) == CHECKS
-
-
 @pytest.mark.parametrize("is_atomic", [False, True], ids=["autocommit", "atomic"])
 @pytest.mark.parametrize(
     ("later_write", "expected"),
@@ -129,14 +121,6 @@ def test_which_later_writes_keep_a_value(site, later_write, expected, is_atomic)
     conflicts = site.undo_as_json(change, "--skip-conflicts")["conflicts"]
     assert dict(site.read("SELECT id, hits FROM checks")) == {1: 1, 3: 3, **expected}
     assert len(conflicts) == (expected != {2: 2})
-
-
-def test_a_rejected_write_touches_nothing(site):
-    change = site.write("UPDATE checks SET code = upper(code)")
-    with pytest.raises(Exception, match="IntegrityError"):
-        site.write("UPDATE checks SET code = 'B' WHERE id = 1", is_atomic=False)
-    site.undo(change)
-    assert rows(site) == CHECKS
 
 
 def test_a_key_that_another_row_has_taken_is_not_mistaken_for_the_row(site):

@@ -8,7 +8,7 @@ A topic is a problem's code, a page such as `guides/backups`, or a section such 
 `guides/backups/daily-backups`. Nothing in this package needs Django's settings.
 """
 
-from raftdjango.messages.advice import command, has_manage_command
+from raftdjango.messages.advice import help_program
 
 TROUBLESHOOTING = "troubleshooting"
 """The page that has an entry for each problem's code."""
@@ -19,9 +19,7 @@ AMBIGUOUS_CODES = frozenset({"releases"})
 def help_command(*topics: str) -> str:
     """Return the command with which the reader of a message can display these topics."""
     names = (f"{TROUBLESHOOTING}/{name}" if name in AMBIGUOUS_CODES else name for name in topics)
-    if has_manage_command():  # The console script may not be on the reader's PATH.
-        return command("help", *filter(None, names))
-    return " ".join(["raftdjango", "help", *filter(None, names)])
+    return " ".join([help_program(), *filter(None, names)])
 
 
 def see_help(topic: str) -> str:

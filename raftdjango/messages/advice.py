@@ -173,6 +173,13 @@ def adopt_command(*arguments: object) -> str:
     return command("adopt", *arguments)
 
 
+def help_program() -> str:
+    """Return the command that displays the manual, which is the same for all sites."""
+    if os.environ.get(MANAGE_VARIABLE) and reader() is OWN_TOOLS:
+        return command("help")  # The console script may not be on the reader's PATH.
+    return "raftdjango help"
+
+
 def offline_instruction(task: str, *arguments: object, node: str | None = None) -> str:
     """Return `instruction()` for a repair that needs the machine's services to be stopped."""
     clause = instruction(task, *arguments, node=node)
@@ -290,11 +297,6 @@ def _escape_character(character: str) -> str:
 def is_local_by_default() -> bool:
     """Return whether the environment tells the console script to act on this machine's node."""
     return os.environ.get(LOCAL_VARIABLE, "") not in {"", "0"}
-
-
-def has_manage_command() -> bool:
-    """Return whether the environment says how the reader runs `manage.py`."""
-    return bool(os.environ.get(MANAGE_VARIABLE)) and reader() is OWN_TOOLS
 
 
 def is_deployed_machine() -> bool:

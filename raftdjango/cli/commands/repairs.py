@@ -120,8 +120,8 @@ class Verify(Operation):
             return gettext("All members have the same data.")
 
         message = gettext(
-            "The members are still comparing their data. If this page stays healthy, they have "
-            "found no difference."
+            "The members are still comparing their data. Any member that differs from the "
+            "majority will be taken out of service, and this page will show the reason."
         )
         return AdminResult(message, await_result=await_result)
 
@@ -202,15 +202,16 @@ class Resync(Operation):
 
     def run_in_admin(self) -> AdminResult:
         options = self.options
-        begin_resync(self.alias, options.node, timeout_s=options.timeout, asked_by=options.asked_by)
+        node: str = options.node
+        begin_resync(self.alias, node, timeout_s=options.timeout, asked_by=options.asked_by)
 
         def await_result(until: float) -> str | None:
-            if not await_resync(self.alias, options.node, timeout_s=options.timeout, until=until):
+            if not await_resync(self.alias, node, timeout_s=options.timeout, until=until):
                 return None
-            return gettext("Node %s has been resynced and is back in service.") % options.node
+            return gettext("Node %s has been resynced and is back in service.") % node
 
         message = gettext("Node %s is still resyncing, and will return to service by itself.")
-        return AdminResult(message % options.node, await_result=await_result)
+        return AdminResult(message % node, await_result=await_result)
 
 
 class Reject(Operation):

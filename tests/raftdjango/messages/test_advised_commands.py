@@ -27,7 +27,6 @@ UNPACKED = {
     r"\*(subject\.)?(database|option\b)|resync \*arguments": DATABASE,
     r"\*tables|\*columns": [["shop.Order.price"]],
     r"_source_options|restore \*options": [[], ["--database", "default", "--timeline", "1"]],
-    r"help \*": [[], ["down"]],
     r"\*skip": [[], ["--skip", "n2"]],
     r"--undo \*": [["default:7"]],
     r"\*exclusions": [[], ["--exclude", "files"]],

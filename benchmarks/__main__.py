@@ -38,6 +38,7 @@ SUBJECTS = {
         Benchmark(
             "restores", "operations.restores", "What does checking a restore's uploads cost?"
         ),
+        Benchmark("undo", "operations.undo.benchmark", "How long do history and undo take?"),
         Benchmark(
             "migrations",
             "operations.migrating.benchmark",

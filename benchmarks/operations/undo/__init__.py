@@ -1,0 +1,1 @@
+"""Time the history and the preview of an undo on a large and busy site."""

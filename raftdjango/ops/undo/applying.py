@@ -43,7 +43,7 @@ from raftdjango.ops.restore.pending import restore_lock
 from raftdjango.ops.undo.order import Stage, order_stages
 from raftdjango.ops.undo.references import auto_now_columns
 from raftdjango.ops.undo.rows import Action, Counts
-from raftdjango.ops.undo.uploads import upload_purged_chunks
+from raftdjango.ops.undo.uploads import exchange_contents, upload_purged_chunks
 from raftdjango.ops.undo.writing import (
     locked_transaction,
     project_triggers,
@@ -222,10 +222,11 @@ class _Undo:
             batch = list(steps) if has_triggers else take_batch(steps, batch_bytes_max(alias))
             has_more = next(steps, None) is not None
             altered = write_steps(cursor, batch, has_triggers=has_triggers)
+            rows = [step.row for step in batch if not step.is_temporary]
+            exchange_contents(cursor, rows)
             # If the lock was lost, someone may have saved the same values, which changes no table.
             if not self._read_locked_database(alias) or self._is_stale:
                 raise _StartOver
-            rows = [step.row for step in batch if not step.is_temporary]
             # After an interruption, the history must not claim that the whole change is undone.
             self._origin.name = undo_name(
                 plan.changes,

@@ -93,8 +93,14 @@ def _mark_unused(cursor: Any, content: str) -> None:
     cursor.execute(sql, [content, now() + UNUSED_RETENTION_S])
 
 
-def exchange_content(cursor: Any, row: Row) -> None:
-    """Record which content is in use. Call this in the transaction that writes a file's row."""
+def exchange_contents(cursor: Any, rows: Iterable[Row]) -> None:
+    """Record which contents are in use. Call this in the transaction that writes the rows."""
+    for row in rows:
+        if row.id.table == FILE_TABLE:
+            _exchange_content(cursor, row)
+
+
+def _exchange_content(cursor: Any, row: Row) -> None:
     if row.now and row.action is not Action.RESTORE:
         _mark_unused(cursor, row.now["content"])
     if file := _earlier_file(row):

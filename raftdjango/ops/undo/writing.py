@@ -27,9 +27,7 @@ from raftdjango.ops.missing_rows.templates import (
 )
 from raftdjango.ops.missing_rows.writing import ROW_OVERHEAD_BYTES, VALUE_OVERHEAD_BYTES
 from raftdjango.ops.undo.rows import Action
-from raftdjango.ops.undo.uploads import exchange_content
 from raftdjango.sql.schema import ROW_CHANGING_ACTIONS, fold_case, foreign_keys, objects
-from raftdjango.storage.tables import FILE_TABLE
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
@@ -100,18 +98,13 @@ def _estimate_size(step: Step) -> int:
 
 def write_steps(cursor: Any, steps: Sequence[Step], *, has_triggers: bool) -> int:
     """Run the steps. Return the number of rows that triggers keep from their planned values."""
-    final_steps = [step for step in steps if not step.is_temporary]
-    altered = 0
-    if has_triggers:
-        _settle(cursor, steps)
-        _settle(cursor, final_steps)
-        altered = _count_altered(cursor, final_steps)
-    else:
+    if not has_triggers:
         _run(cursor, steps)
-    for step in final_steps:
-        if step.row.id.table == FILE_TABLE:
-            exchange_content(cursor, step.row)
-    return altered
+        return 0
+    final_steps = [step for step in steps if not step.is_temporary]
+    _settle(cursor, steps)
+    _settle(cursor, final_steps)
+    return _count_altered(cursor, final_steps)
 
 
 def _run(cursor: Any, steps: Iterable[Step]) -> None:

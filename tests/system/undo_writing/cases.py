@@ -407,8 +407,10 @@ def a_cascade_in_the_schema_deletes_no_other_row():
         "INSERT INTO shelf VALUES (1, 'a')",
         "INSERT INTO book VALUES (1, 1)",
     )
-    with request() as change:
-        sql("INSERT INTO shelf VALUES (2, 'b')", "UPDATE book SET shelf = 2")
+    # In this order, the undo deletes the new shelf before it moves the book back.
+    with request() as change, transaction.atomic():
+        sql("PRAGMA defer_foreign_keys = ON")
+        sql("UPDATE book SET shelf = 2", "INSERT INTO shelf VALUES (2, 'b')")
     undo(change)
     assert sql("SELECT * FROM book") == [(1, 1)]
     assert sql("PRAGMA foreign_keys") == [(1,)]
